@@ -1,13 +1,13 @@
 //! Thousands of elections at once: how long until one process leads all of them, when it starts and after an outage.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use bench::clock;
-use bench::rig::{Backend, Link, Rig, settings};
+use bench::environment::{Environment, Link, settings};
 use bench::suite::{Figure, Goal, Suite, run};
 use election::{Candidate, Elector, ElectorExt};
+use testkit::Backend;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -21,8 +21,8 @@ fn main() {
 
 fn burst(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
-        let rig = suite.patient_rig(setting);
-        let cases = suite.cases_or_dear(&[(1_000, false)], &[(10_000, false), (10_000, true)]);
+        let environment = suite.environment(setting, true);
+        let cases = suite.cases_or_expensive(&[(1_000, false)], &[(10_000, false), (10_000, true)]);
         for (elections, outage) in cases {
             // The link to the memory of this process, or to its own member, cannot be cut.
             if outage && !matches!(setting.backend, Backend::Etcd | Backend::Zk) {
@@ -30,9 +30,9 @@ fn burst(suite: &mut Suite) {
             }
             let when = if outage { "after an outage" } else { "at once" };
             let mut figure =
-                Figure::new(setting, format!("{elections} {when}"), Goal::WithinMillis(10_000.0));
+                Figure::new(setting, format!("{elections} {when}"), Goal::Within(Duration::from_secs(10)));
             figure.elements = elections;
-            let setup = async || Burst::new(rig.get().await?, elections).await;
+            let setup = async || Burst::new(environment.get().await?, elections).await;
             suite.measure_each(&figure, setup, async |burst| burst.lead_all(outage).await);
         }
     }
@@ -44,8 +44,8 @@ struct Burst {
 }
 
 impl Burst {
-    async fn new(rig: &Rig, elections: u64) -> Result<Self> {
-        let link = rig.link().await?;
+    async fn new(environment: &Environment, elections: u64) -> Result<Self> {
+        let link = environment.link().await?;
         let elector = |i| Ok(link.coordinator.elector(&format!("burst-{i}"))?);
         Ok(Self { electors: (0..elections).map(elector).collect::<Result<_>>()?, link })
     }

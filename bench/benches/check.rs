@@ -1,12 +1,10 @@
 //! `Leadership::check()`, which a leader calls before every act. Its limit is one reading of the clock.
 
-use std::hint::black_box;
-use std::sync::Arc;
-use std::time::Duration;
+use std::{hint::black_box, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use bench::clock;
-use bench::rig::{Rig, settings};
+use bench::environment::{Environment, settings};
 use bench::suite::{Figure, Goal, Suite, run};
 use election::clock::Instant;
 use election::{Candidate, Coordinator, Leadership};
@@ -17,21 +15,16 @@ fn main() {
 
 fn check(suite: &mut Suite) {
     for setting in settings(&[1]) {
-        let rig = suite.patient_rig(setting);
-        let mut figure = Figure::new(setting, "check", Goal::WithinMillis(60e-6));
+        let environment = suite.environment(setting, true);
+        let mut figure = Figure::new(setting, "check", Goal::Within(Duration::from_nanos(60)));
         figure.samples = 50;
-        suite.measure_limit(
-            &figure,
-            async || Ok(()),
-            async |(), iters| {
-                Ok(timed(iters, || {
-                    black_box(Instant::now());
-                }))
-            },
-        );
+        let read_clock = || {
+            black_box(Instant::now());
+        };
+        suite.compare_with(None, async || Ok(()), async move |(), iters| Ok(timed(iters, read_clock)));
         suite.measure(
             &figure,
-            async || lead(rig.get().await?).await,
+            async || lead(environment.get().await?).await,
             async |(leadership, _), iters| {
                 let time = timed(iters, || {
                     black_box(leadership.check().is_ok());
@@ -44,8 +37,8 @@ fn check(suite: &mut Suite) {
     }
 }
 
-async fn lead(rig: &Rig) -> Result<(Leadership, Arc<dyn Coordinator>)> {
-    let home = rig.home().await?;
+async fn lead(environment: &Environment) -> Result<(Leadership, Arc<dyn Coordinator>)> {
+    let home = environment.home().await?;
     Ok((home.elector("check")?.campaign(Candidate::new("bench")?).await?, home))
 }
 

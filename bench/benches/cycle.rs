@@ -1,65 +1,73 @@
 //! Campaign, win, resign, again and again: candidates on elections of their own, on one session.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use bench::clock;
-use bench::raw::Create;
-use bench::rig::{Backend, Setting, settings};
-use bench::rival::Rival;
-use bench::suite::{Figure, Goal, Suite, run};
+use bench::{
+    clock,
+    competitor::HashicorpRaft,
+    environment::{Setting, is_here, settings},
+    raw::Create,
+    suite::{Figure, Goal, Suite, run},
+};
 use election::{Candidate, Coordinator, Elector};
 use futures::future::try_join_all;
+use testkit::Backend;
 
 fn main() {
     run("cycle", env!("CARGO_BIN_EXE_driver"), cycle);
 }
 
 fn cycle(suite: &mut Suite) {
-    let rivals = Backend::Raft.is_here() && Rival::is_here();
+    let has_competitor = is_here(Backend::Raft) && HashicorpRaft::is_here();
     let settings = settings(&suite.servers());
     for setting in settings.into_iter().flat_map(|setting| [Some(setting), setting.diskless()]).flatten() {
-        let rig = suite.patient_rig(setting);
+        let environment = suite.environment(setting, true);
         for &candidates in suite.cases(&[1, 8, 64, 512]) {
             let case = if setting.diskless { " without a disk" } else { "" };
-            let mut figure = Figure::new(setting, format!("{candidates}{case}"), Goal::AtLeast(0.9));
+            let goal = match setting.backend {
+                Backend::Memory => None,
+                Backend::Etcd | Backend::Zk => Some(Goal::AtLeastOfRaw(0.9)),
+                Backend::Raft => Some(beat(setting, candidates)),
+            };
+            let mut figure = Figure::new(setting, format!("{candidates}{case}"), goal);
             figure.elements = candidates as u64;
-            if setting.backend.is_embedded() {
-                figure.goal = beat(setting, candidates);
-                figure.rival = rivals.then(|| Rival::subject(setting));
-            }
-            let raw = async || rig.get().await?.raw().await;
+            let raw = || {
+                let environment = environment.clone();
+                async move || environment.get().await?.raw().await
+            };
             match setting.backend {
-                Backend::Memory => figure.goal = Goal::Free,
-                Backend::Raft => suite.measure_rival(
-                    &figure,
-                    async || Rival::start(setting).await,
-                    async move |rival: &mut Rival, iters| rival.rounds(candidates, iters).await,
-                ),
+                Backend::Memory => {}
+                Backend::Raft => {
+                    if has_competitor {
+                        let name = HashicorpRaft::subject(setting);
+                        let start = async move || HashicorpRaft::start(setting).await;
+                        suite.compare_with(Some(name), start, async move |group, iters| {
+                            group.rounds(candidates, iters).await
+                        });
+                    }
+                }
                 Backend::Etcd | Backend::Zk => {
                     // What our request costs by itself.
-                    figure.rival = Some(format!("asking-{setting}"));
-                    suite.measure_rival(&figure, raw, async move |raw, iters| {
+                    suite.compare_with(Some(format!("asking-{setting}")), raw(), async move |raw, iters| {
                         raw.rounds(Create::Asking, candidates, iters).await
                     });
                 }
             }
             // Candidates of our own group share commits: the bare disk is a limit for one only.
-            if setting.backend != Backend::Memory && !(setting.backend.is_embedded() && candidates > 1) {
-                suite.measure_limit(&figure, raw, async move |raw, iters| {
+            if setting.backend != Backend::Memory && !(setting.is_embedded() && candidates > 1) {
+                suite.compare_with(None, raw(), async move |raw, iters| {
                     raw.rounds(Create::Plain, candidates, iters).await
                 });
             }
-            let own = async || electors(&*rig.get().await?.home().await?, candidates);
+            let own = async || electors(&*environment.get().await?.home().await?, candidates);
             suite.measure(&figure, own, async |electors, iters| rounds(electors, iters).await);
-            if setting.backend.is_embedded() && [1, 64].contains(&candidates) && !setting.diskless {
-                let case = format!("{candidates} in a client");
-                let figure = Figure { case, goal: Goal::Free, rival: None, ..figure };
+            if setting.is_embedded() && [1, 64].contains(&candidates) && !setting.diskless {
+                let figure = Figure { case: format!("{candidates} in a client"), goal: None, ..figure };
                 let of_client = async || {
-                    let rig = rig.get().await?;
-                    rig.home().await?;
-                    electors(&*rig.away().await?, candidates)
+                    let environment = environment.get().await?;
+                    environment.home().await?;
+                    electors(&*environment.away().await?, candidates)
                 };
                 suite.measure(&figure, of_client, async |electors, iters| rounds(electors, iters).await);
             }
@@ -69,11 +77,11 @@ fn cycle(suite: &mut Suite) {
 
 /// Never slower; and group commit shows where there are many, if there is something to commit to.
 fn beat(setting: Setting, candidates: usize) -> Goal {
-    match candidates {
-        1 if !setting.diskless => Goal::AtLeastOfRival(1.5),
-        64 if !setting.diskless => Goal::AtLeastOfRival(5.0),
-        _ => Goal::AtLeastOfRival(1.0),
-    }
+    Goal::AtLeastOfCompetitor(match candidates {
+        1 if !setting.diskless => 1.5,
+        64 if !setting.diskless => 5.0,
+        _ => 1.0,
+    })
 }
 
 fn electors(coordinator: &dyn Coordinator, candidates: usize) -> Result<Vec<Arc<dyn Elector>>> {

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use bench::rig::{Backend, Setting, settings};
+use bench::environment::{Setting, settings};
 use bench::suite::{Figure, Goal, Pace, Suite, run};
-use bench::takeover::{Fault, Scene};
+use bench::takeover::{Candidates, Fault};
+use testkit::{Backend, Tuning};
 
 fn main() {
     run("failover", env!("CARGO_BIN_EXE_driver"), failover);
@@ -16,14 +17,16 @@ fn main() {
 fn failover(suite: &mut Suite) {
     for setting in matrix(suite) {
         for &fault in suite.cases(&Fault::ALL) {
-            if fault == Fault::CrashAside && !setting.backend.is_embedded() {
+            if fault == Fault::CrashAside && !setting.is_embedded() {
                 continue;
             }
-            let apart = fault == Fault::Cut && setting.backend.is_embedded();
+            let apart = fault == Fault::Cut && setting.is_embedded();
             let Some(setting) = (if apart { setting.apart() } else { Some(setting) }) else { continue };
             // Anew for each: what a fault leaves behind must not touch the next.
-            let rig = suite.rig(setting);
-            let case = format!("{fault}, ttl {} ms", setting.ttl().as_millis());
+            let environment = suite.environment(setting, false);
+            let ttl = setting.ttl().as_millis();
+            let ttl = if ttl < 1000 { format!("{ttl} ms") } else { format!("{} s", ttl / 1000) };
+            let case = format!("{fault}, ttl {ttl}");
             let mut figure = Figure::new(setting, case, goal(setting, fault));
             if fault == Fault::Exit {
                 figure.time = Duration::from_secs(10);
@@ -34,8 +37,8 @@ fn failover(suite: &mut Suite) {
             }
             suite.measure_each(
                 &figure,
-                async || Scene::start(rig.get().await?, fault).await,
-                async |scene| scene.takeover(rig.get().await?).await,
+                async || Candidates::start(environment.get().await?, fault).await,
+                async |candidates| candidates.takeover(environment.get().await?).await,
             );
         }
     }
@@ -48,7 +51,7 @@ fn matrix(suite: &Suite) -> Vec<Setting> {
         if setting.backend == Backend::Memory {
             continue;
         }
-        if setting.backend.is_embedded() {
+        if setting.is_embedded() {
             setting.servers = setting.servers.max(3);
         }
         // A smoke run, on a machine that may be busy, takes the patient ones; a quick one, those that fail fast.
@@ -69,17 +72,17 @@ fn matrix(suite: &Suite) -> Vec<Setting> {
 /// The TTL, and what the service adds: etcd scans for expired leases every 500 ms, ZooKeeper rounds up to a tick. No
 /// takeover may take longer, but with tuned etcd and ZooKeeper, where the half of them may. A clean exit waits for
 /// nothing: its goal is that of a handover, whose raw limit is measured there.
-fn goal(setting: Setting, fault: Fault) -> Goal {
+fn goal(setting: Setting, fault: Fault) -> Option<Goal> {
     if fault == Fault::Exit {
-        return Goal::Free;
+        return None;
     }
-    let ttl = setting.ttl().as_secs_f64() * 1e3;
-    match (setting.backend.name(), setting.fast) {
-        ("etcd", false) => Goal::EachWithinMillis(ttl + 700.0),
-        ("etcd", true) => Goal::WithinMillis(1200.0),
-        ("zk", false) => Goal::EachWithinMillis(ttl * 1.5 + 200.0),
-        ("zk", true) => Goal::WithinMillis(300.0),
-        (_, false) => Goal::EachWithinMillis(1000.0),
-        (_, true) => Goal::EachWithinMillis(250.0),
-    }
+    let (ttl, millis) = (setting.ttl(), Duration::from_millis);
+    Some(match (setting.backend, setting.tuning) {
+        (Backend::Etcd, Tuning::Fast) => Goal::Within(millis(1200)),
+        (Backend::Etcd, _) => Goal::EachWithin(ttl + millis(700)),
+        (Backend::Zk, Tuning::Fast) => Goal::Within(millis(300)),
+        (Backend::Zk, _) => Goal::EachWithin(ttl.mul_f64(1.5) + millis(200)),
+        (_, Tuning::Fast) => Goal::EachWithin(millis(250)),
+        _ => Goal::EachWithin(millis(1000)),
+    })
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use bench::relay::Relay;
-use bench::rig::{Rig, settings};
+use bench::environment::{Environment, settings};
+use bench::handover::Pair;
 use bench::suite::{Figure, Goal, Suite, run};
 
 fn main() {
@@ -13,19 +13,19 @@ fn main() {
 
 fn handover(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
-        let rig = suite.patient_rig(setting);
+        let environment = suite.environment(setting, true);
         // A follower that has only just queued must not be slower: on etcd a watch from a revision that has
         // passed waits for a loop of 100 ms.
         for &millis in suite.cases(&[150, 30]) {
-            let mut figure = Figure::new(setting, format!("queued {millis} ms ago"), Goal::AtMost(1.5));
+            let mut figure = Figure::new(setting, format!("queued {millis} ms ago"), Goal::AtMostOfRaw(1.5));
             figure.samples = 20;
             let queued_for = Duration::from_millis(millis);
-            suite.measure_raw_pushes(&mut figure, &rig, queued_for);
+            suite.compare_with_raw_pushes(&mut figure, &environment, queued_for);
             suite.measure_each(
                 &figure,
-                async || relay(rig.get().await?).await,
-                async |relay| {
-                    let handover = relay.hand_over(queued_for).await?;
+                async || pair(environment.get().await?).await,
+                async |pair| {
+                    let handover = pair.hand_over(queued_for).await?;
                     Ok(Duration::from_nanos(handover.led.saturating_sub(handover.resigned)))
                 },
             );
@@ -33,7 +33,7 @@ fn handover(suite: &mut Suite) {
     }
 }
 
-async fn relay(rig: &Rig) -> Result<Relay> {
-    let (home, away) = (rig.home().await?, rig.away().await?);
-    Relay::start([home.elector("handover")?, away.elector("handover")?]).await
+async fn pair(environment: &Environment) -> Result<Pair> {
+    let (home, away) = (environment.home().await?, environment.away().await?);
+    Pair::start([home.elector("handover")?, away.elector("handover")?]).await
 }

@@ -3,12 +3,11 @@
 //!
 //! Each is behind one of another session, as if all were processes of their own: of its own session a process knows more.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use bench::clock;
-use bench::rig::{Rig, settings};
+use bench::environment::{Environment, settings};
 use bench::suite::{Figure, Goal, Suite, run};
 use election::{Candidate, Coordinator, Elector, Leadership};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -23,14 +22,14 @@ fn main() {
 
 fn herd(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
-        let rig = suite.patient_rig(setting);
-        for queue in suite.cases_or_dear(&[10, 100], &[1000]) {
-            let mut figure = Figure::new(setting, queue, Goal::AtMost(1.5));
+        let environment = suite.environment(setting, true);
+        for queue in suite.cases_or_expensive(&[10, 100], &[1000]) {
+            let mut figure = Figure::new(setting, queue, Goal::AtMostOfRaw(1.5));
             figure.samples = 20;
-            suite.measure_raw_pushes(&mut figure, &rig, REST);
+            suite.compare_with_raw_pushes(&mut figure, &environment, REST);
             suite.measure_each(
                 &figure,
-                async || Herd::gather(rig.get().await?, queue).await,
+                async || Herd::gather(environment.get().await?, queue).await,
                 async |herd| herd.hand_over().await,
             );
         }
@@ -49,8 +48,8 @@ struct Herd {
 }
 
 impl Herd {
-    async fn gather(rig: &Rig, queue: usize) -> Result<Self> {
-        let coordinators = [rig.home().await?, rig.away().await?];
+    async fn gather(environment: &Environment, queue: usize) -> Result<Self> {
+        let coordinators = [environment.home().await?, environment.away().await?];
         let (sender, led) = unbounded_channel();
         // An election of its own, because the benches of other lengths may still be giving theirs up.
         let election = format!("herd-{queue}");

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use bench::clock;
-use bench::memory::Footprint;
-use bench::rig::{AT_A_TIME, Counters, Rig, settings};
-use bench::suite::{Figure, Goal, Held, Pace, Suite, run};
+use bench::environment::{AT_A_TIME, Environment, settings};
+use bench::footprint::Footprint;
+use bench::suite::{Figure, Held, Pace, Suite, run};
 use election::{Candidate, Coordinator, Elector, Leadership};
 use futures::{StreamExt, TryStreamExt, stream};
 use peak_alloc::PeakAlloc;
 
 #[global_allocator]
-static HEAP: PeakAlloc = bench::memory::HEAP;
+static HEAP: PeakAlloc = bench::footprint::HEAP;
 
 fn main() {
     run("many", env!("CARGO_BIN_EXE_driver"), many);
@@ -21,24 +21,24 @@ fn main() {
 
 fn many(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
-        let rig = suite.patient_rig(setting);
-        for elections in suite.cases_or_dear(&[1, 1000], &[10_000]) {
-            let mut figure = Figure::new(setting, elections, Goal::Free);
+        let environment = suite.environment(setting, true);
+        for elections in suite.cases_or_expensive(&[1, 1000], &[10_000]) {
+            let mut figure = Figure::new(setting, elections, None);
             figure.elements = elections as u64;
             let (held, is_smoke) = (suite.held(), suite.pace() == Pace::Smoke);
             suite.measure(
                 &figure,
                 async || {
-                    let scene = Scene::new(rig.get().await?, elections).await?;
+                    let all = Elections::new(environment.get().await?, elections).await?;
                     if !is_smoke {
-                        held.set(Some(scene.hold(rig.get().await?).await?));
+                        held.set(Some(all.hold(environment.get().await?).await?));
                     }
-                    Ok(scene)
+                    Ok(all)
                 },
-                async |scene, iters| {
+                async |all, iters| {
                     let start = clock::now_ns();
                     for _ in 0..iters {
-                        give_back(scene.win().await?).await?;
+                        give_back(all.win().await?).await?;
                     }
                     Ok(clock::since(start))
                 },
@@ -48,14 +48,14 @@ fn many(suite: &mut Suite) {
 }
 
 /// A process with one session.
-struct Scene {
+struct Elections {
     electors: Vec<Arc<dyn Elector>>,
     _coordinator: Arc<dyn Coordinator>,
 }
 
-impl Scene {
-    async fn new(rig: &Rig, elections: usize) -> Result<Self> {
-        let coordinator = rig.home().await?;
+impl Elections {
+    async fn new(environment: &Environment, elections: usize) -> Result<Self> {
+        let coordinator = environment.home().await?;
         let elector = |i| Ok(coordinator.elector(&format!("many-{i}"))?);
         // What is allocated once (pools, buffers) is not each election's own.
         coordinator.elector("first")?.campaign(Candidate::new("bench")?).await?.resign().await?;
@@ -70,28 +70,24 @@ impl Scene {
     }
 
     /// Holds them all for a few renewals.
-    async fn hold(&self, rig: &Rig) -> Result<Held> {
+    async fn hold(&self, environment: &Environment) -> Result<Held> {
         // What giving back left to be done.
-        tokio::time::sleep(rig.ttl() / 3).await;
+        tokio::time::sleep(environment.ttl() / 3).await;
         let before = Footprint::now()?;
         let held = self.win().await?;
         // What winning left to be done.
-        tokio::time::sleep(rig.ttl() / 3).await;
+        tokio::time::sleep(environment.ttl() / 3).await;
         let after = Footprint::now()?;
-        let (start, counters) = (clock::now_ns(), rig.counters().await?);
-        tokio::time::sleep(rig.ttl()).await;
+        let (start, counters) = (clock::now_ns(), environment.counters().await?);
+        tokio::time::sleep(environment.ttl()).await;
         let seconds = clock::since(start).as_secs_f64();
-        let Counters { requests, fsyncs, server_cpu, own_cpu } = rig.counters().await? - counters;
+        let spent = environment.counters().await? - counters;
         let elections = held.len();
         held.iter().try_for_each(|leadership| leadership.check().map(drop))?;
         give_back(held).await?;
         Ok(Held {
-            elections: elections as u64,
             seconds,
-            requests,
-            fsyncs,
-            server_cpu_s: server_cpu,
-            own_cpu_s: own_cpu,
+            spent,
             bytes_each: (after.heap - before.heap) as f64 / elections as f64,
             tasks: after.tasks - before.tasks,
             threads: after.threads - before.threads,

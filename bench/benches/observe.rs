@@ -1,12 +1,11 @@
 //! A leader resigns, the next one leads: from the call to the moment the last observer on a third session knows.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use bench::clock;
-use bench::relay::Relay;
-use bench::rig::{Rig, settings};
+use bench::environment::{Environment, settings};
+use bench::handover::Pair;
 use bench::suite::{Figure, Goal, Suite, run};
 use election::{Coordinator, Elector, FencingToken, LeaderEvent};
 use futures::StreamExt;
@@ -25,17 +24,17 @@ fn main() {
 
 fn observe(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
-        let rig = suite.patient_rig(setting);
+        let environment = suite.environment(setting, true);
         for &observers in suite.cases(&[1, 100, 1000]) {
-            let mut figure = Figure::new(setting, observers, Goal::Free);
+            let mut figure = Figure::new(setting, observers, None);
             figure.samples = 20;
-            suite.measure_raw_pushes(&mut figure, &rig, QUEUED_FOR);
-            let scene = async || Scene::start(rig.get().await?, observers).await;
-            suite.measure_each(&figure, scene, async |scene| Ok(scene.change().await?.since_resigned));
+            suite.compare_with_raw_pushes(&mut figure, &environment, QUEUED_FOR);
+            let start = async || Observers::start(environment.get().await?, observers).await;
+            suite.measure_each(&figure, start, async |all| Ok(all.change().await?.since_resigned));
             if observers == 100 {
                 let case = "100 from the first to the last".to_owned();
-                let figure = Figure { case, goal: Goal::WithinMillis(2.0), ..figure };
-                suite.measure_each(&figure, scene, async |scene| Ok(scene.change().await?.since_first));
+                let figure = Figure { case, goal: Some(Goal::Within(Duration::from_millis(2))), ..figure };
+                suite.measure_each(&figure, start, async |all| Ok(all.change().await?.since_first));
             }
         }
     }
@@ -53,8 +52,8 @@ struct Known {
     since_first: Duration,
 }
 
-struct Scene {
-    relay: Relay,
+struct Observers {
+    pair: Pair,
     count: usize,
     seen: UnboundedReceiver<Seen>,
     /// The session that observes.
@@ -62,23 +61,24 @@ struct Scene {
     _observers: JoinSet<Result<()>>,
 }
 
-impl Scene {
-    async fn start(rig: &Rig, count: usize) -> Result<Self> {
-        let (home, away, coordinator) = (rig.home().await?, rig.away().await?, rig.away().await?);
-        let relay = Relay::start([home.elector("observe")?, away.elector("observe")?]).await?;
+impl Observers {
+    async fn start(environment: &Environment, count: usize) -> Result<Self> {
+        let (home, away, coordinator) =
+            (environment.home().await?, environment.away().await?, environment.away().await?);
+        let pair = Pair::start([home.elector("observe")?, away.elector("observe")?]).await?;
         let (sender, seen) = unbounded_channel();
         let elector = coordinator.elector("observe")?;
         let observers = (0..count).map(|_| observer(elector.clone(), sender.clone())).collect();
-        let mut scene = Self { relay, count, seen, _coordinator: coordinator, _observers: observers };
+        let mut all = Self { pair, count, seen, _coordinator: coordinator, _observers: observers };
         for _ in 0..count {
-            scene.next().await?;
+            all.next().await?;
         }
-        Ok(scene)
+        Ok(all)
     }
 
     /// One handover.
     async fn change(&mut self) -> Result<Known> {
-        let handover = self.relay.hand_over(QUEUED_FOR).await?;
+        let handover = self.pair.hand_over(QUEUED_FOR).await?;
         let (mut left, mut first, mut last) = (self.count, u64::MAX, 0);
         while left > 0 {
             let seen = self.next().await?;

@@ -1,81 +1,79 @@
 //! From the start of a process to its leadership. A Raft group is formed anew each time, from empty folders.
 
-use std::path::Path;
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result};
-use bench::clock;
-use bench::rig::{Backend, Rig, Setting, settings};
-use bench::rival::GoEtcd;
-use bench::suite::{Figure, Goal, LazyRig, Suite, run};
-use bench::worker::Worker;
+use bench::{
+    clock,
+    competitor::GoEtcd,
+    environment::{Environment, Setting, is_here, settings},
+    process::Driver,
+    suite::{Figure, Goal, LazyEnvironment, Suite, run},
+};
+use testkit::Backend;
 
 fn main() {
     run("start", env!("CARGO_BIN_EXE_driver"), start);
 }
 
 fn start(suite: &mut Suite) {
-    let rivals = Backend::Etcd.is_here() && GoEtcd::is_here();
+    let has_competitor = is_here(Backend::Etcd) && GoEtcd::is_here();
     for setting in settings(&suite.servers()) {
         if setting.backend == Backend::Memory {
             continue;
         }
         let mut figure = Figure::new(setting, "process to leader", goal(setting));
         figure.samples = 20;
-        if setting.backend == Backend::Etcd {
-            figure.rival = rivals.then(|| GoEtcd::subject(setting));
-        }
-        let rig = suite.rig(setting);
-        let servers = async || rig.get().await.map(drop);
-        let theirs = rig.clone();
-        suite.measure_rival(
-            &figure,
-            async || GoEtcd::build(),
-            async move |go: &mut GoEtcd, iters| {
-                let args = GoEtcd::candidate(theirs.get().await?, "start-go");
+        let environment = suite.environment(setting, false);
+        if setting.backend == Backend::Etcd && has_competitor {
+            let servers = environment.clone();
+            let build = async || GoEtcd::build();
+            suite.compare_with(Some(GoEtcd::subject(setting)), build, async move |go: &mut GoEtcd, iters| {
+                let args = GoEtcd::candidate(servers.get().await?, "start-go");
                 let mut sum = Duration::ZERO;
                 for _ in 0..iters {
                     sum += start_all(go.program(), vec![args.clone()]).await?;
                 }
                 Ok(sum)
-            },
-        );
-        suite.measure_each(&figure, servers, async |()| start_one(&rig).await);
+            });
+        }
+        let servers = async || environment.get().await.map(drop);
+        suite.measure_each(&figure, servers, async |()| start_one(&environment).await);
     }
 }
 
 /// A single embedded node within 50 ms, a fresh group within the longest election time of its profile and 100 ms. The
 /// client of etcd is there no later than one in Go.
-fn goal(setting: Setting) -> Goal {
+fn goal(setting: Setting) -> Option<Goal> {
     match (setting.backend, setting.servers) {
-        (Backend::Etcd, _) => Goal::AtLeastOfRival(1.0),
-        (Backend::Raft, 1) => Goal::WithinMillis(50.0),
-        (Backend::Raft, _) => Goal::WithinMillis(120.0 + 100.0),
-        _ => Goal::Free,
+        (Backend::Etcd, _) => Some(Goal::AtLeastOfCompetitor(1.0)),
+        (Backend::Raft, 1) => Some(Goal::Within(Duration::from_millis(50))),
+        (Backend::Raft, _) => Some(Goal::Within(Duration::from_millis(120 + 100))),
+        _ => None,
     }
 }
 
-async fn start_one(lazy: &LazyRig) -> Result<Duration> {
+async fn start_one(lazy: &LazyEnvironment) -> Result<Duration> {
     let setting = lazy.setting();
-    if !setting.backend.is_embedded() {
+    if !setting.is_embedded() {
         return start_in(lazy.get().await?, 1).await;
     }
-    start_in(&Rig::start(setting, lazy.driver()).await?, setting.servers).await
+    start_in(&Environment::start(setting, lazy.driver()).await?, setting.servers).await
 }
 
-async fn start_in(rig: &Rig, processes: usize) -> Result<Duration> {
-    start_all(rig.driver(), (0..processes).map(|i| rig.candidate(i, "start")).collect()).await
+async fn start_in(environment: &Environment, processes: usize) -> Result<Duration> {
+    start_all(environment.driver(), (0..processes).map(|i| environment.candidate(i, "start")).collect()).await
 }
 
 /// Starts a process with each of these arguments at once; the first of them campaigns.
 async fn start_all(program: &Path, args: Vec<Vec<String>>) -> Result<Duration> {
     let start = clock::now_ns();
-    let workers = args.iter().map(|args| Worker::start(program, args));
-    let mut workers = workers.collect::<Result<Vec<_>>>()?;
-    let first = workers.first_mut().context("no process")?;
-    first.tell("campaign bench")?;
+    let drivers = args.iter().map(|args| Driver::start(program, args));
+    let mut drivers = drivers.collect::<Result<Vec<_>>>()?;
+    let first = drivers.first_mut().context("no process")?;
+    first.send("campaign bench")?;
     let time = Duration::from_nanos(first.leads().await?.saturating_sub(start));
     // Its record must be gone before the next one campaigns.
-    workers.swap_remove(0).quit()?;
+    drivers.swap_remove(0).quit().await?;
     Ok(time)
 }

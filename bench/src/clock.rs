@@ -1,7 +1,7 @@
 //! The one clock of every figure: `CLOCK_MONOTONIC`.
 //!
 //! It is the same for all processes of a machine, so a time taken in a worker and one taken in the process
-//! that killed its rival can be subtracted. (The library's own deadlines use the suspend-aware clock; a
+//! that killed the leader before it can be subtracted. (The library's own deadlines use the suspend-aware clock; a
 //! benchmark wants the one that outside programs can read too.)
 
 use std::time::Duration;
@@ -21,8 +21,7 @@ pub fn since(start: u64) -> Duration {
 }
 
 /// Seconds since 1970 on the wall clock: a date for a reader, which nothing is computed from.
-#[must_use]
-pub fn unix_seconds() -> u64 {
+pub(crate) fn unix_seconds() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     u64::try_from(now.tv_sec).unwrap_or_default()
 }

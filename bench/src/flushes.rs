@@ -20,8 +20,7 @@ pub fn count() {
 }
 
 /// How many there were.
-#[must_use]
-pub fn so_far() -> u64 {
+pub(crate) fn so_far() -> u64 {
     FLUSHES.load(Ordering::Relaxed)
 }
 

@@ -1,16 +1,12 @@
 //! A leader fails, and another process takes over: each candidate is a process of its own.
 
-use std::collections::VecDeque;
-use std::fmt;
-use std::time::Duration;
+use std::{collections::VecDeque, fmt, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::{select_all, try_join_all};
-use testkit::{net::Weather, proxy::Proxy};
+use testkit::{net::NetworkFault, proxy::Proxy};
 
-use crate::clock;
-use crate::rig::Rig;
-use crate::worker::Worker;
+use crate::{clock, environment::Environment, process::Driver};
 
 /// How long a candidate gets to enter the queue: far more than a round trip.
 const SETTLE: Duration = Duration::from_millis(300);
@@ -55,7 +51,7 @@ impl fmt::Display for Fault {
 }
 
 /// A leader's process in front, and behind it those that wait.
-pub struct Scene {
+pub struct Candidates {
     fault: Fault,
     candidates: VecDeque<Candidate>,
     /// How many faults there were.
@@ -65,76 +61,76 @@ pub struct Scene {
 /// One process.
 struct Candidate {
     id: usize,
-    worker: Worker,
+    driver: Driver,
     /// Between it and the servers; none unless a link is to be cut.
     links: Vec<Proxy>,
     /// Around its host, once that is cut off.
-    weather: Option<Weather>,
+    partition: Option<NetworkFault>,
 }
 
 impl Candidate {
-    async fn start(rig: &Rig, id: usize, fault: Fault) -> Result<Self> {
+    async fn start(environment: &Environment, id: usize, fault: Fault) -> Result<Self> {
         let mut links = Vec::new();
-        let mut args = rig.candidate(id, "takeover");
-        if fault == Fault::Cut && !rig.setting().backend.is_embedded() {
-            let endpoints = rig.endpoints();
+        let mut args = environment.candidate(id, "takeover");
+        if fault == Fault::Cut && !environment.setting().is_embedded() {
+            let endpoints = environment.endpoints();
             links = try_join_all(endpoints.iter().map(|endpoint| Proxy::to(endpoint))).await?;
             let endpoints: Vec<String> = links.iter().map(Proxy::endpoint).collect();
-            args = rig.candidate_through(id, "takeover", &endpoints);
+            args = environment.driver_args("candidate", id, "takeover", &endpoints);
         }
-        Ok(Self { id, worker: rig.start_candidate(id, &args)?, links, weather: None })
+        Ok(Self { id, driver: environment.start_candidate(id, &args)?, links, partition: None })
     }
 
     async fn campaign(&mut self) -> Result<()> {
-        self.worker.event("ready").await?;
-        self.worker.tell(&format!("campaign {}", self.id))
+        self.driver.event("ready").await?;
+        self.driver.send(&format!("campaign {}", self.id))
     }
 
     /// Makes it fail; what is left of it ends after the takeover.
-    fn fail(mut self, rig: &Rig, fault: Fault) -> Result<Option<Self>> {
+    async fn fail(mut self, environment: &Environment, fault: Fault) -> Result<Option<Self>> {
         match fault {
-            Fault::Crash | Fault::CrashAside => self.worker.kill()?,
-            Fault::Pause => self.worker.pause()?,
-            Fault::Cut if self.links.is_empty() => self.weather = Some(rig.isolate(self.id)?),
+            Fault::Crash | Fault::CrashAside => drop(self.driver.kill()?),
+            Fault::Pause => self.driver.pause()?,
+            Fault::Cut if self.links.is_empty() => self.partition = Some(environment.isolate(self.id)?),
             Fault::Cut => self.links.iter().for_each(Proxy::sever),
             Fault::Exit => {
-                self.worker.quit()?;
+                self.driver.quit().await?;
                 return Ok(None);
             }
         }
         Ok(Some(self))
     }
 
-    /// Ends it, and then the weather around its host, which must have kept something from it if this was a takeover.
-    fn end(mut self, was_takeover: bool) -> Result<()> {
-        self.worker.kill()?;
-        if let Some(weather) = self.weather {
-            let dropped = weather.lift()?;
+    /// Ends it, and then the partition around its host, which must have kept something from it if this was a takeover.
+    fn end(self, was_takeover: bool) -> Result<()> {
+        self.driver.kill()?;
+        if let Some(partition) = self.partition {
+            let dropped = partition.end()?;
             ensure!(dropped > 0 || !was_takeover, "the links were cut, and nobody sent anything");
         }
         Ok(())
     }
 }
 
-impl Scene {
+impl Candidates {
     /// Starts the processes; one leads when this returns. Of an embedded group, all members are candidates.
     ///
     /// # Errors
     /// When a process cannot be started, or does not lead.
-    pub async fn start(rig: &Rig, fault: Fault) -> Result<Self> {
-        let setting = rig.setting();
-        let count = if setting.backend.is_embedded() { setting.servers } else { 2 };
+    pub async fn start(environment: &Environment, fault: Fault) -> Result<Self> {
+        let setting = environment.setting();
+        let count = if setting.is_embedded() { setting.servers } else { 2 };
         // All at once: a Raft group is formed by a majority of its members.
-        let starts = (0..count).map(|id| Candidate::start(rig, id, fault));
+        let starts = (0..count).map(|id| Candidate::start(environment, id, fault));
         let mut candidates = VecDeque::from(try_join_all(starts).await?);
         for candidate in &mut candidates {
             candidate.campaign().await?;
             tokio::time::sleep(SETTLE).await;
         }
-        let mut scene = Self { fault, candidates, faults: 0 };
+        let mut all = Self { fault, candidates, faults: 0 };
         // On a busy machine the first to campaign may have lost its session by now.
-        scene.next_leads().await?;
-        Ok(scene)
+        all.next_leads().await?;
+        Ok(all)
     }
 
     /// One takeover: from the fault to the moment another process leads.
@@ -144,9 +140,9 @@ impl Scene {
     ///
     /// # Errors
     /// When nobody takes over, or no leader lasts until it fails.
-    pub async fn takeover(&mut self, rig: &Rig) -> Result<Duration> {
+    pub async fn takeover(&mut self, environment: &Environment) -> Result<Duration> {
         for _ in 0..ATTEMPTS {
-            if let Some(time) = self.attempt(rig).await? {
+            if let Some(time) = self.attempt(environment).await? {
                 return Ok(time);
             }
             eprintln!("{}: the leader was lost before that; once more", self.fault);
@@ -156,18 +152,18 @@ impl Scene {
 
     /// In an embedded group the process that fails is the Raft leader, too, unless the fault is to be beside that one. Another one that
     /// leads resigns until that is so.
-    async fn lead_where_it_fails(&mut self, rig: &Rig) -> Result<()> {
-        while let Some(place) = rig.raft_leader().await? {
+    async fn lead_where_it_fails(&mut self, environment: &Environment) -> Result<()> {
+        while let Some(place) = environment.raft_leader().await? {
             let mut leader = self.candidates.pop_front().context("no process")?;
             if (leader.id == place) != (self.fault == Fault::CrashAside) {
                 self.candidates.push_front(leader);
                 break;
             }
-            leader.worker.tell("resign")?;
+            leader.driver.send("resign")?;
             // An error if it has lost the leadership by now: then it leads no more, either.
-            leader.worker.event("resigned").await.ok();
+            leader.driver.event("resigned").await.ok();
             self.next_leads().await?;
-            leader.worker.tell(&format!("campaign {}", leader.id))?;
+            leader.driver.send(&format!("campaign {}", leader.id))?;
             self.candidates.push_back(leader);
         }
         Ok(())
@@ -176,30 +172,30 @@ impl Scene {
     /// Puts in front who leads next, and returns since when. It can be any of them: one whose session was lost meanwhile
     /// went to the end of the queue.
     async fn next_leads(&mut self) -> Result<u64> {
-        let followers = self.candidates.iter_mut().map(|candidate| Box::pin(candidate.worker.leads()));
+        let followers = self.candidates.iter_mut().map(|candidate| Box::pin(candidate.driver.leads()));
         let (led, next, _) = select_all(followers).await;
         self.candidates.swap(0, next);
         led
     }
 
     /// `None` if the leader had lost its leadership before the fault.
-    async fn attempt(&mut self, rig: &Rig) -> Result<Option<Duration>> {
-        self.lead_where_it_fails(rig).await?;
+    async fn attempt(&mut self, environment: &Environment) -> Result<Option<Duration>> {
+        self.lead_where_it_fails(environment).await?;
         // The takeover before came at a beat of the servers, which look for expired sessions now and then: by the clock all
         // faults would come at the same few moments of that beat.
         self.faults += 1;
         let phase = (f64::from(self.faults) * GOLDEN).fract();
-        tokio::time::sleep(SETTLE + rig.ttl().mul_f64(phase)).await;
+        tokio::time::sleep(SETTLE + environment.ttl().mul_f64(phase)).await;
         let mut leader = self.candidates.pop_front().context("no process")?;
-        let lost = leader.worker.has_lost()?;
+        let lost = leader.driver.has_lost()?;
         let (id, failed) = (leader.id, clock::now_ns());
-        let remains = leader.fail(rig, self.fault)?;
+        let remains = leader.fail(environment, self.fault).await?;
         let led = self.next_leads().await?;
         // The server can be slower to notice a loss than the leader, and faster.
         let took = led.checked_sub(failed).filter(|_| !lost);
         remains.map_or(Ok(()), |remains| remains.end(took.is_some()))?;
         // A Raft member comes back on the same port and folder.
-        let mut replacement = Candidate::start(rig, id, self.fault).await?;
+        let mut replacement = Candidate::start(environment, id, self.fault).await?;
         replacement.campaign().await?;
         self.candidates.push_back(replacement);
         Ok(took.map(Duration::from_nanos))

@@ -3,36 +3,37 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use bench::memory::Footprint;
-use bench::rig::{AT_A_TIME, Backend, Rig, Setting};
-use bench::soak::{History, Limits, Load, Stage};
+use bench::environment::{AT_A_TIME, Environment, Setting, is_here};
+use bench::footprint::{Footprint, Load, Rounds, Sessions};
 use election::{Candidate, Coordinator, Leadership};
 use futures::{StreamExt, TryStreamExt, stream};
 use peak_alloc::PeakAlloc;
+use testkit::Backend;
 use tokio::runtime::Runtime;
 
 #[global_allocator]
-static HEAP: PeakAlloc = bench::memory::HEAP;
+static HEAP: PeakAlloc = bench::footprint::HEAP;
 
 /// The heap is the process's: one test at a time.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn check(backend: Backend) {
-    if !Backend::all().contains(&backend) {
+    if !is_here(backend) {
         return;
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     Runtime::new().unwrap().block_on(async {
-        let rig = Rig::start(Setting::single(backend), env!("CARGO_BIN_EXE_driver").as_ref()).await;
-        let rig = rig.unwrap().patient();
+        let environment =
+            Environment::start(Setting::new(backend, 1), env!("CARGO_BIN_EXE_driver").as_ref()).await;
+        let environment = environment.unwrap().patient();
         let load = Load { elections: 400, waiters: 40, observers: 40, at_a_time: AT_A_TIME };
-        let stage = Stage::new(&rig, load).await.unwrap();
-        let mut history = History::default();
-        while history.is_too_short() {
-            history.add(stage.round(&rig, load).await.unwrap());
+        let sessions = Sessions::new(&environment, load).await.unwrap();
+        let mut rounds = Rounds::default();
+        while rounds.is_too_short() {
+            rounds.add(sessions.round(&environment, load).await.unwrap());
         }
-        println!("{}:\n{}", backend.name(), history.summary());
-        history.verdict(Limits::of(backend)).unwrap();
+        println!("{}:\n{}", backend, rounds.summary());
+        rounds.verdict(backend).unwrap();
     });
 }
 
@@ -66,14 +67,15 @@ async fn hold(coordinator: &dyn Coordinator, elections: usize) {
 
 #[test]
 fn etcd_keeps_no_room_for_elections_that_were_held() {
-    if !Backend::all().contains(&Backend::Etcd) {
+    if !is_here(Backend::Etcd) {
         return;
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     Runtime::new().unwrap().block_on(async {
-        let rig = Rig::start(Setting::single(Backend::Etcd), env!("CARGO_BIN_EXE_driver").as_ref()).await;
-        let rig = rig.unwrap().patient();
-        let coordinator = rig.home().await.unwrap();
+        let environment =
+            Environment::start(Setting::new(Backend::Etcd, 1), env!("CARGO_BIN_EXE_driver").as_ref()).await;
+        let environment = environment.unwrap().patient();
+        let coordinator = environment.home().await.unwrap();
         hold(&*coordinator, 500).await;
         let before = Footprint::now().unwrap().heap;
         hold(&*coordinator, 5000).await;
@@ -89,8 +91,9 @@ fn a_check_allocates_nothing() {
     // On one thread: nobody renews anything meanwhile.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let leadership = runtime.block_on(async {
-        let rig = Rig::start(Setting::single(Backend::Memory), env!("CARGO_BIN_EXE_driver").as_ref()).await;
-        let elector = rig.unwrap().home().await.unwrap().elector("check").unwrap();
+        let environment =
+            Environment::start(Setting::new(Backend::Memory, 1), env!("CARGO_BIN_EXE_driver").as_ref()).await;
+        let elector = environment.unwrap().home().await.unwrap().elector("check").unwrap();
         elector.campaign(Candidate::new("leader").unwrap()).await.unwrap()
     });
     // The thread that runs the tests may need something now and then.

@@ -49,10 +49,6 @@ impl fmt::Display for Binary {
 }
 
 /// Builds what this `cargo test` would run, doc tests apart.
-///
-/// # Errors
-///
-/// When it does not build.
 pub(crate) fn build(cargo_test: Run) -> Result<Vec<Binary>> {
     let messages = cargo_test.args(["--no-run", "--message-format=json-render-diagnostics"]).output()?;
     let messages = messages.lines().filter_map(|line| serde_json::from_str(line).ok());

@@ -28,29 +28,29 @@ pub(crate) enum Task {
     /// that saw safety broken, say two leaders at once, stays a failure.
     #[command(after_help = TEST_EXAMPLES)]
     Test(TestArguments),
-    /// Plant known defects, one at a time, and see that a test catches each
+    /// Plant known defects, one at a time, and check that a test catches each
     ///
     /// Builds the workspace once more with `--cfg zoo`, and prints a table: defect, verdict, test. As root: some defects show in
     /// network namespaces only.
     Zoo(ZooArguments),
     /// Run the static checks: format, lints per feature set, docs, the architecture's invariants
     Check,
-    /// Let faults loose on a cluster of etcd, ZooKeeper or Raft, and check every law of the contract
+    /// Inject faults into a cluster of etcd, ZooKeeper or Raft, and check every law of the contract
     ///
     /// `cargo xtask chaos --help` tells the options and has examples.
     #[command(disable_help_flag = true)]
     Chaos(RunnerArguments),
-    /// Strike leaders of this and of other libraries with the same faults, and count how often two lead at the same time
+    /// Inject the same faults into elections of this and of other libraries, and count how often two lead at the same time
     ///
     /// `cargo xtask faults --help` tells the options and has examples.
     #[command(disable_help_flag = true)]
     Faults(RunnerArguments),
-    /// Let elections come and go for half an hour, and see that memory, tasks and open files stay as they were
+    /// Start and end elections for half an hour, and check that memory, tasks and open files do not grow
     ///
     /// `cargo xtask soak --backend etcd --minutes 30`; `cargo xtask soak --help` tells the options.
     #[command(disable_help_flag = true)]
     Soak(RunnerArguments),
-    /// Make a page of what `cargo bench -p bench` has measured: target/report/index.html, and report.md beside it
+    /// Make a page of what `cargo bench -p bench` has measured: target/report/index.html
     Report(ReportArguments),
     /// Simulate a Raft group, seed by seed, on simulated networks, disks and clocks, and check every law
     ///

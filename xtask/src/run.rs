@@ -41,10 +41,6 @@ impl Run {
     }
 
     /// Runs it with our own input and output.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started or fails.
     pub(crate) fn succeed(mut self) -> Result<()> {
         self.print();
         let status = self.command.status().with_context(|| self.cannot_start())?;
@@ -61,10 +57,6 @@ impl Run {
     }
 
     /// What it prints.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started, fails, or prints something that is not text.
     pub(crate) fn output(mut self) -> Result<String> {
         let output = self.command.stderr(Stdio::inherit()).output().with_context(|| self.cannot_start())?;
         if !output.status.success() {

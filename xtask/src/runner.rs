@@ -36,21 +36,13 @@ pub(crate) fn code(outcome: Result<ExitCode>) -> ExitCode {
     })
 }
 
-/// Lets faults loose on a cluster: `testkit`'s.
-///
-/// # Errors
-///
-/// When something is missing, or the runner cannot be built.
+/// Injects faults into a cluster: `testkit`'s.
 pub(crate) fn chaos(arguments: &RunnerArguments) -> Result<ExitCode> {
     build(&needed(arguments, machine::EVERYTHING)?, &["--package", "testkit", "--bins"])?;
     hand_over("debug/testkit-chaos", arguments)
 }
 
-/// Strikes leaders of several libraries with the same faults: `testkit`'s.
-///
-/// # Errors
-///
-/// When something is missing, or the runner cannot be built.
+/// Injects the same faults into elections of several libraries: `testkit`'s.
 pub(crate) fn faults(arguments: &RunnerArguments) -> Result<ExitCode> {
     let needs = [machine::EVERYTHING, machine::PEERS].concat();
     build(&needed(arguments, &needs)?, &["--package", "testkit", "--bins"])?;
@@ -58,10 +50,6 @@ pub(crate) fn faults(arguments: &RunnerArguments) -> Result<ExitCode> {
 }
 
 /// Lets elections come and go: `bench`'s.
-///
-/// # Errors
-///
-/// When something is missing, or the runner cannot be built.
 pub(crate) fn soak(arguments: &RunnerArguments) -> Result<ExitCode> {
     // As services are built: it tells what elections take of a process.
     let what = ["--release", "--package", "bench", "--bins", "--features", "etcd,zk,raft"];
@@ -70,10 +58,6 @@ pub(crate) fn soak(arguments: &RunnerArguments) -> Result<ExitCode> {
 }
 
 /// Simulates Raft groups.
-///
-/// # Errors
-///
-/// When it cannot be built.
 pub(crate) fn sim(arguments: &RunnerArguments) -> Result<ExitCode> {
     build(&Provided::default(), &SIMULATION)?;
     hand_over(SIMULATOR, arguments)
@@ -86,10 +70,6 @@ pub(crate) struct Seeds(Child);
 
 impl Seeds {
     /// Builds them meanwhile, too.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started.
     pub(crate) fn start(provided: &Provided) -> Result<Self> {
         let cargo = Run::cargo().args(["run", "--quiet"]).args(SIMULATION).args(["--", "--seeds", "400"]);
         let mut command = provided.to(cargo.under("setpriv", IDLY)).into_command();
@@ -97,9 +77,6 @@ impl Seeds {
         Ok(Self(command.spawn().context("cannot start `setpriv` of util-linux")?))
     }
 
-    /// # Errors
-    ///
-    /// When it cannot be built, a law is broken, too many runs exercised nothing, or one could not be carried out.
     pub(crate) fn finish(self) -> Result<()> {
         let output = self.0.wait_with_output()?;
         print!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

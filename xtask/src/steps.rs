@@ -47,10 +47,6 @@ impl Steps {
     }
 
     /// Prints every step with its duration.
-    ///
-    /// # Errors
-    ///
-    /// What went wrong, of every step that has failed.
     pub(crate) fn finish(self) -> Result<()> {
         println!();
         for step in &self.done {

@@ -144,9 +144,6 @@ fn pass_on(stream: impl Read, binary: &Binary, tally: &Mutex<Tally>) {
     }
 }
 
-/// # Errors
-///
-/// With the failed tests, and the commands that run them again.
 fn report(done: &[(Binary, Tally)]) -> Result<()> {
     println!();
     let mut missing = BTreeMap::<&str, u64>::new();

@@ -1,4 +1,4 @@
-//! `cargo xtask zoo`: plants every defect of the zoo, one at a time, and sees whether its test catches it.
+//! `cargo xtask zoo`: plants known defects, one at a time, and checks that a test catches each.
 
 mod defects;
 
@@ -38,7 +38,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &ZooArguments) {
     let mut chosen = Vec::new();
     let mut binaries = Vec::new();
     let mut provided = Provided::default();
-    steps.run("what the zoo needs", || {
+    steps.run("what the tests need", || {
         chosen = choose(&arguments.names)?;
         provided = machine::provide(machine::EVERYTHING)?;
         Ok(())
@@ -126,15 +126,11 @@ fn planting(provided: &Provided) -> Result<Run> {
     Ok(run.env("RUSTC_WORKSPACE_WRAPPER", env::current_exe()?))
 }
 
-/// Type-checks all that is planted: nothing else compiles it but a visit to the zoo, and those are rare.
-///
-/// # Errors
-///
-/// When it does not compile.
+/// Type-checks the planted defects, which are compiled by nothing else.
 pub(crate) fn check(provided: &Provided) -> Result<()> {
     // Every library that has some, and the simulation's tests of them. Of the whole workspace, so that the dependencies
     // are those that clippy has just gone through.
-    let what = ["check", "--workspace", "--all-features", "--lib", "--test", "zoo"];
+    let what = ["check", "--workspace", "--all-features", "--lib", "--test", "mutants"];
     planting(provided)?.args(what).succeed()
 }
 

@@ -10,9 +10,8 @@ use election_raft::{RaftConfig, RaftCoordinator};
 
 use election_core::{Candidate, Coordinator};
 use futures::future::try_join_all;
-use testkit::Site;
 use testkit::need::{self, Tool};
-use testkit::net::{Fate, Net, Rule, Weather};
+use testkit::net::{Net, NetworkFault, Packets, Rule};
 use testkit::ports::Port;
 use testkit::process::Process;
 use testkit::raft::{RaftCluster, RaftOptions};
@@ -120,7 +119,7 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     }
     let net = Net::new().unwrap();
     let hosts = net.hosts("member", 3).unwrap();
-    let options = RaftOptions::new(env!("CARGO_BIN_EXE_raft-node")).profile("wan").on(Site::each(&hosts));
+    let options = RaftOptions::new(env!("CARGO_BIN_EXE_raft-node")).profile("wan").on(hosts.clone());
     let group = RaftCluster::start(options).await.unwrap();
     let url = &format!("raft://{}?timeout=2s&plaintext=yes", group.authority());
     let in_step = async |id: &str| {
@@ -135,7 +134,7 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     in_step("1").await;
 
     // We still reach all three.
-    let cut = Weather::impose(Rule::around(&hosts[0], &hosts, Fate::Lost)).unwrap();
+    let cut = NetworkFault::begin(Rule::around(&hosts[0], &hosts, Packets::Dropped)).unwrap();
     let said = says(3, &["status", url, "--member", "1"]);
     assert!(said.contains("no quorum has confirmed a Raft leader to it within 2s"), "{said}");
     in_step("2").await;
@@ -145,7 +144,7 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     let said = says(3, &["status", url]);
     assert!(said.contains("the group does not work: no quorum confirms a Raft leader"), "{said}");
     group.resume(2).unwrap();
-    assert!(cut.lift().unwrap() > 0);
+    assert!(cut.end().unwrap() > 0);
     in_step("1").await;
 }
 

@@ -148,7 +148,7 @@ impl Bridged {
                 args: args.into_iter().chain([class_path, main, config]).collect(),
                 env: Vec::new(),
                 log: folder.path().join(format!("n{i}.log")),
-                site: testkit::Site::Loopback,
+                host: testkit::net::Host::loopback(),
             };
             nodes.insert(0, Node::start(launch).unwrap());
             if i == 1 {

@@ -7,7 +7,7 @@ use clap::Parser;
 use peak_alloc::PeakAlloc;
 
 #[global_allocator]
-static HEAP: PeakAlloc = bench::memory::HEAP;
+static HEAP: PeakAlloc = bench::footprint::HEAP;
 
 #[tokio::main]
 async fn main() -> ExitCode {

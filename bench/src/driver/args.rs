@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
+use testkit::Backend;
 
 /// Drives one process of a backend: JSON events on the standard output, commands on the standard input.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "driver")]
 pub struct Args {
-    /// The backend.
+    /// The backend: a node of a Raft group, or a client of one, if it is raft.
     pub backend: Backend,
     /// What to do with it.
     pub verb: Verb,
@@ -48,19 +49,6 @@ pub struct Args {
     /// client's `client.pem` and `client.key`; without it the process speaks plaintext.
     #[arg(long)]
     pub tls_dir: Option<PathBuf>,
-}
-
-/// A backend by its name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Backend {
-    /// An etcd cluster.
-    Etcd,
-    /// A ZooKeeper ensemble.
-    Zk,
-    /// A node of an embedded Raft group, or a client of one.
-    Raft,
-    /// The memory of this process: needs no endpoints, and shows what the driver itself costs.
-    Memory,
 }
 
 /// What a driver process does.
@@ -104,9 +92,6 @@ impl Args {
 }
 
 /// A duration from a number of seconds, fractions allowed.
-///
-/// # Errors
-/// When it is negative, not a number or beyond a day.
 pub(super) fn seconds(what: &str, value: f64) -> Result<Duration> {
     ensure!((0.0..=86_400.0).contains(&value), "{what} is {value}: give 0 to 86400 seconds");
     Ok(Duration::from_secs_f64(value))

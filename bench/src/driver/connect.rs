@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use election::{Backoff, Coordinator};
 use election_core::backend::url::encode;
+use testkit::Backend;
 
-use super::args::{Args, Backend};
+use super::args::Args;
 use crate::clock;
 
 /// Nodes of a group are started one after the other, and servers may still be coming up.
@@ -18,9 +19,6 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(60);
 const DEFAULT_PROFILE_TTL: Duration = Duration::from_millis(600);
 
 /// Connects; failures that may pass are retried.
-///
-/// # Errors
-/// When it cannot be done, or not within a minute.
 pub(super) async fn connect(args: &Args) -> Result<Arc<dyn Coordinator>> {
     if args.backend == Backend::Memory {
         return Ok(election::memory::Service::default().connect());

@@ -5,88 +5,65 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::Serialize;
 
-/// One event. Field names are those of the protocol.
+/// One event. Field names are those of the protocol; every `t` is a time.
 #[derive(Debug, Serialize)]
 #[serde(tag = "ev", rename_all = "lowercase")]
-pub enum Event<'a> {
+pub(super) enum Event<'a> {
     /// Connected; a candidate also says who it is and when.
     Ready {
-        /// The candidate.
         #[serde(skip_serializing_if = "Option::is_none")]
         id: Option<&'a str>,
-        /// When it was connected.
         #[serde(skip_serializing_if = "Option::is_none")]
         t: Option<u64>,
     },
-    /// The candidate was elected.
+    /// The candidate was elected when the campaign returned.
     Leader {
-        /// The candidate.
         id: &'a str,
-        /// Its value.
         val: &'a str,
-        /// When the campaign returned.
         t: u64,
-        /// The fencing token.
         token: u64,
     },
-    /// The candidate resigned.
+    /// The candidate resigned: when that was called, and when it returned.
     Resigned {
-        /// The candidate.
         id: &'a str,
-        /// When resign was called.
         t0: u64,
-        /// When it returned.
         t: u64,
         /// Why the service has not confirmed it, if it has not. It is over all the same.
         #[serde(skip_serializing_if = "Option::is_none")]
         err: Option<String>,
     },
-    /// Whether the candidate leads.
+    /// Whether the candidate leads; `t` is read just before the check.
     Check {
-        /// Whether the check succeeded.
         ok: bool,
-        /// The token of the present or last leadership; 0 if there was none.
+        /// Of the present or last leadership; 0 if there was none.
         token: u64,
         /// How long the leadership is valid without another renewal; 0 if it is not.
         valid_for_ns: u64,
-        /// Read just before the check.
         t: u64,
     },
-    /// Leadership was lost, not resigned.
+    /// Leadership was lost, not resigned: `SessionExpired`, `Deposed`, `Unproven` or `Closed`.
     Lost {
-        /// The candidate.
         id: &'a str,
-        /// `SessionExpired`, `Deposed`, `Unproven` or `Closed`.
         reason: String,
-        /// The token of the lost leadership.
         token: u64,
-        /// When the loss was noticed.
         t: u64,
     },
-    /// All observers have seen a leadership.
+    /// All observers have seen a leadership, at these times.
     Notice {
-        /// The leader's value.
         val: &'a str,
-        /// When each of them saw it.
         t: &'a [u64],
     },
-    /// The elections are held.
+    /// So many elections are held, won in that time.
     Held {
-        /// How many.
         elections: usize,
-        /// How long it took to win them all.
         acquire_ns: u64,
     },
-    /// How often the member in this process has flushed its log to disk.
+    /// How often the member in this process has flushed its log to disk since it started.
     Flushes {
-        /// Since it started.
         count: u64,
     },
-    /// What was measured.
     Result(Measured<'a>),
-    /// A failure.
     Error {
-        /// What failed, and why.
         err: &'a str,
     },
 }
@@ -94,47 +71,25 @@ pub enum Event<'a> {
 /// The numbers of a `result` event.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub enum Measured<'a> {
-    /// Of `cycle`.
-    Cycles {
-        /// How many candidates ran.
-        candidates: usize,
-        /// The length of the measured window.
-        elapsed_ns: u64,
-        /// Cycles wholly inside it.
-        cycles: usize,
-        /// How long each campaign took.
-        campaign_ns: &'a [u64],
-        /// How long each resign took.
-        resign_ns: &'a [u64],
-    },
-    /// Of `herd`.
-    Handovers {
-        /// From each resign to the next leader.
-        handover_ns: &'a [u64],
-        /// From the first resign to the last leader.
-        total_ns: u64,
-    },
+pub(super) enum Measured<'a> {
+    /// Of `cycle`: the cycles that were wholly inside the measured time.
+    Cycles { candidates: usize, elapsed_ns: u64, cycles: usize, campaign_ns: &'a [u64], resign_ns: &'a [u64] },
+    /// Of `herd`: from each resign to the next leader, and from the first resign to the last leader.
+    Handovers { handover_ns: &'a [u64], total_ns: u64 },
 }
 
 /// Where events go. Cloned into every thread and task that has something to say.
 #[derive(Clone)]
-pub struct Output(Arc<Mutex<dyn Write + Send>>);
+pub(super) struct Output(Arc<Mutex<io::Stdout>>);
 
 impl Output {
     /// The standard output of this process.
-    #[must_use]
-    pub fn stdout() -> Self {
-        Self::new(io::stdout())
-    }
-
-    /// Any other place.
-    pub fn new(writer: impl Write + Send + 'static) -> Self {
-        Self(Arc::new(Mutex::new(writer)))
+    pub(super) fn stdout() -> Self {
+        Self(Arc::new(Mutex::new(io::stdout())))
     }
 
     /// Says it. If nobody listens any more the process ends: there is nobody left to work for.
-    pub fn say(&self, event: &Event<'_>) {
+    pub(super) fn say(&self, event: &Event<'_>) {
         let mut line = serde_json::to_vec(event).expect("an event is numbers and strings");
         line.push(b'\n');
         let mut writer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -144,7 +99,7 @@ impl Output {
     }
 
     /// Says that something failed.
-    pub fn error(&self, err: impl AsRef<str>) {
+    pub(super) fn error(&self, err: impl AsRef<str>) {
         self.say(&Event::Error { err: err.as_ref() });
     }
 }

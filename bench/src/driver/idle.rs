@@ -8,7 +8,7 @@ use super::args::Args;
 use super::event::{Event, Output};
 use super::input::Input;
 use crate::clock;
-use crate::rig::AT_A_TIME;
+use crate::environment::AT_A_TIME;
 
 /// Runs the verb until a line comes or the input ends.
 pub(super) async fn run(

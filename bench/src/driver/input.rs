@@ -13,12 +13,11 @@ use super::args::seconds;
 ///
 /// A plain thread reads them: a blocking read must not hold up the runtime, nor its shutdown.
 #[derive(Debug)]
-pub struct Input(UnboundedReceiver<String>);
+pub(super) struct Input(UnboundedReceiver<String>);
 
 impl Input {
     /// Reads the standard input of this process.
-    #[must_use]
-    pub fn stdin() -> Self {
+    pub(super) fn stdin() -> Self {
         let (sender, receiver) = unbounded_channel();
         thread::spawn(move || {
             let mut stdin = io::stdin().lock();
@@ -39,12 +38,12 @@ impl Input {
     ///
     /// # Cancel safety
     /// Cancel safe: no line is lost.
-    pub async fn line(&mut self) -> Option<String> {
+    pub(super) async fn line(&mut self) -> Option<String> {
         self.0.recv().await
     }
 
     /// Waits for the end of the input — for ever if that is `/dev/null`, whose end nobody wrote.
-    pub async fn end(&mut self) {
+    pub(super) async fn end(&mut self) {
         while self.line().await.is_some() {}
         if std::fs::read_link("/proc/self/fd/0").is_ok_and(|path| path.as_os_str() == "/dev/null") {
             std::future::pending::<()>().await;
@@ -54,7 +53,7 @@ impl Input {
 
 /// A command to a candidate.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Command {
+pub(super) enum Command {
     /// Enter the election with this value.
     Campaign(String),
     /// Resign.
@@ -80,10 +79,7 @@ pub enum Command {
 
 impl Command {
     /// Reads a command.
-    ///
-    /// # Errors
-    /// When it is none, with what is wrong with it.
-    pub fn parse(line: &str) -> Result<Self> {
+    pub(super) fn parse(line: &str) -> Result<Self> {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         let numbers = || rest.split_whitespace().map(|number| number.parse::<f64>().ok()).collect::<Vec<_>>();
         Ok(match word {

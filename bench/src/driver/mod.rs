@@ -25,9 +25,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use election::Coordinator;
 
-pub use args::{Args, Backend, Verb};
-pub use event::{Event, Output};
-pub use input::{Command, Input};
+pub use args::{Args, Verb};
+use event::Output;
+use input::Input;
 
 /// Does what the command line says; a failure is an `error` event and a failing exit code.
 pub async fn run(args: Args) -> ExitCode {

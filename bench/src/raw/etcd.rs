@@ -30,9 +30,6 @@ pub(super) struct RawEtcd {
 
 impl RawEtcd {
     /// Connects.
-    ///
-    /// # Errors
-    /// When etcd does not answer.
     pub(super) async fn connect(server: &str) -> Result<Self> {
         let writer = Client::connect([server], None).await?;
         let lease = writer.lease_client().grant(LEASE_SECONDS, None).await?.id();

@@ -19,9 +19,6 @@ pub(super) struct RawZk {
 
 impl RawZk {
     /// Connects.
-    ///
-    /// # Errors
-    /// When ZooKeeper does not answer.
     pub(super) async fn connect(server: &str) -> Result<Self> {
         let raw = Self { writer: Client::connect(server).await?, watcher: Client::connect(server).await? };
         raw.writer.mkdir("/raw", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bench::clock;
-use bench::rig::{Backend, Rig, Setting};
-use bench::worker::Worker;
+use bench::environment::{Environment, Setting, is_here};
+use bench::process::Driver;
 use serde_json::Value;
+use testkit::Backend;
 
 /// Long enough to have a place in the queue, and for a wrong winner to show itself.
 const A_WHILE: Duration = Duration::from_millis(500);
@@ -20,13 +21,13 @@ const TTL: Duration = Duration::from_secs(4);
 const PRESENT: &str = env!("CARGO_BIN_EXE_driver");
 
 /// Servers, and the drivers of both builds; `None` where something is missing: see [`testkit::need`].
-async fn start(backend: Backend, servers: usize) -> Result<Option<(Rig, [&'static Path; 2])>> {
-    if !backend.is_here() {
+async fn start(backend: Backend, servers: usize) -> Result<Option<(Environment, [&'static Path; 2])>> {
+    if !is_here(backend) {
         return Ok(None);
     }
     let Some(earlier) = earlier::driver() else { return Ok(None) };
-    let rig = Rig::start(Setting { servers, ..Setting::single(backend) }, PRESENT.as_ref()).await?;
-    Ok(Some((rig, [earlier, PRESENT.as_ref()])))
+    let environment = Environment::start(Setting::new(backend, servers), PRESENT.as_ref()).await?;
+    Ok(Some((environment, [earlier, PRESENT.as_ref()])))
 }
 
 fn number(event: &Value, field: &str) -> u64 {
@@ -34,31 +35,31 @@ fn number(event: &Value, field: &str) -> u64 {
 }
 
 /// A candidate of one build, and an observer of the same.
-struct Contender {
+struct Build {
     value: &'static str,
-    candidate: Worker,
-    observer: Worker,
+    candidate: Driver,
+    observer: Driver,
 }
 
-impl Contender {
-    async fn start(rig: &Rig, driver: &Path, value: &'static str) -> Result<Self> {
-        let mut args = rig.candidate(0, "e");
+impl Build {
+    async fn start(environment: &Environment, driver: &Path, value: &'static str) -> Result<Self> {
+        let mut args = environment.candidate(0, "e");
         let ttl = args.iter().position(|arg| arg == "--ttl-ms").context("no TTL")?;
         args[ttl + 1] = TTL.as_millis().to_string();
         // A client of a Raft group, and no member.
         if let Some(at) = args.iter().position(|arg| arg == "--data-dir") {
             args.drain(at..at + 2);
         }
-        let candidate = Worker::start(driver, &args)?;
+        let candidate = Driver::start(driver, &args)?;
         args.extend(["--observers", "1"].map(str::to_owned));
-        let mut contender = Self { value, candidate, observer: Worker::start(driver, &args)? };
-        contender.candidate.event("ready").await?;
-        contender.observer.event("ready").await?;
-        Ok(contender)
+        let mut build = Self { value, candidate, observer: Driver::start(driver, &args)? };
+        build.candidate.event("ready").await?;
+        build.observer.event("ready").await?;
+        Ok(build)
     }
 
     async fn campaign(&mut self) -> Result<()> {
-        self.candidate.tell(&format!("campaign {}", self.value))?;
+        self.candidate.send(&format!("campaign {}", self.value))?;
         tokio::time::sleep(A_WHILE).await;
         Ok(())
     }
@@ -79,20 +80,20 @@ impl Contender {
 
     /// Hands over to the other one, which waits.
     async fn resign_to(&mut self, other: &mut Self, last: &mut u64) -> Result<()> {
-        self.candidate.tell("check")?;
+        self.candidate.send("check")?;
         ensure!(self.candidate.event("check").await?["ok"] == true, "{} has lost its leadership", self.value);
-        self.candidate.tell("resign")?;
+        self.candidate.send("resign")?;
         let resigned = number(&self.candidate.event("resigned").await?, "t0");
         other.leads(self, resigned, last).await
     }
 }
 
 /// Each build leads while the other one waits, resigns, and is killed.
-async fn contend(rig: &Rig, drivers: [&Path; 2]) -> Result<()> {
+async fn contend(environment: &Environment, drivers: [&Path; 2]) -> Result<()> {
     let mut last = 0;
     for [a, b] in [drivers, [drivers[1], drivers[0]]] {
-        let mut a = Contender::start(rig, a, "a").await?;
-        let mut b = Contender::start(rig, b, "b").await?;
+        let mut a = Build::start(environment, a, "a").await?;
+        let mut b = Build::start(environment, b, "b").await?;
         a.campaign().await?;
         a.leads(&mut b, 0, &mut last).await?;
         b.campaign().await?;
@@ -101,48 +102,48 @@ async fn contend(rig: &Rig, drivers: [&Path; 2]) -> Result<()> {
         let killed = clock::now_ns();
         b.candidate.kill()?;
         a.leads(&mut b, killed, &mut last).await?;
-        a.candidate.end()?;
+        a.candidate.end().await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_builds_contend_on_etcd() -> Result<()> {
-    let Some((rig, drivers)) = start(Backend::Etcd, 1).await? else { return Ok(()) };
-    contend(&rig, drivers).await
+    let Some((environment, drivers)) = start(Backend::Etcd, 1).await? else { return Ok(()) };
+    contend(&environment, drivers).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_builds_contend_on_zookeeper() -> Result<()> {
-    let Some((rig, drivers)) = start(Backend::Zk, 1).await? else { return Ok(()) };
-    contend(&rig, drivers).await
+    let Some((environment, drivers)) = start(Backend::Zk, 1).await? else { return Ok(()) };
+    contend(&environment, drivers).await
 }
 
 /// Member by member, while clients of both builds hand the leadership to and fro.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_raft_group_is_upgraded_while_elections_go_on() -> Result<()> {
-    let Some((rig, [earlier, present])) = start(Backend::Raft, 3).await? else { return Ok(()) };
-    let member = |driver: &Path, i| Worker::start(driver, &rig.candidate(i, "members"));
+    let Some((environment, [earlier, present])) = start(Backend::Raft, 3).await? else { return Ok(()) };
+    let member = |driver: &Path, i| Driver::start(driver, &environment.candidate(i, "members"));
     let mut members = (0..3).map(|i| member(earlier, i)).collect::<Result<Vec<_>>>()?;
     for member in &mut members {
         member.event("ready").await?;
     }
-    contend(&rig, [earlier, present]).await?;
+    contend(&environment, [earlier, present]).await?;
 
     let mut last = 0;
-    let mut leader = Contender::start(&rig, earlier, "earlier").await?;
-    let mut next = Contender::start(&rig, present, "present").await?;
+    let mut leader = Build::start(&environment, earlier, "earlier").await?;
+    let mut next = Build::start(&environment, present, "present").await?;
     leader.campaign().await?;
     leader.leads(&mut next, 0, &mut last).await?;
     for i in 0..members.len() {
         next.campaign().await?;
-        members.remove(i).end()?;
+        members.remove(i).end().await?;
         members.insert(i, member(present, i)?);
         members[i].event("ready").await?;
         leader.resign_to(&mut next, &mut last).await?;
         std::mem::swap(&mut leader, &mut next);
     }
-    leader.candidate.end()?;
+    leader.candidate.end().await?;
     drop(next);
-    contend(&rig, [earlier, present]).await
+    contend(&environment, [earlier, present]).await
 }

@@ -19,7 +19,7 @@ use crate::token::FencingToken;
 /// `check_token`. If that fails, roll back.
 ///
 /// # In Postgres
-/// It works at any isolation level (`testkit/tests/servers/postgres.rs`). The fence's row stays locked until the transaction ends, so a
+/// It works at any isolation level (`verification/testkit/tests/servers/postgres.rs`). The fence's row stays locked until the transaction ends, so a
 /// successor waits for a write that is under way. A leader that is paused or cut off within its transaction keeps that lock, by
 /// default for hours: on the leaders' connections, set `idle_in_transaction_session_timeout` to about a session's lifetime.
 /// Above READ COMMITTED the successor may get a serialization failure ([`Kind::Timeout`]), and has to repeat its transaction.

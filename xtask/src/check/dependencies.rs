@@ -23,15 +23,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("sim", &["election-core", "election-raft", "history"]),
     (
         "bench",
-        &[
-            "election",
-            "election-core",
-            "election-etcd",
-            "election-zookeeper",
-            "election-raft",
-            "history",
-            "testkit",
-        ],
+        &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "testkit"],
     ),
     ("examples", &["election", "election-core"]),
     ("xtask", &[]),
@@ -69,9 +61,6 @@ const TREES: &[(&str, &[&str], &str, &[&str])] = &[
     ("xtask", &[], "normal,build", &["election-core", "prost-build"]),
 ];
 
-/// # Errors
-///
-/// With every violation, one per line.
 pub(super) fn check() -> Result<()> {
     let mut violations = Vec::new();
     for package in metadata::packages()? {

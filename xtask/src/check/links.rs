@@ -10,9 +10,6 @@ use crate::run::Run;
 /// A function whose name has so many words is a test.
 const WORDS_OF_A_TEST: usize = 6;
 
-/// # Errors
-///
-/// With every link that leads nowhere, and every test that does not exist.
 pub(super) fn check() -> Result<()> {
     let files =
         Run::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]).output()?;

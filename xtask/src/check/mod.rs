@@ -38,10 +38,6 @@ fn lock_file() -> Result<()> {
 }
 
 /// Licences, bans and sources of all dependencies. Advisories would have to be fetched; CI may be offline.
-///
-/// # Errors
-///
-/// When cargo-deny objects, or cannot be installed.
 pub(crate) fn deny() -> Result<()> {
     if on_path("cargo-deny").is_none() && !Run::cargo().args(["deny", "--version"]).try_quietly() {
         // Not optimised: it is built once for one run of a second.

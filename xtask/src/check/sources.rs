@@ -16,9 +16,6 @@ const FOREIGN: &[&str] = &["etcd_client", "zookeeper_client", "openraft", "tonic
 /// Beginnings of paths that exist on one machine only. In two parts, because this file is checked too.
 const MACHINE_PATHS: &[(&str, &str)] = &[("/ho", "me/"), ("/ro", "ot/"), ("/Us", "ers/"), ("/wo", "rk/")];
 
-/// # Errors
-///
-/// With every violation, one per line.
 pub(super) fn check() -> Result<()> {
     let mut violations = Vec::new();
     let files =

@@ -17,10 +17,6 @@ const LOCK_TIMEOUT: &str = "DPkg::Lock::Timeout=300";
 pub(super) const DEBIAN_KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// Installs packages, as root or through sudo.
-///
-/// # Errors
-///
-/// When there is no apt-get, no right to use it (the message is the command to run), or the installation fails.
 pub(super) fn install(packages: &[&str]) -> Result<()> {
     if on_path("apt-get").is_none() {
         bail!("there is no apt-get here; install what these Debian packages hold: {}", packages.join(" "));
@@ -46,10 +42,6 @@ pub(super) fn install(packages: &[&str]) -> Result<()> {
 
 /// Unpacks packages of that Debian release into a new folder, without what they depend on, and returns their versions. The
 /// lists and the packages are kept apart from the machine's own, so nothing there changes.
-///
-/// # Errors
-///
-/// When there is no apt-get, the archive cannot be reached or verified, or lacks a package.
 pub(super) fn unpack(packages: &[&str], release: &str, folder: &Path) -> Result<Vec<String>> {
     ensure!(on_path("apt-get").is_some(), "there is no apt-get here");
     let _ = fs::remove_dir_all(folder);

@@ -35,10 +35,6 @@ impl Provided {
 }
 
 /// Installs what is missing of `needs`.
-///
-/// # Errors
-///
-/// When something stays missing; the message says what, and the command that installs it.
 pub(crate) fn provide(needs: &[Need]) -> Result<Provided> {
     let mut missing = absent(needs);
     if !missing.is_empty() {
@@ -64,10 +60,6 @@ pub(crate) fn provide(needs: &[Need]) -> Result<Provided> {
 }
 
 /// Installs what is missing of `needs`; where that is not possible, says so and goes on without, but not in CI.
-///
-/// # Errors
-///
-/// As [`provide`] in CI, elsewhere as [`accept`].
 pub(crate) fn provide_if_possible(needs: &[Need]) -> Result<Provided> {
     match provide(needs) {
         Err(error) if !is_ci() => {
@@ -80,10 +72,6 @@ pub(crate) fn provide_if_possible(needs: &[Need]) -> Result<Provided> {
 
 /// What the machine has, without installing anything: only protoc is replaced when it is missing, because nothing
 /// builds without it.
-///
-/// # Errors
-///
-/// When protoc can be found nowhere.
 pub(crate) fn accept(needs: &[Need]) -> Result<Provided> {
     let missing = absent(needs);
     if !missing.is_empty() {

@@ -61,10 +61,6 @@ pub(super) fn has_pip() -> bool {
 }
 
 /// Gets them; root's rights are not needed.
-///
-/// # Errors
-///
-/// When Debian's archive or PyPI cannot be reached.
 pub(super) fn unpack() -> Result<()> {
     let folder = PathBuf::from(FOLDER);
     let mut versions = apt::unpack(PACKAGES, RELEASE, &folder)?;

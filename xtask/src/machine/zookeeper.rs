@@ -22,10 +22,6 @@ pub(super) fn is_here() -> bool {
 }
 
 /// Gets it; root's rights are not needed.
-///
-/// # Errors
-///
-/// When Debian's archive cannot be used; the message says what to do by hand.
 pub(super) fn unpack() -> Result<()> {
     get().with_context(|| {
         format!(

@@ -1,212 +1,118 @@
-//! The charts: bars from zero, one per subject, each with its name and its number beside it.
-//!
-//! They are told apart by words and hatching; colour only helps. A row is HTML around an SVG whose lengths are parts of
-//! its width, so that text keeps its size on a phone.
+//! One chart: a bar for each figure, with the range of its samples, its raw limit and its goal.
 
-use maud::{Markup, html};
+use std::error::Error;
 
-use super::{
-    figure::{Figure, Goal},
-    load::Measured,
-    question::{BYTES_GOAL, Panel, Question, Reading},
-    subject::{Backend, Subject},
-    unit::{GAP, Unit, ticks},
-};
+use plotters::{coord::ranged1d::SegmentValue, prelude::*, style::text_anchor::*};
 
-/// A row to draw.
-struct Bar {
-    subject: Subject,
-    /// What else distinguishes it: `TTL 2 s`.
-    note: String,
-    reading: Reading,
-    raw: Option<f64>,
-    goal: Option<f64>,
+use super::figure::{Figure, Measure, show};
+
+/// Colours that `style.css` has variables for: the page follows the reader's light or dark scheme.
+const VARIABLES: [(RGBColor, &str); 7] = [
+    (TEXT, "text"),
+    (GRID, "rule"),
+    (RGBColor(3, 3, 3), "etcd"),
+    (RGBColor(4, 4, 4), "zk"),
+    (RGBColor(5, 5, 5), "raft"),
+    (OTHER, "other"),
+    (RGBColor(7, 7, 7), "soft"),
+];
+const TEXT: RGBColor = RGBColor(1, 1, 1);
+const GRID: RGBColor = RGBColor(2, 2, 2);
+const OTHER: RGBColor = RGBColor(6, 6, 6);
+
+/// As SVG. `widest` are figures that it shares its axis with.
+pub(super) fn draw(title: &str, measure: Measure, figures: &[&Figure], widest: &[&Figure]) -> String {
+    if figures.is_empty() {
+        return format!("<p class=\"missing\">Not measured: {title}.</p>");
+    }
+    let mut svg = String::new();
+    let end = largest(measure, if widest.is_empty() { figures } else { widest });
+    bars(&mut svg, title, measure, figures, end).expect("a string can be written to");
+    VARIABLES.iter().fold(svg, |svg, (RGBColor(r, g, b), name)| {
+        svg.replace(&format!("#{r:02X}{g:02X}{b:02X}"), &format!("var(--{name})"))
+    })
 }
 
-/// The fills of the bars. Once per page.
-pub(crate) fn fills() -> Markup {
-    html! {
-        svg width="0" height="0" aria-hidden="true" style="position:absolute" {
-            defs {
-                pattern id="fill-zk" width="7" height="7" patternUnits="userSpaceOnUse" patternTransform="rotate(45)" {
-                    rect width="7" height="7" class="soft zk" {}
-                    rect width="3" height="7" class="ink zk" {}
-                }
-                pattern id="fill-raft" width="6" height="6" patternUnits="userSpaceOnUse" {
-                    rect width="6" height="6" class="soft raft" {}
-                    circle cx="3" cy="3" r="1.7" class="ink raft" {}
-                }
-            }
-        }
+/// The end of the axis: one slow sample, or a raw limit far away, must not squeeze all bars.
+fn largest(measure: Measure, figures: &[&Figure]) -> f64 {
+    let values = figures.iter().filter_map(|figure| figure.value(measure)).fold(0.0, f64::max);
+    let samples = figures.iter().filter_map(|figure| Some(figure.range(measure)?.1));
+    let raw = figures.iter().filter_map(|figure| raw(figure, measure));
+    samples.chain(raw).filter(|far| *far <= values * 1.4).fold(values, f64::max).max(f64::MIN_POSITIVE) * 1.03
+}
+
+fn raw(figure: &Figure, measure: Measure) -> Option<f64> {
+    match measure {
+        Measure::Time => figure.raw_ns,
+        Measure::Rate => Some(figure.elements * 1e9 / figure.raw_ns?),
+        _ => None,
     }
 }
 
-/// The charts of a question.
-pub(crate) fn panels(question: &Question, measured: &Measured) -> Markup {
-    let charts = question.panels.iter().map(|panel| (panel, bars(panel, question, measured)));
-    let charts: Vec<_> = charts.filter(|(_, bars)| !bars.is_empty()).collect();
-    let all = charts.iter().map(|(_, bars)| largest(bars)).fold(0.0, f64::max);
-    html! {
-        div.panels.one[charts.len() == 1] {
-            @for (panel, bars) in &charts {
-                (chart(panel, bars, if question.one_axis { all } else { largest(bars) }))
-            }
-        }
-    }
-}
-
-fn bars(panel: &Panel, question: &Question, measured: &Measured) -> Vec<Bar> {
-    let bar = |(figure, reading): (&Figure, Reading)| {
-        let raw = measured.raw_of(figure).and_then(|raw| Some((panel.measure)(&raw)?.value));
-        // A raw limit makes sense for what is compared with it only.
-        let is_main = matches!(panel.unit, Unit::Time | Unit::PerSecond) && reading.range.is_some();
-        let goal = match figure.side.goal {
-            Goal::WithinMs(goal) | Goal::EachWithinMs(goal) if is_main => Some(goal * 1e6),
-            _ if panel.unit == Unit::Bytes => Some(BYTES_GOAL),
-            _ => None,
+fn bars<'a>(
+    svg: &'a mut String,
+    title: &str,
+    measure: Measure,
+    figures: &[&Figure],
+    end: f64,
+) -> Result<(), Box<dyn Error + 'a>> {
+    let count = figures.len();
+    // Inclusive; and the library cannot draw an axis of one bar.
+    let last = count.max(2) - 1;
+    let root = SVGBackend::with_string(svg, (700, 64 + 30 * u32::try_from(count)?)).into_drawing_area();
+    let font = |size: u32| ("sans-serif", size).into_font().color(&TEXT);
+    let mut chart = ChartBuilder::on(&root)
+        .caption(title, font(17))
+        .margin_right(86)
+        .set_label_area_size(LabelAreaPosition::Left, 250)
+        .set_label_area_size(LabelAreaPosition::Bottom, 26)
+        .build_cartesian_2d(0.0..end, (0..last).into_segmented())?;
+    // The first figure is at the top, where the axis ends.
+    let name = |at: &SegmentValue<usize>| match at {
+        SegmentValue::CenterOf(i) if *i < count => label(figures[count - 1 - i]),
+        _ => String::new(),
+    };
+    let mesh = &mut chart.configure_mesh();
+    mesh.disable_y_mesh().light_line_style(TRANSPARENT).bold_line_style(GRID).axis_style(GRID);
+    mesh.x_labels(4).y_labels(count + 1).label_style(font(13));
+    mesh.x_label_formatter(&|value| show(measure, *value)).y_label_formatter(&name).draw()?;
+    for (i, figure) in figures.iter().rev().enumerate() {
+        let value = figure.value(measure).unwrap_or_default();
+        let (top, middle, bottom) = (
+            || if i == last { SegmentValue::Last } else { SegmentValue::Exact(i + 1) },
+            || SegmentValue::CenterOf(i),
+            || SegmentValue::Exact(i),
+        );
+        let colour =
+            VARIABLES.iter().find(|(_, name)| *name == figure.backend()).map_or(OTHER, |(colour, _)| *colour);
+        let mut bar = Rectangle::new([(0.0, top()), (value, bottom())], colour.mix(0.55).filled());
+        bar.set_margin(6, 6, 0, 0);
+        chart.draw_series([bar])?;
+        let line = |ends: [(f64, SegmentValue<usize>); 2], width: u32| {
+            PathElement::new(ends.map(|(x, y)| (x.min(end), y)), TEXT.stroke_width(width))
         };
-        let note = figure.side.case.strip_prefix(panel.case).unwrap_or_default();
-        let note = ttl(note.trim_start_matches([',', ' ']));
-        Bar { subject: figure.subject.clone(), note, reading, raw: raw.filter(|_| is_main), goal }
-    };
-    // The zero line would dwarf all others; it is in the table.
-    panel
-        .readings(measured, question.bench)
-        .filter(|(f, _)| f.subject.backend != Backend::Memory)
-        .map(bar)
-        .collect()
-}
-
-/// `ttl 2000 ms` as `TTL 2 s`.
-pub(crate) fn ttl(note: &str) -> String {
-    let millis = note.strip_prefix("ttl ").and_then(|rest| rest.strip_suffix(" ms")?.parse::<u64>().ok());
-    match millis {
-        Some(ms) if ms % 1000 == 0 => format!("TTL{GAP}{}{GAP}s", ms / 1000),
-        Some(ms) => format!("TTL{GAP}{ms}{GAP}ms"),
-        None => note.to_owned(),
-    }
-}
-
-/// The furthest that is drawn of these bars. A sample far out, or a raw limit far away, must not squeeze all the bars:
-/// the line leaves the chart then, the limit becomes an arrow at its edge.
-fn largest(bars: &[Bar]) -> f64 {
-    let values = bars.iter().map(|bar| bar.reading.value).fold(0.0, f64::max);
-    let samples = bars.iter().filter_map(|bar| Some(bar.reading.range?.1));
-    let limits = bars.iter().filter_map(|bar| bar.raw);
-    samples.chain(limits).filter(|far| *far <= values * 1.4).fold(values, f64::max)
-}
-
-fn chart(panel: &Panel, bars: &[Bar], largest: f64) -> Markup {
-    let ticks = ticks(largest);
-    let end = ticks.last().copied().unwrap_or(1.0);
-    let percent = |value: f64| (value / end * 100.0).min(100.0);
-    html! {
-        figure.panel {
-            figcaption { (panel.title) }
-            @for bar in bars {
-                div.row {
-                    div.name { b { (bar.subject.backend.name()) } " " span { (detail(bar)) } }
-                    (plot(bar, panel.unit, &ticks, percent))
-                    div.value { (panel.unit.show(bar.reading.value)) }
-                }
-            }
-            div.row.axis aria-hidden="true" {
-                div.name {}
-                div.ticks {
-                    @for (i, tick) in ticks.iter().enumerate() {
-                        span.first[i == 0].last[i + 1 == ticks.len()] style=(format!("left:{:.2}%", percent(*tick))) {
-                            // Five are too many for a narrow chart.
-                            @if ticks.len() < 5 || i % 2 == 0 { (short(panel.unit, *tick)) }
-                        }
-                    }
-                }
-                div.value {}
-            }
+        let range = figure.range(measure).map(|(low, high)| line([(low, middle()), (high, middle())], 1));
+        let raw = raw(figure, measure).map(|raw| line([(raw, top()), (raw, bottom())], 3));
+        chart.draw_series(range.into_iter().chain(raw))?;
+        let goal = figure
+            .goal
+            .as_ref()
+            .and_then(|goal| goal.at)
+            .filter(|goal| measure == Measure::Time && *goal < end);
+        if let Some(goal) = goal {
+            let ends = [(goal, top()), (goal, bottom())];
+            chart.draw_series(DashedLineSeries::new(ends, 4, 3, TEXT.stroke_width(2)))?;
         }
+        let (_, y) = chart.backend_coord(&(value, middle()));
+        let style = font(14).pos(Pos::new(HPos::Left, VPos::Center));
+        root.draw(&Text::new(show(measure, value), (622, y), style))?;
     }
+    root.present()?;
+    Ok(())
 }
 
-fn detail(bar: &Bar) -> String {
-    let parts = [bar.subject.detail(), bar.note.clone()];
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
-}
-
-fn plot(bar: &Bar, unit: Unit, ticks: &[f64], percent: impl Fn(f64) -> f64) -> Markup {
-    let at = |value: f64| format!("{:.2}%", percent(value));
-    let label = describe(bar, unit);
-    html! {
-        svg.plot role="img" aria-label=(label) {
-            title { (label) }
-            @for tick in ticks { line.grid x1=(at(*tick)) x2=(at(*tick)) y1="0" y2="100%" {} }
-            rect.bar.(bar.subject.backend.class()) x="0" y="20%" width=(at(bar.reading.value)) height="60%" {}
-            @if let Some((low, high)) = bar.reading.range {
-                line.range x1=(at(low)) x2=(at(high)) y1="50%" y2="50%" {}
-                line.range x1=(at(low)) x2=(at(low)) y1="35%" y2="65%" {}
-                @if percent(high) < 100.0 { line.range x1=(at(high)) x2=(at(high)) y1="35%" y2="65%" {} }
-            }
-            @if let Some(raw) = bar.raw {
-                @if raw > ticks.last().copied().unwrap_or(raw) {
-                    svg x="100%" y="50%" overflow="visible" { path.beyond d="M-8 -6 L2 0 L-8 6 Z" {} }
-                } @else {
-                    line.raw x1=(at(raw)) x2=(at(raw)) y1="4%" y2="96%" {}
-                }
-            }
-            @if let Some(goal) = bar.goal.filter(|goal| percent(*goal) < 100.0) {
-                line.goal x1=(at(goal)) x2=(at(goal)) y1="4%" y2="96%" {}
-            }
-        }
-    }
-}
-
-/// For those who do not see the bar.
-fn describe(bar: &Bar, unit: Unit) -> String {
-    let mut text = format!("{}: {}", bar.subject.title(), unit.show(bar.reading.value));
-    if let Some((low, high)) = bar.reading.range {
-        text += &format!(", samples from {} to {}", unit.show(low), unit.show(high));
-    }
-    if let Some(raw) = bar.raw {
-        text += &format!(", raw limit {}", unit.show(raw));
-    }
-    if let Some(goal) = bar.goal {
-        text += &format!(", goal {}", unit.show(goal));
-    }
-    text
-}
-
-/// A tick, without digits that say nothing.
-fn short(unit: Unit, value: f64) -> String {
-    let text = if value == 0.0 { "0".to_owned() } else { unit.show(value) };
-    let (number, rest) = match text.find([GAP, '/']) {
-        Some(at) => text.split_at(at),
-        None => (text.as_str(), ""),
-    };
-    let number =
-        if number.contains('.') { number.trim_end_matches('0').trim_end_matches('.') } else { number };
-    match (unit, number.strip_suffix(",000")) {
-        (Unit::PerSecond, Some(thousands)) if thousands.len() > 1 => format!("{thousands}k"),
-        (Unit::PerSecond, _) => number.to_owned(),
-        _ => format!("{number}{rest}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ticks_are_short() {
-        assert_eq!(short(Unit::Time, 2e9), "2\u{a0}s");
-        assert_eq!(short(Unit::Time, 2.5e6), "2.5\u{a0}ms");
-        assert_eq!(short(Unit::Time, 0.0), "0");
-        assert_eq!(short(Unit::PerSecond, 10_000.0), "10k");
-        assert_eq!(short(Unit::PerSecond, 2_000.0), "2,000");
-        assert_eq!(short(Unit::Count, 1.0), "1");
-    }
-
-    #[test]
-    fn a_ttl_is_in_the_unit_that_fits() {
-        assert_eq!(ttl("ttl 2000 ms"), "TTL\u{a0}2\u{a0}s");
-        assert_eq!(ttl("ttl 350 ms"), "TTL\u{a0}350\u{a0}ms");
-        assert_eq!(ttl(""), "");
-    }
+/// The subject, and what its case adds to that of the chart: `etcd, 3 servers, ttl 2 s`.
+fn label(figure: &Figure) -> String {
+    let ttl = figure.case.split_once(", ").map(|(_, ttl)| format!(", {ttl}"));
+    figure.title() + &ttl.unwrap_or_default()
 }

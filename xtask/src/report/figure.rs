@@ -1,164 +1,276 @@
-//! [`Figure`]: one thing that was measured, and everything that is known about it.
+//! [`Figure`]: one thing that was measured, as `bench/src/suite/record.rs` writes it to `figure.json`.
 
+use std::{fmt, fs, path::Path, str::FromStr};
+
+use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use super::subject::Subject;
+/// The backends to choose from, and what a reader calls them.
+pub(super) const BACKENDS: [(&str, &str); 3] = [("etcd", "etcd"), ("zk", "ZooKeeper"), ("raft", "Raft")];
 
-/// As read from criterion's files and ours.
-#[derive(Debug, Clone)]
-pub(crate) struct Figure {
-    /// The sample means, in nanoseconds per iteration, ascending. Never empty.
-    pub(crate) samples: Vec<f64>,
-    /// Their median, as criterion has it.
-    pub(crate) median: f64,
-    /// How many iterations they are means of, all together.
-    pub(crate) iterations: f64,
-    pub(crate) subject: Subject,
-    pub(crate) side: Side,
-}
-
-/// `figure.json`, which the bench has written beside criterion's files.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Side {
-    pub(crate) bench: String,
-    pub(crate) subject: String,
-    pub(crate) case: String,
+pub(super) struct Figure {
+    pub(super) bench: String,
+    /// The backend and its servers, as `zk-fast-3`, or what it is compared with.
+    pub(super) subject: String,
+    pub(super) case: String,
     /// How many elections one iteration serves.
-    pub(crate) elements: f64,
-    pub(crate) goal: Goal,
-    /// The subject of its raw limit.
-    pub(crate) raw: Option<String>,
-    /// The subject of what else it is compared with: another implementation, or the bare requests of ours.
-    pub(crate) rival: Option<String>,
-    /// Its time over the raw limit's, the median of samples taken by turns.
-    pub(crate) times_raw: Option<f64>,
-    /// The same with the other implementation's.
-    pub(crate) times_rival: Option<f64>,
-    /// What the raw limit took in those samples, in nanoseconds per iteration.
-    pub(crate) raw_ns: Option<f64>,
-    /// What the other implementation took in each of them.
+    pub(super) elements: f64,
+    /// Nanoseconds per iteration.
+    pub(super) median: f64,
+    pub(super) fastest: f64,
+    pub(super) slowest: f64,
+    pub(super) samples: usize,
+    pub(super) iterations: f64,
+    /// Single operations, where they were timed.
     #[serde(default)]
-    pub(crate) rival_ns: Vec<f64>,
-    /// The slowest operations, where single ones were timed.
-    pub(crate) slowest: Option<Slowest>,
-    pub(crate) quick: bool,
-    pub(crate) cost: Option<Cost>,
-    pub(crate) servers: Option<Servers>,
-    /// When it was done, in seconds since 1970.
-    pub(crate) ended: u64,
-    pub(crate) context: Context,
+    pub(super) operations: usize,
+    pub(super) p99_ns: Option<f64>,
+    /// The raw limit, sampled by turns with this; and this figure's time over it.
+    pub(super) raw_ns: Option<f64>,
+    pub(super) times_raw: Option<f64>,
+    /// The same with another implementation.
+    pub(super) competitor: Option<String>,
+    pub(super) times_competitor: Option<f64>,
+    pub(super) goal: Option<Goal>,
+    pub(super) quick: bool,
+    pub(super) cost: Option<Cost>,
+    pub(super) servers: Option<Servers>,
+    /// Seconds since 1970.
+    pub(super) ended: u64,
+    pub(super) context: Machine,
 }
 
-/// What it should be.
-#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Goal {
-    AtLeastOfRawRate(f64),
-    AtLeastOfRivalsRate(f64),
-    AtMostOfRawTime(f64),
-    WithinMs(f64),
-    EachWithinMs(f64),
-    None,
-    RawLimit,
-}
-
-/// What a mean hides.
-#[derive(Debug, Clone, Copy, Deserialize)]
-pub(crate) struct Slowest {
-    pub(crate) operations: f64,
-    pub(crate) p99_ns: f64,
-}
-
-/// What the operations cost.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Cost {
-    pub(crate) operations: f64,
-    pub(crate) requests: Option<f64>,
-    pub(crate) fsyncs: Option<f64>,
-    pub(crate) server_cpu_s: Option<f64>,
-    pub(crate) own_cpu_s: Option<f64>,
-    pub(crate) held: Option<Held>,
+pub(super) struct Goal {
+    pub(super) aim: String,
+    pub(super) measured: String,
+    /// A time that must not be exceeded, in nanoseconds.
+    pub(super) at: Option<f64>,
+    /// `None` if what it is compared with was not measured.
+    pub(super) reached: Option<bool>,
 }
 
-/// What holding elections costs.
+/// Totals of all operations.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Held {
-    pub(crate) elections: f64,
-    pub(crate) seconds: f64,
-    pub(crate) requests: Option<f64>,
-    pub(crate) fsyncs: Option<f64>,
-    pub(crate) server_cpu_s: Option<f64>,
-    pub(crate) own_cpu_s: Option<f64>,
-    pub(crate) bytes_each: f64,
-    pub(crate) tasks: f64,
-    pub(crate) threads: f64,
+pub(super) struct Cost {
+    pub(super) operations: f64,
+    pub(super) requests: Option<f64>,
+    pub(super) fsyncs: Option<f64>,
+    pub(super) server_cpu_s: Option<f64>,
+    pub(super) own_cpu_s: Option<f64>,
+    pub(super) held: Option<Held>,
 }
 
-/// What it was measured on.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-pub(crate) struct Servers {
-    pub(crate) software: String,
-    pub(crate) count: u64,
-    pub(crate) flags: String,
-    pub(crate) settings: String,
-}
-
-/// Where and when.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Context {
-    pub(crate) started: u64,
-    pub(crate) commit: Option<String>,
-    pub(crate) processor: String,
-    pub(crate) cores: u64,
-    pub(crate) kernel: String,
+pub(super) struct Held {
+    pub(super) seconds: f64,
+    pub(super) requests: Option<f64>,
+    pub(super) server_cpu_s: Option<f64>,
+    pub(super) own_cpu_s: Option<f64>,
+    pub(super) bytes_each: f64,
+    pub(super) tasks: f64,
+    pub(super) threads: f64,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Servers {
+    pub(super) software: String,
+    pub(super) count: u64,
+    pub(super) flags: String,
+    pub(super) settings: String,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Machine {
+    pub(super) started: u64,
+    pub(super) commit: Option<String>,
+    pub(super) processor: String,
+    pub(super) cores: u64,
+    pub(super) kernel: String,
     #[serde(default)]
-    pub(crate) software: Vec<String>,
-    pub(crate) busy: Option<f64>,
+    pub(super) software: Vec<String>,
+    pub(super) busy: Option<f64>,
+}
+
+/// What is taken from a figure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Measure {
+    Time,
+    P99,
+    Rate,
+    /// Per operation.
+    Requests,
+    Flushes,
+    Processor,
+    /// Per second while elections are held.
+    HeldRequests,
+    HeldProcessor,
+    /// Per held election.
+    HeldMemory,
+}
+
+impl FromStr for Measure {
+    type Err = minijinja::Error;
+
+    fn from_str(name: &str) -> Result<Self, minijinja::Error> {
+        let unknown =
+            |_| minijinja::Error::new(minijinja::ErrorKind::InvalidOperation, format!("no measure {name}"));
+        serde_json::from_value(name.into()).map_err(unknown)
+    }
 }
 
 impl Figure {
-    pub(crate) fn fastest(&self) -> f64 {
-        self.samples.first().copied().unwrap_or(self.median)
+    pub(super) fn value(&self, measure: Measure) -> Option<f64> {
+        let cost = self.cost.as_ref();
+        let each = |total: fn(&Cost) -> Option<f64>| Some(total(cost?)? / cost?.operations);
+        let held = |total: fn(&Held) -> Option<f64>| total(cost?.held.as_ref()?);
+        let value = match measure {
+            Measure::Time => Some(self.median),
+            Measure::P99 => self.p99_ns.filter(|_| self.operations >= 100),
+            Measure::Rate => Some(self.elements * 1e9 / self.median),
+            Measure::Requests => each(|cost| cost.requests),
+            Measure::Flushes => each(|cost| cost.fsyncs),
+            Measure::Processor => {
+                each(|cost| Some((cost.server_cpu_s.unwrap_or(0.0) + cost.own_cpu_s?) * 1e9))
+            }
+            // Embedded Raft counts the entries of its log, and a renewal writes none.
+            Measure::HeldRequests if self.backend() == "raft" => None,
+            Measure::HeldRequests => held(|held| Some(held.requests? / held.seconds)),
+            Measure::HeldProcessor => {
+                held(|held| Some((held.server_cpu_s.unwrap_or(0.0) + held.own_cpu_s?) / held.seconds * 1e9))
+            }
+            Measure::HeldMemory => held(|held| Some(held.bytes_each)),
+        };
+        // Other readers may have moved a counter: nothing, not less.
+        value.map(|value| value.max(0.0))
     }
 
-    pub(crate) fn slowest(&self) -> f64 {
-        self.samples.last().copied().unwrap_or(self.median)
-    }
-
-    pub(crate) fn is_raw(&self) -> bool {
-        self.side.goal == Goal::RawLimit
-    }
-
-    /// Elections, or handovers, per second.
-    pub(crate) fn rate(&self) -> f64 {
-        self.side.elements * 1e9 / self.median
-    }
-
-    /// How it compares with its raw limit: a part of the rate if the goal is one, else a multiple of the time.
-    pub(crate) fn ratio(&self) -> Option<f64> {
-        let times = self.side.times_raw?;
-        Some(if self.is_of_rate() { 1.0 / times } else { times })
-    }
-
-    /// Whether its goal is a rate, not a time.
-    pub(crate) fn is_of_rate(&self) -> bool {
-        matches!(self.side.goal, Goal::AtLeastOfRawRate(_) | Goal::AtLeastOfRivalsRate(_))
-    }
-
-    /// How many times the rate of another implementation it is.
-    pub(crate) fn times(&self) -> Option<f64> {
-        Some(1.0 / self.side.times_rival?)
-    }
-
-    /// Whether the goal is reached; `None` if there is none, or what it is compared with is missing.
-    pub(crate) fn is_met(&self) -> Option<bool> {
-        match self.side.goal {
-            Goal::AtLeastOfRivalsRate(goal) => Some(self.times()? >= goal),
-            Goal::AtLeastOfRawRate(goal) => Some(self.ratio()? >= goal),
-            Goal::AtMostOfRawTime(goal) => Some(self.ratio()? <= goal),
-            Goal::WithinMs(goal) => Some(self.median <= goal * 1e6),
-            Goal::EachWithinMs(goal) => Some(self.slowest() <= goal * 1e6),
-            Goal::None | Goal::RawLimit => None,
+    /// The fastest and the slowest sample, of what has samples.
+    pub(super) fn range(&self, measure: Measure) -> Option<(f64, f64)> {
+        match measure {
+            Measure::Time => Some((self.fastest, self.slowest)),
+            Measure::Rate => Some((self.elements * 1e9 / self.slowest, self.elements * 1e9 / self.fastest)),
+            _ => None,
         }
+    }
+
+    /// `crash` is the case of `crash, ttl 2 s`, too.
+    pub(super) fn is_case(&self, case: &str) -> bool {
+        self.case.strip_prefix(case).is_some_and(|rest| rest.is_empty() || rest.starts_with(','))
+    }
+
+    pub(super) fn backend(&self) -> &str {
+        let name = self.subject.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches('-');
+        name.trim_end_matches("-fast")
+    }
+
+    pub(super) fn is_tuned(&self) -> bool {
+        self.subject.contains("-fast-")
+    }
+
+    /// How many servers or members.
+    pub(super) fn size(&self) -> u32 {
+        self.subject.rsplit_once('-').and_then(|(_, count)| count.parse().ok()).unwrap_or(1)
+    }
+
+    /// `ZooKeeper, 3 servers, tuned`.
+    pub(super) fn title(&self) -> String {
+        let backend = self.backend();
+        let name = BACKENDS.iter().find(|(own, _)| *own == backend).map_or(backend, |(_, name)| name);
+        let what = if backend.ends_with("raft") { "member" } else { "server" };
+        match (self.size(), self.subject.ends_with(|c: char| c.is_ascii_digit())) {
+            (_, false) => name.to_owned(),
+            (n, _) => {
+                let plural = if n == 1 { "" } else { "s" };
+                format!("{name}, {n} {what}{plural}{}", if self.is_tuned() { ", tuned" } else { "" })
+            }
+        }
+    }
+
+    /// `0.97 × raw, 2.42 × hashicorp-raft-3`: of rates if those are what counts, else of times.
+    pub(super) fn compared(&self) -> String {
+        let is_rate = ["cycle", "many"].contains(&self.bench.as_str());
+        let ratio = |times: f64| short(if is_rate { 1.0 / times } else { times });
+        let raw = self.times_raw.map(|times| format!("{} × raw", ratio(times)));
+        let competitor = self.times_competitor.zip(self.competitor.as_ref());
+        let competitor = competitor.map(|(times, name)| format!("{} × {name}", ratio(times)));
+        raw.into_iter().chain(competitor).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl fmt::Display for Goal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = match self.reached {
+            Some(true) => "reached",
+            Some(false) => "missed",
+            None => "what it is compared with was not measured",
+        };
+        write!(f, "{}: {verdict}", self.aim)
+    }
+}
+
+/// Every figure below criterion's folder: etcd, ZooKeeper, Raft, then what they are compared with.
+pub(super) fn read(folder: &Path) -> Result<Vec<Figure>> {
+    let mut figures = Vec::new();
+    find(folder, &mut figures)?;
+    ensure!(
+        !figures.is_empty(),
+        "{} has no figure: run cargo bench -p bench --features etcd,zk,raft",
+        folder.display()
+    );
+    let order = |figure: &Figure| {
+        let backend = BACKENDS.iter().position(|(backend, _)| *backend == figure.backend());
+        (
+            backend.unwrap_or(BACKENDS.len()),
+            figure.is_tuned(),
+            figure.size(),
+            figure.case.parse::<u64>().unwrap_or(0),
+        )
+    };
+    figures.sort_by_key(order);
+    Ok(figures)
+}
+
+fn find(folder: &Path, figures: &mut Vec<Figure>) -> Result<()> {
+    let mut entries: Vec<_> =
+        fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    entries.sort();
+    for path in entries {
+        if path.is_dir() {
+            find(&path, figures)?;
+        } else if path.ends_with("figure.json") {
+            let figure = serde_json::from_slice(&fs::read(&path)?);
+            let damaged = || format!("{} is damaged or of another version: measure again", path.display());
+            figures.push(figure.with_context(damaged)?);
+        }
+    }
+    Ok(())
+}
+
+/// A number with its unit.
+pub(super) fn show(measure: Measure, value: f64) -> String {
+    match measure {
+        Measure::Time | Measure::P99 | Measure::Processor | Measure::HeldProcessor => {
+            let units = [(1e9, "s"), (1e6, "ms"), (1e3, "µs"), (1.0, "ns")];
+            let (size, unit) = units.into_iter().find(|(size, _)| value >= *size).unwrap_or((1.0, "ns"));
+            format!("{} {unit}", short(value / size))
+        }
+        Measure::Rate => format!("{}/s", short(value)),
+        Measure::Requests | Measure::Flushes | Measure::HeldRequests => short(value),
+        Measure::HeldMemory if value < 1024.0 => format!("{value:.0} B"),
+        Measure::HeldMemory => format!("{} KiB", short(value / 1024.0)),
+    }
+}
+
+/// Three digits: 0.123, 1.23, 12.3, 123, 1,234.
+pub(super) fn short(value: f64) -> String {
+    match value {
+        v if v >= 999.5 => format!("{},{:03.0}", (v.round() / 1e3).floor(), v.round() % 1e3),
+        v if v == 0.0 || v >= 99.95 => format!("{v:.0}"),
+        v if v >= 9.995 => format!("{v:.1}"),
+        v if v >= 0.0995 => format!("{v:.2}"),
+        v => format!("{v:.3}"),
     }
 }

@@ -1,168 +1,92 @@
-//! The report of a small folder of criterion's, `fixtures/criterion`: round numbers, one figure per kind.
+use std::fs;
 
-use std::{fs, path::Path};
-
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{
-    answers, figure::Figure, load::Measured, markdown, page, question::QUESTIONS, subject::Subject, unit::GAP,
-};
+use super::{figure::read, render, with_comparison};
 
-fn fixture() -> Measured {
-    Measured::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/criterion")).unwrap()
-}
-
-/// A copy of the fixture, to be damaged.
-fn copy() -> TempDir {
-    fn copy_into(from: &Path, to: &Path) {
-        fs::create_dir_all(to).unwrap();
-        for entry in fs::read_dir(from).unwrap() {
-            let (from, to) = (entry.as_ref().unwrap().path(), to.join(entry.as_ref().unwrap().file_name()));
-            if from.is_dir() { copy_into(&from, &to) } else { fs::copy(&from, &to).map(drop).unwrap() }
-        }
-    }
-    let folder = TempDir::new().unwrap();
-    copy_into(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/criterion"), folder.path());
-    folder
-}
-
-fn plain(text: &str) -> String {
-    text.replace(GAP, " ")
+/// A figure as the bench writes it, and what is special about it.
+fn write(folder: &TempDir, bench: &str, subject: &str, case: &str, special: Value) {
+    let mut figure = json!({
+        "bench": bench, "subject": subject, "case": case, "elements": 1, "median": 2e6, "fastest": 1.9e6,
+        "slowest": 3e6, "samples": 10, "iterations": 100.0, "quick": false, "ended": 1_795_551_360,
+        "servers": { "software": "etcd 3.4.23", "count": 3, "flags": "--example", "settings": "ttl=2000ms" },
+        "context": {
+            "started": 1_795_551_300, "commit": "0123456789", "processor": "Example CPU", "cores": 2, "kernel": "6.1.0",
+        },
+    });
+    figure.as_object_mut().unwrap().extend(special.as_object().unwrap().clone());
+    let folder = folder.path().join(bench).join(subject).join(case);
+    fs::create_dir_all(&folder).unwrap();
+    fs::write(folder.join("figure.json"), figure.to_string()).unwrap();
 }
 
 #[test]
-fn every_figure_is_named_on_the_page_and_in_markdown() {
-    let measured = fixture();
-    assert_eq!(measured.figures.len(), 9);
-    assert_eq!(measured.left_out, ["other/thing/1"]);
-    let (html, text) = (plain(&page::render(&measured)), plain(&markdown::render(&measured)));
-    for figure in measured.figures.iter().filter(|figure| !figure.is_raw()) {
-        for report in [&html, &text] {
-            assert!(report.contains(&figure.subject.title()), "{}", figure.subject.title());
-        }
-    }
-    for shown in ["2.00 ms", "1.90 ms", "1.00 ms", "3.00 ms", "180 ms", "3.00 s", "150 µs", "10 × 10"] {
-        assert!(html.contains(shown), "the page lacks {shown}");
-        assert!(text.contains(shown), "the text lacks {shown}");
-    }
-    // Rates, costs, goals, and the circumstances.
+fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
+    let folder = TempDir::new().unwrap();
+    let goal = json!({ "aim": "≤ 1.5 × raw", "measured": "2.00", "reached": false });
+    write(
+        &folder,
+        "handover",
+        "zk-3",
+        "queued 30 ms ago",
+        json!({ "goal": goal, "raw_ns": 1e6, "times_raw": 2.0 }),
+    );
+    write(&folder, "failover", "raft-fast-3", "crash, ttl 100 ms", json!({ "median": 1.5e8 }));
+    let held = json!({ "seconds": 10, "own_cpu_s": 0.1, "bytes_each": 1536, "tasks": 1, "threads": 0 });
+    let cost = json!({ "operations": 10, "requests": 20, "own_cpu_s": 0.004, "held": held });
+    write(&folder, "many", "etcd-3", "10000", json!({ "cost": cost }));
+    write(
+        &folder,
+        "cycle",
+        "raft-3",
+        "1",
+        json!({ "competitor": "hashicorp-raft-3", "times_competitor": 0.5 }),
+    );
+    let (page, comparison) = render(read(folder.path()).unwrap()).unwrap();
     for shown in [
-        "500/s",
-        "0.95",
-        "≥ 0.9 of raw: reached",
+        "ZooKeeper, 3 servers",
+        "Raft, 3 members, tuned",
+        "2.00 ms",
+        "1.90 ms – 3.00 ms",
+        "10 × 10.0",
+        "150 ms",
         "≤ 1.5 × raw: missed",
-        "≤ 250 ms: reached",
-        "≥ 1.5 × the rate of hashicorp-raft-1",
-        "(2.00): reached",
-        "2.01",
-        "400 µs",
+        "0 of 1 goals",
         "1.50 KiB",
+        "Not measured: 1 observer",
         "0123456789",
         "Example CPU",
         "2026-11-24 20:15 UTC",
         "etcd 3.4.23",
-        "other/thing/1",
-        "Which goals are missed?",
+        "2.00 × hashicorp-raft-3",
     ] {
-        assert!(html.contains(shown), "the page lacks {shown}");
+        assert!(page.contains(shown), "the page lacks {shown}");
     }
+    assert!(!page.contains("<script") && !page.contains("https://"), "the page needs something else");
+    assert!(comparison.contains("| not measured | 2.00 ms (2.00 × raw) | not measured |"), "{comparison}");
+    assert!(comparison.contains("| – | – | 150 ms (TTL 100 ms) |"), "{comparison}");
 }
 
 #[test]
-fn what_was_not_measured_is_said_and_not_invented() {
-    let measured = fixture();
-    let missing =
-        |id| answers::missing(QUESTIONS.iter().find(|question| question.id == id).unwrap(), &measured);
-    assert_eq!(
-        missing("handover"),
-        ["The other has waited for 150 ms", "The other has only just queued (etcd, Raft)"]
-    );
-    assert_eq!(missing("observe").len(), 4);
-    assert!(page::render(&measured).contains("Not measured in this run: 1 observer; 100 observers"));
-    let comparison = answers::comparison(&measured);
-    // Three servers are the most, and of those there is one handover and one failover.
-    let is_measured = |cell: &&String| !["not measured", "–"].contains(&cell.as_str());
-    let measured_cells = comparison.rows.iter().flatten().filter(is_measured).count();
-    assert_eq!(measured_cells, comparison.rows.len() + 2, "{comparison:?}");
-}
-
-/// It needs no server, so it is measured on one only.
-#[test]
-fn a_check_is_compared_whatever_the_number_of_servers() {
-    let mut measured = fixture();
-    let on_one = |figure: &&Figure| figure.subject == Subject::parse("etcd-1") && !figure.is_raw();
-    let mut check = measured.figures.iter().find(on_one).unwrap().clone();
-    (check.side.bench, check.side.case) = ("check".to_owned(), "check".to_owned());
-    measured.figures.push(check);
-    let comparison = answers::comparison(&measured);
-    let row = comparison.rows.iter().find(|row| row[0] == "one check()").unwrap();
-    assert_ne!(row[1], "not measured", "{row:?}");
-}
-
-#[test]
-fn a_machine_whose_speed_changed_is_told() {
-    let mut measured = fixture();
-    let mut raw = measured.figures.iter().find(|figure| figure.is_raw()).unwrap().clone();
-    raw.side.bench = "observe".to_owned();
-    let slow = Figure { median: raw.median * 2.5, ..raw.clone() };
-    measured.figures.push(raw);
-    assert!(!markdown::render(&measured).contains("speed changed"));
-    measured.figures.push(slow);
-    assert!(markdown::render(&measured).contains("took up to 2.5 times as long"));
-}
-
-#[test]
-fn the_page_is_well_formed_and_needs_nothing_else() {
-    let html = page::render(&fixture());
-    // HTML's void elements are the one thing in it that XML does not know.
-    let mut xml = html.replace("<!DOCTYPE html>", "");
-    for void in [
-        "<meta charset=\"utf-8\">",
-        "<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">",
-    ] {
-        assert!(xml.contains(void), "{void}");
-        xml = xml.replace(void, "");
-    }
-    let page = roxmltree::Document::parse(&xml).unwrap();
-    let bars =
-        page.descendants().filter(|node| node.has_tag_name("rect") && node.attribute("y").is_some()).count();
-    assert!(bars >= 8, "{bars} bars");
-    let outside = page
-        .descendants()
-        .filter(|node| ["script", "link", "img", "iframe"].contains(&node.tag_name().name()));
-    assert_eq!(outside.count(), 0);
-    assert!(!html.contains("http://") && !html.contains("https://"));
-    let ids: Vec<_> = page.descendants().filter_map(|node| node.attribute("id")).collect();
-    for link in page.descendants().filter_map(|node| node.attribute("href")) {
-        assert!(ids.contains(&link.trim_start_matches('#')), "{link}");
-    }
-}
-
-#[test]
-fn an_empty_or_missing_folder_is_refused_with_the_command_to_run() {
+fn a_folder_without_figures_and_a_damaged_file_are_named() {
     let folder = TempDir::new().unwrap();
-    for path in [folder.path().to_owned(), folder.path().join("none")] {
-        let refusal = format!("{:#}", Measured::read(&path).unwrap_err());
-        assert!(refusal.contains("cargo bench -p bench"), "{refusal}");
-        assert!(refusal.contains(path.to_str().unwrap()), "{refusal}");
-    }
+    let refusal = read(folder.path()).unwrap_err().to_string();
+    assert!(
+        refusal.contains("run cargo bench") && refusal.contains(folder.path().to_str().unwrap()),
+        "{refusal}"
+    );
+    fs::write(folder.path().join("figure.json"), "{").unwrap();
+    assert!(read(folder.path()).unwrap_err().to_string().contains("figure.json is damaged"));
 }
 
 #[test]
-fn a_damaged_file_is_named() {
-    for (file, text) in [
-        ("figure.json", "{"),
-        ("figure.json", r#"{"bench":"cycle"}"#),
-        ("new/sample.json", r#"{"iters":[],"times":[]}"#),
-        ("new/sample.json", r#"{"iters":[0.0],"times":[1.0]}"#),
-        ("new/estimates.json", r#"{"median":{"point_estimate":0.0}}"#),
-        ("new/estimates.json", ""),
-    ] {
-        let folder = copy();
-        fs::write(folder.path().join("cycle/etcd-1/1").join(file), text).unwrap();
-        let refusal = format!("{:#}", Measured::read(folder.path()).unwrap_err());
-        assert!(refusal.contains("cycle/etcd-1/1 is damaged"), "{refusal}");
-        let name = Path::new(file).file_name().unwrap().to_str().unwrap();
-        assert!(refusal.contains(name), "{refusal}");
+fn only_what_is_between_the_markers_changes() {
+    let document = format!("a\n{}old\n{}\nb\n", super::BEGIN, super::END);
+    let new = with_comparison(&document, "new\n").unwrap();
+    assert_eq!(new, format!("a\n{}\nnew\n\n{}\nb\n", super::BEGIN, super::END));
+    assert_eq!(with_comparison(&new, "new").unwrap(), new);
+    for document in ["", super::BEGIN, super::END, &document.repeat(2)] {
+        assert!(with_comparison(document, "new").is_err(), "{document:?}");
     }
 }

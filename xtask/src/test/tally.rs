@@ -222,7 +222,7 @@ test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fin
 
     #[test]
     fn two_leaders_are_not_taken_back() {
-        let report = include_str!("../../../history/src/checker/report.rs");
+        let report = include_str!("../../../verification/history/src/checker/report.rs");
         assert!(report.contains(SAFETY_BROKEN), "the checker has another word for it");
         let laws = include_str!("../../../election-core/src/conformance/support.rs");
         assert!(laws.contains(LEFT_BEHIND), "the laws have another word for it");

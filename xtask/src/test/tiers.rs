@@ -33,10 +33,6 @@ pub(super) struct Selection {
 }
 
 /// `asked`: only these packages; none means every one.
-///
-/// # Errors
-///
-/// When there is no such package, or nothing to run without `--all`.
 pub(super) fn select(all: bool, asked: &[String]) -> Result<Selection> {
     let packages = metadata::packages()?;
     for name in asked {

@@ -1,4 +1,4 @@
-//! The inhabitants of the zoo, and which test catches each.
+//! The planted defects, and the test that catches each.
 
 /// A defect, and a test that catches it. Some are there once more, for another test.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(crate) struct Defect {
 /// Who plants a defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Planted {
-    /// The zoo, by its name: the test must pass without it and fail with it.
+    /// `cargo xtask zoo`, by its name: the test must pass without it and fail with it.
     ByName,
     /// The test itself, which passes if the defect is found.
     ByTest,
@@ -124,23 +124,23 @@ pub(crate) const ZOO: &[Defect] = zoo! {
         "election-raft" "raft" "members::a_member_is_added_replaced_and_removed_and_no_leadership_is_lost";
 
     ByTest "simulated-raft-term-as-token": "the same as without the first word, found by simulation",
-        "sim" "zoo" "term_as_token";
+        "sim" "mutants" "term_as_token";
     ByTest "simulated-raft-votes-right-after-a-restart": "the same as without the first word, found by simulation",
-        "sim" "zoo" "votes_right_after_a_restart";
+        "sim" "mutants" "votes_right_after_a_restart";
     ByTest "simulated-raft-vote-without-fsync": "the same as without the first word, found by simulation",
-        "sim" "zoo" "vote_without_fsync";
+        "sim" "mutants" "vote_without_fsync";
     ByTest "simulated-raft-renewal-without-quorum": "the same as without the first word, found by simulation",
-        "sim" "zoo" "renewal_without_quorum";
+        "sim" "mutants" "renewal_without_quorum";
     ByTest "simulated-flag-set-by-a-timer": "the same as without the first word, found by simulation",
-        "sim" "zoo" "flag_set_by_a_timer";
+        "sim" "mutants" "flag_set_by_a_timer";
     ByTest "simulated-claim-outlives-resign": "the same as without the first word, found by simulation",
-        "sim" "zoo" "claim_outlives_resign";
+        "sim" "mutants" "claim_outlives_resign";
     ByTest "simulated-deadline-from-receipt": "the same as without the first word, found by simulation",
-        "sim" "zoo" "deadline_from_receipt";
+        "sim" "mutants" "deadline_from_receipt";
     ByTest "simulated-fence-compares-for-equality": "the same as without the first word, found by simulation",
-        "sim" "zoo" "fence_compares_for_equality";
+        "sim" "mutants" "fence_compares_for_equality";
     ByTest "simulated-raft-snapshot-name-not-synced": "the same as without the first word, found by simulation",
-        "sim" "zoo" "snapshot_name_not_synced";
+        "sim" "mutants" "snapshot_name_not_synced";
 
     ByTest "no-fence": "writes are accepted without comparing their tokens",
         "examples" "billing" "the_fence_keeps_late_charges_out";

@@ -1,0 +1,357 @@
+//! [`Environment`]: what is measured on: a backend, its servers, and the raw limit of those.
+
+mod counters;
+mod group;
+mod setting;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail};
+use election::{Coordinator, memory};
+use serde::Serialize;
+use testkit::{Backend, READY_WITHIN, etcd::Etcd, net::NetworkFault, proxy::Proxy, until, zk::Zk};
+use tokio::sync::{Mutex, OnceCell};
+
+use crate::{
+    process::Driver,
+    raw::{self, Create, Raw},
+};
+pub use counters::Counters;
+use group::Group;
+pub use setting::{Setting, is_here, settings};
+
+/// How many campaigns are under way at a time: enough to share commits, not enough to overrun a server.
+pub const AT_A_TIME: usize = 256;
+
+/// The running servers of one [`Setting`], ended when dropped.
+pub struct Environment {
+    setting: Setting,
+    driver: PathBuf,
+    ttl: Duration,
+    /// The address of the server that leads, where etcd or ZooKeeper has one. Clients talk to that one, ours and those of
+    /// the raw limit: a server that does not lead passes writes on, and which one a client finds is chance.
+    leader: String,
+    /// What it has cost to read the counters so far.
+    readings: Mutex<Counters>,
+    // Before the servers: fields are dropped in this order.
+    home: OnceCell<Arc<dyn Coordinator>>,
+    servers: Running,
+}
+
+enum Running {
+    Memory(memory::Service),
+    Etcd(Etcd),
+    Zk(Zk),
+    Raft(Group),
+}
+
+impl Environment {
+    /// Starts the servers and waits until they serve.
+    ///
+    /// # Errors
+    /// When they cannot be started.
+    pub async fn start(setting: Setting, driver: &Path) -> Result<Self> {
+        let servers = match setting.backend {
+            Backend::Memory => Running::Memory(memory::Service::default()),
+            Backend::Etcd => Running::Etcd(Etcd::start(setting.tuning.etcd().nodes(setting.servers)).await?),
+            Backend::Zk => Running::Zk(Zk::start(setting.tuning.zk().nodes(setting.servers)).await?),
+            Backend::Raft => Running::Raft(Group::new(setting)?),
+        };
+        let leader = match &servers {
+            Running::Etcd(etcd) => etcd.endpoints().swap_remove(etcd.leader().await?),
+            Running::Zk(zk) => zk.endpoints().swap_remove(zk.leader().await?),
+            Running::Memory(_) | Running::Raft(_) => String::new(),
+        };
+        Ok(Self {
+            setting,
+            driver: driver.to_owned(),
+            ttl: setting.ttl(),
+            leader,
+            readings: Mutex::new(Counters::default().or_zero()),
+            home: OnceCell::new(),
+            servers,
+        })
+    }
+
+    /// Has the servers do some work, where they get faster by it: a JVM compiles what it runs often.
+    pub(crate) async fn warm_up(&self) -> Result<()> {
+        if self.setting.backend == Backend::Zk {
+            let mut raw = self.raw().await?;
+            raw.rounds(Create::Plain, 64, 100).await?;
+            raw.rounds(Create::Asking, 64, 100).await?;
+            raw.pushes(1500, Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+
+    /// What this is.
+    #[must_use]
+    pub fn setting(&self) -> Setting {
+        self.setting
+    }
+
+    /// The `driver` program.
+    #[must_use]
+    pub fn driver(&self) -> &Path {
+        &self.driver
+    }
+
+    /// The session's TTL: see [`Setting::ttl`].
+    #[must_use]
+    pub fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
+    /// The same with sessions that a busy machine does not lose: for what is not about their end.
+    #[must_use]
+    pub fn patient(self) -> Self {
+        Self { ttl: Duration::from_secs(10), ..self }
+    }
+
+    /// The coordinator of this process: for Raft, an embedded member.
+    ///
+    /// # Errors
+    /// When it cannot connect.
+    pub async fn home(&self) -> Result<Arc<dyn Coordinator>> {
+        let connect = || async {
+            match &self.servers {
+                Running::Raft(group) => {
+                    group.embed(&self.driver, self.ttl, |i| self.candidate(i, "members")).await
+                }
+                _ => self.away().await,
+            }
+        };
+        self.home.get_or_try_init(connect).await.cloned()
+    }
+
+    /// Between two samples: the Raft leader of an embedded group is this process again, if that was too busy with
+    /// something else to stay it.
+    ///
+    /// # Errors
+    /// When the group has no leader.
+    pub async fn settle(&self) -> Result<()> {
+        match &self.servers {
+            Running::Raft(group) if self.home.initialized() => {
+                group.lead_from_here(&self.driver, self.ttl, |i| self.candidate(i, "members")).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The place of the Raft leader among the members of an embedded group, from 0; `None` on other backends.
+    ///
+    /// # Errors
+    /// When the group has no leader.
+    pub async fn raft_leader(&self) -> Result<Option<usize>> {
+        match &self.servers {
+            Running::Raft(group) => group.leader(self.ttl).await.map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    /// One more coordinator, with a connection and a session of its own, as another process would have.
+    ///
+    /// # Errors
+    /// When it cannot connect.
+    pub async fn away(&self) -> Result<Arc<dyn Coordinator>> {
+        self.connect(&self.leader).await
+    }
+
+    /// The same behind a link that can be cut. A process that is a member itself, or its own service, has no such link.
+    ///
+    /// # Errors
+    /// When it cannot connect.
+    pub async fn link(&self) -> Result<Link> {
+        match &self.servers {
+            Running::Memory(_) | Running::Raft(_) => {
+                Ok(Link { coordinator: self.home().await?, proxy: None })
+            }
+            Running::Etcd(_) | Running::Zk(_) => {
+                let proxy = Proxy::to(&self.leader).await?;
+                Ok(Link { coordinator: self.connect(&proxy.endpoint()).await?, proxy: Some(proxy) })
+            }
+        }
+    }
+
+    async fn connect(&self, server: &str) -> Result<Arc<dyn Coordinator>> {
+        let ttl = self.ttl().as_millis();
+        let url = match &self.servers {
+            Running::Memory(service) => return Ok(service.connect()),
+            Running::Etcd(_) => format!("etcd://{server}?ttl={ttl}ms"),
+            Running::Zk(_) => format!("zk://{server}?ttl={ttl}ms"),
+            Running::Raft(group) => group.url(self.ttl),
+        };
+        Ok(election::connect(&url).await?)
+    }
+
+    /// The raw limit of the same servers.
+    ///
+    /// # Errors
+    /// When it cannot connect; always on memory, which has none.
+    pub async fn raw(&self) -> Result<Box<dyn Raw>> {
+        match &self.servers {
+            Running::Memory(_) => bail!("memory has no raw limit"),
+            Running::Etcd(_) => raw::etcd(&self.leader).await,
+            Running::Zk(_) => raw::zk(&self.leader).await,
+            Running::Raft(group) => Ok(Box::new(group.raw()?)),
+        }
+    }
+
+    /// What they have done so far, without what it takes to tell.
+    ///
+    /// # Errors
+    /// When a server does not tell.
+    pub async fn counters(&self) -> Result<Counters> {
+        let pids: Vec<u32> = match &self.servers {
+            Running::Memory(_) => Vec::new(),
+            Running::Etcd(etcd) => (0..etcd.nodes()).filter_map(|i| etcd.node(i).id()).collect(),
+            Running::Zk(zk) => (0..zk.nodes()).filter_map(|i| zk.node(i).id()).collect(),
+            Running::Raft(group) => group.pids().await,
+        };
+        let mut readings = self.readings.lock().await;
+        let (begun, mut packets) = (Counters::of_processes(&pids), 0.0);
+        let counted = match &self.servers {
+            Running::Etcd(etcd) => counters::of_etcd(etcd).await?,
+            Running::Zk(zk) => {
+                // Each is asked by one packet, which it counts.
+                packets = zk.nodes() as f64;
+                counters::of_zk(zk).await?
+            }
+            Running::Raft(group) if self.home.initialized() => {
+                (Some(group.progress(self.ttl).await?.1 as f64), Some(group.flushes().await? as f64))
+            }
+            Running::Memory(_) | Running::Raft(_) => (None, None),
+        };
+        let now = Counters { requests: counted.0, fsyncs: counted.1, ..begun } - *readings;
+        let spent = Counters::of_processes(&pids) - begun;
+        *readings = *readings + Counters { requests: Some(packets), ..spent.or_zero() };
+        Ok(now)
+    }
+
+    /// What they are.
+    ///
+    /// # Errors
+    /// When a server does not tell.
+    pub async fn facts(&self) -> Result<Servers> {
+        let software = match &self.servers {
+            Running::Memory(_) => "memory of the process".to_owned(),
+            Running::Etcd(etcd) => {
+                let metrics = etcd.metrics(0).await?;
+                let version = version(&metrics, "server_version=\"", '"');
+                format!("etcd {}", version.context("etcd's metrics do not tell its version")?)
+            }
+            Running::Zk(zk) => {
+                // A server without an ensemble does not tell.
+                let told = || async {
+                    let answer = zk.four_letter_word(0, "srvr").await?;
+                    Ok(version(&answer, "version: ", '-').map(str::to_owned))
+                };
+                format!("ZooKeeper {}", until("ZooKeeper's version", READY_WITHIN, told).await?)
+            }
+            Running::Raft(_) => format!("embedded Raft {}", env!("CARGO_PKG_VERSION")),
+        };
+        let (flags, settings) = (self.setting.flags(), self.setting.ours(self.ttl));
+        Ok(Servers { software, count: self.setting.servers, flags, settings })
+    }
+
+    /// The clients' addresses of the servers; of an embedded group, those of its members.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<String> {
+        match &self.servers {
+            Running::Memory(_) => Vec::new(),
+            Running::Etcd(etcd) => etcd.endpoints(),
+            Running::Zk(zk) => zk.endpoints(),
+            Running::Raft(group) => group.endpoints(),
+        }
+    }
+
+    /// Starts a `driver` as the `i`-th candidate: a member of an embedded group where that lives.
+    pub(crate) fn start_candidate(&self, i: usize, args: &[String]) -> Result<Driver> {
+        match &self.servers {
+            Running::Raft(group) => group.start(&self.driver, i, args),
+            _ => Driver::start(&self.driver, args),
+        }
+    }
+
+    /// Cuts the member `i` of an embedded group off from the others, until that fault is ended.
+    ///
+    /// # Errors
+    /// When there is no such group, or its members are not [apart](Setting::apart).
+    pub fn isolate(&self, i: usize) -> Result<NetworkFault> {
+        match &self.servers {
+            Running::Raft(group) => group.isolate(i),
+            _ => bail!("{} has no members to cut off", self.setting),
+        }
+    }
+
+    /// The arguments that make a `driver` the `i`-th candidate of `election` on these servers.
+    #[must_use]
+    pub fn candidate(&self, i: usize, election: &str) -> Vec<String> {
+        self.driver_args("candidate", i, election, &self.endpoints())
+    }
+
+    /// The arguments of a `driver` that reaches the servers at these addresses: their own, or those of proxies. (A member
+    /// of an embedded group has no others.)
+    #[must_use]
+    pub fn driver_args(&self, verb: &str, i: usize, election: &str, endpoints: &[String]) -> Vec<String> {
+        let (ttl, id) = (self.ttl.as_millis().to_string(), i.to_string());
+        let args = [self.setting.backend.name(), verb, "--election", election, "--id", &id, "--ttl-ms", &ttl];
+        let mut args: Vec<String> = args.map(str::to_owned).into();
+        match &self.servers {
+            Running::Memory(_) => {}
+            Running::Etcd(_) | Running::Zk(_) => args.extend(["--endpoints".into(), endpoints.join(",")]),
+            Running::Raft(group) => args.extend(group.member_args(i)),
+        }
+        args
+    }
+}
+
+/// What a reader must know of the servers to judge a figure.
+#[derive(Clone, Debug, Serialize)]
+pub struct Servers {
+    /// Name and version, e.g. `etcd 3.4.23`.
+    pub software: String,
+    /// How many.
+    pub count: usize,
+    /// Their settings that matter here; everything else is as it comes.
+    pub flags: &'static str,
+    /// Ours.
+    pub settings: String,
+}
+
+/// A coordinator, and its link to the service.
+pub struct Link {
+    /// The coordinator.
+    pub coordinator: Arc<dyn Coordinator>,
+    proxy: Option<Proxy>,
+}
+
+impl Link {
+    /// Cuts the link: nothing gets through any more.
+    pub fn sever(&self) {
+        if let Some(proxy) = &self.proxy {
+            proxy.sever();
+        }
+    }
+
+    /// Mends it.
+    ///
+    /// # Errors
+    /// As [`Proxy::heal`].
+    pub async fn heal(&self) -> Result<()> {
+        match &self.proxy {
+            Some(proxy) => proxy.heal().await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// What stands between `before` and `after`.
+fn version<'a>(text: &'a str, before: &str, after: char) -> Option<&'a str> {
+    let (_, rest) = text.split_once(before)?;
+    rest.split_once(after).map(|(version, _)| version)
+}

@@ -1,0 +1,170 @@
+//! [`Group`]: a Raft group with one member embedded in this process and the others in `driver` processes of their own; or
+//! all of them in such processes, each on a host of its own.
+
+use std::{path::Path, process::Command, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use election::Coordinator;
+use testkit::{
+    READY_WITHIN, Tuning, WorkDir,
+    net::{Host, Net, NetworkFault, Packets, Rule},
+    ports::Port,
+    tls::RaftCertificates,
+    until,
+};
+use tokio::sync::Mutex;
+
+use super::Setting;
+use crate::{flushes, process::Driver, raw::RawDisk};
+
+/// The addresses and folders of a group, and the members that run in processes of their own.
+pub(super) struct Group {
+    // Processes before folders: fields are dropped in this order.
+    members: Mutex<Vec<Driver>>,
+    tuning: Tuning,
+    hosts: Vec<Arc<Host>>,
+    ports: Vec<Port>,
+    folder: WorkDir,
+    certificates: RaftCertificates,
+    /// What the hosts are plugged into, if there are any.
+    net: Option<Net>,
+}
+
+impl Group {
+    /// Reserves the addresses. Nothing is started before somebody wants to be a member.
+    pub(super) fn new(setting: Setting) -> Result<Self> {
+        let net = setting.apart.then(Net::new).transpose()?;
+        let hosts = match &net {
+            Some(net) => net.hosts("member", setting.servers)?,
+            None => vec![Host::loopback(); setting.servers],
+        };
+        let ports = hosts.iter().map(|host| host.port(7001)).collect::<Result<_>>()?;
+        let folder = if setting.diskless { WorkDir::in_memory } else { WorkDir::new };
+        Ok(Self {
+            members: Mutex::default(),
+            tuning: setting.tuning,
+            hosts,
+            ports,
+            folder: folder("bench-raft-")?,
+            certificates: RaftCertificates::new(setting.servers)?,
+            net,
+        })
+    }
+
+    /// Starts the group with its first member in this process, and makes that the Raft leader. `args` are those of a
+    /// driver for the others.
+    pub(super) async fn embed(
+        &self,
+        driver: &Path,
+        ttl: Duration,
+        args: impl Fn(usize) -> Vec<String>,
+    ) -> Result<Arc<dyn Coordinator>> {
+        flushes::count();
+        let others = (1..self.ports.len()).map(|i| Driver::start(driver, &args(i)));
+        *self.members.lock().await = others.collect::<Result<_>>()?;
+        let (folder, files) = (self.data(0), self.certificates.query("node-1"));
+        let own = election::connect(&format!("{}&node=1&data={folder}&{files}", self.base(ttl))).await?;
+        self.lead_from_here(driver, ttl, args).await?;
+        Ok(own)
+    }
+
+    /// Makes the member in this process the Raft leader: from there the way into the log is the shortest, and no other
+    /// one is open to the library that is measured beside ours.
+    pub(super) async fn lead_from_here(
+        &self,
+        driver: &Path,
+        ttl: Duration,
+        args: impl Fn(usize) -> Vec<String>,
+    ) -> Result<()> {
+        loop {
+            // The first member is in this process.
+            let Some(other) = self.leader(ttl).await?.checked_sub(1) else { return Ok(()) };
+            // It hands over when it ends, to either of the two.
+            let mut members = self.members.lock().await;
+            members.remove(other).end().await?;
+            members.insert(other, Driver::start(driver, &args(other + 1))?);
+        }
+    }
+
+    /// The place of the Raft leader among the members, from 0, once there is one.
+    pub(super) async fn leader(&self, ttl: Duration) -> Result<usize> {
+        let leader = || async { Ok(self.progress(ttl).await?.0) };
+        let id = until("a Raft leader", READY_WITHIN, leader).await?;
+        // Ids are places in the list, from 1.
+        Ok(usize::try_from(id)? - 1)
+    }
+
+    /// The URL of a client of the group.
+    pub(super) fn url(&self, ttl: Duration) -> String {
+        format!("{}&{}", self.base(ttl), self.certificates.query("client"))
+    }
+
+    /// The URL of a process whose certificate it does not name.
+    fn base(&self, ttl: Duration) -> String {
+        let (endpoints, profile, ttl) =
+            (self.endpoints().join(","), self.tuning.raft_profile(), ttl.as_millis());
+        format!("rafts://{endpoints}?timeout=30s&profile={profile}&ttl={ttl}ms")
+    }
+
+    pub(super) fn endpoints(&self) -> Vec<String> {
+        self.ports.iter().map(|port| port.address().to_string()).collect()
+    }
+
+    /// Starts a `driver` where the member `i` lives.
+    pub(super) fn start(&self, driver: &Path, i: usize, args: &[String]) -> Result<Driver> {
+        let mut command = Command::new(driver);
+        command.args(args);
+        Driver::run(self.hosts[i].command(command))
+    }
+
+    /// Takes the member `i` off the network: whatever it and the others send each other is lost.
+    pub(super) fn isolate(&self, i: usize) -> Result<NetworkFault> {
+        ensure!(self.net.is_some(), "members on loopback cannot be cut off");
+        NetworkFault::begin(Rule::around(&self.hosts[i], &self.hosts, Packets::Dropped))
+    }
+
+    /// The members that run in processes of their own.
+    pub(super) async fn pids(&self) -> Vec<u32> {
+        self.members.lock().await.iter().map(|member| member.id()).collect()
+    }
+
+    /// How often all members have flushed their logs to disk.
+    pub(super) async fn flushes(&self) -> Result<u64> {
+        let mut flushes = flushes::so_far();
+        for member in self.members.lock().await.iter_mut() {
+            member.send("flushes")?;
+            flushes += member.event("flushes").await?["count"].as_u64().context("no count")?;
+        }
+        Ok(flushes)
+    }
+
+    /// The Raft leader's id, and how many entries are committed, ever since the group was formed.
+    pub(super) async fn progress(&self, ttl: Duration) -> Result<(Option<u64>, u64)> {
+        #[cfg(feature = "raft")]
+        {
+            let config = election_raft::RaftConfig::from_url(&self.url(ttl))?;
+            let status = election_raft::RaftAdmin::new(&config)?.status().await;
+            Ok((status.leader, status.committed))
+        }
+        #[cfg(not(feature = "raft"))]
+        anyhow::bail!("the feature \"raft\" is off: {} has no group", self.url(ttl))
+    }
+
+    /// What makes a `driver` the member `i`, besides what all backends are told.
+    pub(super) fn member_args(&self, i: usize) -> Vec<String> {
+        let tls = self.certificates.folder().display().to_string();
+        let args =
+            [("--endpoints", self.endpoints().join(",")), ("--data-dir", self.data(i)), ("--tls-dir", tls)];
+        args.into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect()
+    }
+
+    /// The folder of the member `i`.
+    fn data(&self, i: usize) -> String {
+        self.folder.path().join(i.to_string()).display().to_string()
+    }
+
+    /// What a committed write costs on this disk at least.
+    pub(super) fn raw(&self) -> Result<RawDisk> {
+        RawDisk::new(self.folder.path(), self.ports.len())
+    }
+}

@@ -1,0 +1,117 @@
+//! `cargo xtask soak`: elections come and go for so long, and the process must hold no more at the end than at the beginning.
+
+use std::{path::Path, time::Duration};
+
+use anyhow::{Result, ensure};
+use clap::Parser;
+use testkit::Backend;
+
+use crate::{
+    clock,
+    environment::{AT_A_TIME, Environment, Setting, is_here},
+    footprint::{Load, Rounds, Sessions},
+};
+
+/// How often a line says where the run stands.
+const REPORT_EVERY: Duration = Duration::from_secs(10);
+
+/// How many rounds may fail.
+const MOST_LOST: usize = 10;
+
+/// Elections come and go for so long, and the process must hold no more at the end than at the beginning.
+#[derive(Clone, Debug, Parser)]
+#[command(name = "cargo xtask soak", bin_name = "cargo xtask soak")]
+pub struct Args {
+    /// The backend; its servers are started and ended.
+    #[arg(long)]
+    backend: Backend,
+    /// How long, in minutes; fractions are allowed.
+    #[arg(long, default_value_t = 30.0)]
+    minutes: f64,
+    /// How many servers (Raft: members, the first of them in this process).
+    #[arg(long, default_value_t = 1)]
+    servers: usize,
+    /// How many elections are held at a time.
+    #[arg(long, default_value_t = 1000)]
+    elections: usize,
+    /// How many candidates wait at a time, at most as many as there are elections.
+    #[arg(long, default_value_t = 200)]
+    waiters: usize,
+    /// How many observers there are at a time.
+    #[arg(long, default_value_t = 200)]
+    observers: usize,
+}
+
+impl Args {
+    /// What it runs on.
+    fn setting(&self) -> Result<Setting> {
+        let Self { backend, minutes, servers, elections, waiters, .. } = self;
+        ensure!(is_here(*backend), "{backend} is not installed, or not built in");
+        ensure!((0.0..=10_000.0).contains(minutes), "--minutes is {minutes}: give 0 to 10000");
+        ensure!([1, 3].contains(servers), "--servers is {servers}: give 1 or 3");
+        ensure!(*elections > 0, "--elections is 0: give at least 1");
+        ensure!(
+            waiters <= elections,
+            "--waiters is {waiters}: give at most --elections, which is {elections}"
+        );
+        Ok(Setting::new(*backend, *servers))
+    }
+}
+
+/// Runs until the time is over; the verdict is printed, and an error if it is a bad one.
+///
+/// # Errors
+/// When something leaks, a limit is exceeded, or the service fails.
+pub async fn run(args: &Args, driver: &Path) -> Result<()> {
+    let environment = Environment::start(args.setting()?, driver).await?.patient();
+    let Args { elections, waiters, observers, .. } = *args;
+    let load = Load { elections, waiters, observers, at_a_time: AT_A_TIME };
+    let duration = Duration::from_secs_f64(args.minutes * 60.0);
+    println!("{}, {load}", environment.facts().await?.software);
+    let sessions = Sessions::new(&environment, load).await?;
+    let mut rounds = Rounds::default();
+    let (start, mut reported, mut lost) = (clock::now_ns(), 0, 0);
+    while rounds.is_too_short() || clock::since(start) < duration {
+        match sessions.round(&environment, load).await {
+            Ok(round) => rounds.add(round),
+            // On a machine that is busy enough a session is lost some time: that is no leak, and the round is no measure.
+            Err(error) if lost < MOST_LOST && is_passing(&error) => {
+                lost += 1;
+                println!("a round is left out: {error:#}");
+                continue;
+            }
+            Err(error) => return Err(error),
+        }
+        if rounds.len() == 1 || clock::since(reported) > REPORT_EVERY {
+            reported = clock::now_ns();
+            let clock = |seconds: u64| format!("{}:{:02}", seconds / 60, seconds % 60);
+            let past = clock::since(start).as_secs();
+            println!("{} of {}, {}", clock(past), clock(duration.as_secs()), rounds.last_line());
+        }
+    }
+    println!("\n{}", rounds.summary());
+    rounds.verdict(args.backend)
+}
+
+fn is_passing(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<election::Error>().is_some_and(election::Error::is_retryable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_makes_no_sense_is_refused_with_the_reason() {
+        for (line, says) in [
+            ("--minutes=-1", "0 to 10000"),
+            ("--servers 2", "1 or 3"),
+            ("--elections 0 --waiters 0", "at least 1"),
+            ("--elections 10 --waiters 11", "at most --elections"),
+        ] {
+            let line = format!("soak --backend memory {line}");
+            let refusal = Args::parse_from(line.split(' ')).setting().unwrap_err().to_string();
+            assert!(refusal.contains(says), "{line}: {refusal}");
+        }
+    }
+}

@@ -1,6 +1,0 @@
-//! The laws on one server of the oldest etcd that we support.
-
-use election_core::conformance::conformance_tests;
-use testkit::fixture::EtcdService;
-
-conformance_tests!(EtcdService::oldest);

@@ -1,0 +1,292 @@
+//! [`RecordingElector`]: what a candidate does, recorded: by a worker process, or by one that is simulated.
+
+use std::{
+    fmt,
+    pin::pin,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use election_core::{
+    Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, Leadership, LeadershipHandle,
+    Loss, Operation, fencing::Fenced,
+};
+use futures::FutureExt;
+use rand::Rng;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::{Event, Op, Phase, Recorder, Stamp};
+
+/// Takes the events of one process.
+pub trait Record: Send + Sync {
+    /// Stamps the event and keeps it.
+    fn record(&self, event: Event) -> Result<()>;
+
+    /// `CLOCK_MONOTONIC`, as in stamps.
+    fn now_ns(&self) -> u64;
+}
+
+impl Record for Recorder {
+    fn record(&self, event: Event) -> Result<()> {
+        self.record(event)
+    }
+
+    fn now_ns(&self) -> u64 {
+        Stamp::now().mono_ns
+    }
+}
+
+/// How a leadership is given up.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Leave {
+    /// By a resignation.
+    Resign,
+    /// By a drop.
+    Drop,
+    /// It is not.
+    Stay,
+}
+
+impl Leave {
+    /// With these probabilities it is given up by a resignation, or by a drop.
+    pub fn draw(rng: &mut impl Rng, resign: f64, drop: f64) -> Self {
+        match rng.random_range(0.0..1.0) {
+            drawn if drawn < resign => Self::Resign,
+            drawn if drawn < resign + drop => Self::Drop,
+            _ => Self::Stay,
+        }
+    }
+}
+
+/// The event with the reason that it failed for.
+#[must_use]
+pub fn failed(error: &Error, event: Event) -> Event {
+    let fenced = Fenced::cause_of(error).is_some();
+    let reason = if fenced { "fenced".to_owned() } else { format!("{:?}", error.kind()) };
+    Event { reason: Some(reason), note: Some(error.to_string()), ..event }
+}
+
+/// A leadership whose every check is recorded.
+#[derive(Clone)]
+pub struct RecordedHandle {
+    /// The leadership.
+    pub leadership: LeadershipHandle,
+    recorder: Arc<dyn Record>,
+    campaign: u64,
+}
+
+impl RecordedHandle {
+    /// Checks, and records the clock before and the deadline after it: a renewal in between makes that a later one.
+    ///
+    /// # Errors
+    /// When it cannot be recorded.
+    pub fn check(&self) -> Result<Result<FencingToken, Loss>> {
+        let began = self.recorder.now_ns();
+        let clock = self.leadership.now();
+        let checked = self.leadership.check();
+        let valid_until = self.leadership.valid_until().ok();
+        self.recorder.record(Event {
+            began_ns: Some(began),
+            clock_ns: Some(clock.as_nanos()),
+            valid_until: valid_until.filter(|_| checked.is_ok()).map(|at| at.as_nanos()),
+            reason: checked.err().map(|loss| format!("{loss:?}")),
+            ..self.event(Op::Check, if checked.is_ok() { Phase::Ok } else { Phase::Fail })
+        })?;
+        Ok(checked)
+    }
+
+    /// Checks at that pace until `end`, and returns what that gives; `None` if the leadership was lost before.
+    ///
+    /// # Errors
+    /// When a check or the loss cannot be recorded.
+    pub async fn hold<T>(&self, check_every: Duration, end: impl Future<Output = T>) -> Result<Option<T>> {
+        let (mut lost, mut end) = (pin!(self.leadership.lost().fuse()), pin!(end));
+        let mut is_lost = false;
+        let mut ticks = interval(check_every);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                loss = &mut lost, if !is_lost => {
+                    is_lost = true;
+                    let reason = Some(format!("{loss:?}"));
+                    self.recorder.record(Event { reason, ..self.event(Op::Lost, Phase::Info) })?;
+                }
+                _ = ticks.tick() => if self.check()?.is_err() { return Ok(None) },
+                ended = &mut end => return Ok(Some(ended)),
+            }
+        }
+    }
+
+    /// Does a unit of work that a fence guards, and records what became of it.
+    ///
+    /// # Errors
+    /// When it cannot be recorded.
+    pub fn record_unit(&self, unit: u64, phase: Phase, error: Option<&Error>) -> Result<()> {
+        let event = Event { unit: Some(unit), ..self.event(Op::Unit, phase) };
+        self.recorder.record(error.map_or(event.clone(), |error| failed(error, event)))
+    }
+
+    fn event(&self, op: Op, phase: Phase) -> Event {
+        let token = Some(self.leadership.token().get());
+        Event { token, number: Some(self.campaign), ..Event::new(op, phase) }
+    }
+}
+
+/// Records every campaign and every resignation of a candidate, also those that
+/// [`ElectorExt::lead`](election_core::ElectorExt::lead) makes. A candidate's value becomes `<id>/<incarnation>/<campaign>`.
+pub struct RecordingElector<'a> {
+    elector: &'a dyn Elector,
+    recorder: Arc<dyn Record>,
+    /// `<id>/<incarnation>`.
+    id: &'a str,
+    /// How long a resignation may take.
+    resign_within: Duration,
+    /// Counts campaigns, of which there is one at a time.
+    campaigns: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Idle,
+    Campaigning,
+    Leading(RecordedHandle),
+}
+
+impl<'a> RecordingElector<'a> {
+    /// Of the process `<id>/<incarnation>`. A resignation that takes longer is recorded as one that hangs.
+    pub fn new(
+        elector: &'a dyn Elector,
+        recorder: Arc<dyn Record>,
+        id: &'a str,
+        resign_within: Duration,
+    ) -> Self {
+        Self { elector, recorder, id, resign_within, campaigns: AtomicU64::new(0), state: Mutex::default() }
+    }
+
+    /// The leadership that the last campaign won.
+    #[must_use]
+    pub fn recorded(&self, leadership: LeadershipHandle) -> RecordedHandle {
+        let campaign = self.campaigns.load(Ordering::SeqCst);
+        RecordedHandle { leadership, recorder: Arc::clone(&self.recorder), campaign }
+    }
+
+    /// True from the win to the resignation.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        matches!(*self.state(), State::Leading(_))
+    }
+
+    /// Drops a campaign, a leadership or `lead`, and records what ends with it.
+    ///
+    /// # Errors
+    /// When it cannot be recorded.
+    pub fn abandon<F>(&self, future: F, why: &str) -> Result<()> {
+        let state = std::mem::take(&mut *self.state());
+        match state {
+            State::Idle => drop(future),
+            State::Campaigning => {
+                drop(future);
+                // Its record is being withdrawn in the background.
+                self.recorder.record(Event { reason: Some(why.into()), ..self.event(Phase::Info) })?;
+            }
+            State::Leading(handle) => {
+                self.recorder.record(handle.event(Op::Drop, Phase::Invoke))?;
+                drop(future);
+                self.recorder.record(handle.event(Op::Drop, Phase::Ok))?;
+                // It must fail, which the checker judges.
+                let _ = handle.check()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn event(&self, phase: Phase) -> Event {
+        Event { number: Some(self.campaigns.load(Ordering::SeqCst)), ..Event::new(Op::Campaign, phase) }
+    }
+
+    fn record(&self, event: Event) -> election_core::Result<()> {
+        self.recorder.record(event).map_err(unwritten)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A history that cannot be written proves nothing: it ends the process, as an error that is not retried.
+fn unwritten(error: anyhow::Error) -> Error {
+    Error::new(Kind::InvalidConfig, Operation::Campaign).message(format!("{error:#}"))
+}
+
+#[async_trait]
+impl Elector for RecordingElector<'_> {
+    fn election(&self) -> &ElectionName {
+        self.elector.election()
+    }
+
+    async fn campaign(&self, candidate: Candidate) -> election_core::Result<Leadership> {
+        let number = self.campaigns.fetch_add(1, Ordering::SeqCst) + 1;
+        let candidate = candidate.with_value(format!("{}/{number}", self.id))?;
+        self.record(self.event(Phase::Invoke))?;
+        *self.state() = State::Campaigning;
+        let ended = self.elector.campaign(candidate).await;
+        match &ended {
+            Ok(leadership) => {
+                self.record(Event {
+                    token: Some(leadership.token().get()),
+                    clock_ns: Some(leadership.now().as_nanos()),
+                    valid_until: leadership.valid_until().ok().map(|at| at.as_nanos()),
+                    ..self.event(Phase::Ok)
+                })?;
+                *self.state() = State::Leading(self.recorded(leadership.handle()));
+            }
+            Err(error) => {
+                *self.state() = State::Idle;
+                self.record(failed(error, self.event(Phase::Fail)))?;
+            }
+        }
+        ended
+    }
+
+    /// From its begin on every check must fail, which the checker judges.
+    async fn resign(&self, leadership: Leadership) -> election_core::Result<()> {
+        let handle = self.recorded(leadership.handle());
+        // Dropped, it resigns nevertheless: there is nothing more to record.
+        *self.state() = State::Idle;
+        self.record(handle.event(Op::Resign, Phase::Invoke))?;
+        let mut resign = pin!(self.elector.resign(leadership));
+        let early = resign.as_mut().now_or_never();
+        self.record(handle.event(Op::Resign, Phase::Info))?;
+        let _ = handle.check().map_err(unwritten)?;
+        let resigned = match early {
+            Some(resigned) => Some(resigned),
+            None => timeout(self.resign_within, resign).await.ok(),
+        };
+        let Some(resigned) = resigned else {
+            return self
+                .record(Event { reason: Some("hangs".into()), ..handle.event(Op::Resign, Phase::Info) });
+        };
+        self.record(match &resigned {
+            Ok(()) => handle.event(Op::Resign, Phase::Ok),
+            Err(error) => failed(error, handle.event(Op::Resign, Phase::Fail)),
+        })?;
+        resigned
+    }
+
+    fn observe(&self) -> LeaderEvents {
+        self.elector.observe()
+    }
+}
+
+impl fmt::Debug for RecordingElector<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecordingElector").field("elector", &self.elector).finish_non_exhaustive()
+    }
+}

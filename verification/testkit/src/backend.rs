@@ -1,0 +1,139 @@
+//! [`Backend`] and [`Tuning`]: which service, and how its servers are set.
+
+use std::{fmt, time::Duration};
+
+use clap::ValueEnum;
+
+use crate::{
+    etcd::EtcdOptions,
+    need::{self, Tool},
+    zk::ZkOptions,
+};
+
+/// A service that elections run on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum)]
+pub enum Backend {
+    /// An etcd cluster
+    Etcd,
+    /// A ZooKeeper ensemble
+    Zk,
+    /// An embedded Raft group
+    Raft,
+    /// The memory of one process: needs no servers, and shows what the trait itself costs
+    Memory,
+}
+
+/// How the servers are set, and with them the sessions, which are the shortest that such servers grant.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, ValueEnum)]
+pub enum Tuning {
+    /// Short timeouts, for many faults in little time: sessions of 2 s (raft: 1.6 s)
+    ///
+    /// On ZooKeeper a follower stays with a leader that it does not hear for 3 s, longer than a session, and answers its
+    /// clients' pings meanwhile: the worst that a configuration can do.
+    #[default]
+    Harsh,
+    /// Default settings: sessions of 2 s (etcd), 4 s (zk) and 600 ms (raft)
+    Usual,
+    /// For fast failovers: sessions of 1 s (etcd), 200 ms (zk) and 100 ms (raft). On a busy machine leaders lose them
+    /// without any fault
+    Fast,
+}
+
+/// Harsh: etcd's election timeout; it waits for up to twice as long.
+const ETCD_ELECTION: Duration = Duration::from_millis(500);
+
+/// Harsh: ZooKeeper's tick, and how many of them a follower stays with a leader that it does not hear.
+const ZK_TICK: Duration = Duration::from_millis(100);
+const ZK_SYNC_LIMIT: u32 = 30;
+
+impl Backend {
+    /// The name in URLs and on command lines.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Etcd => "etcd",
+            Self::Zk => "zk",
+            Self::Raft => "raft",
+            Self::Memory => "memory",
+        }
+    }
+
+    /// Whether its servers are installed. If not, the terminal says so.
+    ///
+    /// # Panics
+    /// Under CI, when they are not.
+    #[must_use]
+    pub fn is_installed(self) -> bool {
+        match self {
+            Self::Etcd => need::has(Tool::Etcd),
+            Self::Zk => need::has(Tool::ZooKeeper),
+            Self::Raft | Self::Memory => true,
+        }
+    }
+
+    /// The sessions' TTL.
+    #[must_use]
+    pub fn ttl(self, tuning: Tuning) -> Duration {
+        Duration::from_millis(match (self, tuning) {
+            (Self::Etcd | Self::Zk, Tuning::Harsh) | (Self::Etcd, Tuning::Usual) => 2000,
+            // Several of the members' own elections, on two busy cores.
+            (Self::Raft, Tuning::Harsh) => 1600,
+            (Self::Zk, Tuning::Usual) => 4000,
+            (Self::Raft, Tuning::Usual) => 600,
+            (Self::Etcd, Tuning::Fast) | (Self::Memory, _) => 1000,
+            (Self::Zk, Tuning::Fast) => 200,
+            (Self::Raft, Tuning::Fast) => 100,
+        })
+    }
+
+    /// How long the servers may take to elect a leader of their own, once a majority of them can talk to each other.
+    /// Those that are tuned for speed take as long as the harsh ones when the machine is busy.
+    #[must_use]
+    pub fn failover(self, tuning: Tuning) -> Duration {
+        match (self, tuning) {
+            // Without a pre-vote a member that comes back disturbs the first election; the second decides. The new leader
+            // extends every lease by one election timeout.
+            (Self::Etcd, Tuning::Usual) => Duration::from_secs(5),
+            (Self::Etcd, _) => ETCD_ELECTION * 5,
+            // Five ticks of 2 s.
+            (Self::Zk, Tuning::Usual) => Duration::from_secs(10),
+            (Self::Zk, _) => ZK_TICK * ZK_SYNC_LIMIT,
+            // Two elections of the default profile.
+            (Self::Raft | Self::Memory, _) => Duration::from_millis(500),
+        }
+    }
+}
+
+impl fmt::Display for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+impl Tuning {
+    /// The settings of one etcd server.
+    #[must_use]
+    pub fn etcd(self) -> EtcdOptions {
+        match self {
+            Self::Harsh => EtcdOptions::new().timing(Duration::from_millis(50), ETCD_ELECTION),
+            Self::Usual => EtcdOptions::new(),
+            Self::Fast => EtcdOptions::new().fast(),
+        }
+    }
+
+    /// The settings of one ZooKeeper server.
+    #[must_use]
+    pub fn zk(self) -> ZkOptions {
+        match self {
+            Self::Harsh => ZkOptions::new().tick(ZK_TICK).limits(100, ZK_SYNC_LIMIT),
+            Self::Usual => ZkOptions::new().measured(),
+            Self::Fast => ZkOptions::new().fast().measured(),
+        }
+    }
+
+    /// The timing of an embedded Raft group.
+    #[must_use]
+    pub fn raft_profile(self) -> &'static str {
+        if self == Self::Fast { "lan" } else { "default" }
+    }
+}

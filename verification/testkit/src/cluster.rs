@@ -1,0 +1,364 @@
+//! A test cluster: three servers or five, and worker processes beside them, each on a host of its own.
+//!
+//! On a cluster of Raft, the servers can be workers as well: members of the group that campaign themselves. All of it ends
+//! with this process, however that ends.
+
+mod claims;
+mod worker;
+
+use std::{
+    env, fs,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use election_core::ElectionName;
+
+use crate::{
+    Backend, READY_WITHIN, Record, Tuning,
+    etcd::Etcd,
+    need::{self, Tool},
+    net::{Family, Host, Net},
+    raft::{RaftCluster, RaftOptions},
+    service::{EtcdService, RaftService, Service, ZkService},
+    until,
+    worker::Mode,
+    zk::Zk,
+};
+
+pub(crate) use claims::last_act;
+pub(crate) use worker::SUSPEND_LIBRARY;
+pub use worker::{Clock, Worker};
+
+/// The root of the election, where the service has roots.
+pub(crate) const ROOT: &str = "cluster";
+
+/// The disk of a Raft member, in MiB: its store takes a few, and it is to be filled within moments.
+const DISK_MIB: u32 = 64;
+
+/// Our own programs, which run on the hosts.
+#[derive(Clone, Debug)]
+pub struct Programs {
+    /// `testkit-worker`.
+    pub worker: PathBuf,
+    /// `testkit-raft-node`.
+    pub raft_node: PathBuf,
+}
+
+impl Programs {
+    /// Those beside this program, as cargo puts them.
+    ///
+    /// # Errors
+    /// When they are not there.
+    pub fn beside_us() -> Result<Self> {
+        let us = env::current_exe()?;
+        let find = |name: &str| {
+            let path = us.with_file_name(name);
+            ensure!(path.is_file(), "{} is missing: cargo build -p testkit --bins", path.display());
+            Ok(path)
+        };
+        Ok(Self { worker: find("testkit-worker")?, raft_node: find("testkit-raft-node")? })
+    }
+}
+
+/// What a [`Cluster`] consists of.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The service.
+    pub backend: Backend,
+    /// Our own programs.
+    pub programs: Programs,
+    /// An existing folder for the histories, the sink and the logs of the workers.
+    pub folder: PathBuf,
+    /// How many servers there are: three or five.
+    pub servers: usize,
+    /// How many candidates are clients, each on a host of its own.
+    pub candidates: usize,
+    /// How many processes observe, each on a host of its own.
+    pub observers: usize,
+    /// Whether the members of the Raft group campaign, too.
+    pub members: bool,
+    /// Whether leaders lead until they lose it. Else they resign every few seconds, often before a fault hits them.
+    pub steadfast: bool,
+    /// The kind of addresses of all hosts.
+    pub family: Family,
+    /// How the servers are set.
+    pub tuning: Tuning,
+    /// The sessions' TTL.
+    pub ttl: Duration,
+    /// The seed of the workers' choices.
+    pub seed: u64,
+}
+
+impl Settings {
+    /// Three servers, four candidates and two observers.
+    #[must_use]
+    pub fn new(backend: Backend, programs: Programs, folder: &Path, seed: u64) -> Self {
+        let (folder, tuning, family) = (folder.to_owned(), Tuning::default(), Family::default());
+        let (members, steadfast, ttl) = (false, false, backend.ttl(tuning));
+        let (servers, candidates, observers) = (3, 4, 2);
+        Self {
+            backend,
+            programs,
+            folder,
+            servers,
+            candidates,
+            observers,
+            members,
+            steadfast,
+            family,
+            tuning,
+            ttl,
+            seed,
+        }
+    }
+
+    /// The same with other server settings, and the sessions that go with them.
+    #[must_use]
+    pub fn with_tuning(self, tuning: Tuning) -> Self {
+        Self { tuning, ttl: self.backend.ttl(tuning), ..self }
+    }
+
+    /// Members that campaign, two candidates that are their clients, and two observers.
+    #[must_use]
+    pub fn with_members(self) -> Self {
+        Self { candidates: 2, members: true, ..self }
+    }
+
+    /// The folder of all `*.jsonl` files.
+    #[must_use]
+    pub fn histories(&self) -> PathBuf {
+        self.folder.join("history")
+    }
+
+    /// The file that the candidates write their work to.
+    #[must_use]
+    pub fn sink(&self) -> PathBuf {
+        self.folder.join("sink.sqlite")
+    }
+}
+
+/// Whether this machine can run a cluster. If not, the terminal says what is missing.
+///
+/// # Panics
+/// Under CI, when it cannot.
+#[must_use]
+pub fn is_possible(backend: Backend) -> bool {
+    backend.is_installed() && need::has(Tool::Namespaces)
+}
+
+/// A candidate, and its record as the service has it.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// Its index among the candidates.
+    pub worker: usize,
+    /// Its record.
+    pub record: Record,
+}
+
+/// The servers, the workers and the network between them.
+pub struct Cluster {
+    // In this order: the workers end before the servers, and both before their network.
+    pub(crate) candidates: Vec<Worker>,
+    pub(crate) observers: Vec<Worker>,
+    pub(crate) service: Box<dyn Service>,
+    pub(crate) servers: Vec<Arc<Host>>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) election: ElectionName,
+    pub(crate) net: Net,
+}
+
+impl Cluster {
+    /// Builds the network, starts the servers and waits until they serve, and starts the workers.
+    ///
+    /// # Errors
+    /// When something cannot be started; a server's log is in the message.
+    pub async fn start(settings: Settings) -> Result<Self> {
+        let settings = Arc::new(settings);
+        fs::create_dir_all(settings.histories())?;
+        let net = Net::of(settings.family)?;
+        let servers = net.hosts("server", settings.servers)?;
+        let name =
+            if settings.backend == Backend::Raft { format!("{ROOT}.chaos") } else { "chaos".to_owned() };
+        let election = ElectionName::new(name)?;
+        let (service, mut candidates) = start(&settings, &servers, &election).await?;
+        let endpoints = service.endpoints();
+        let mut observers = Vec::new();
+        for (name, mode, count) in
+            [("worker", Mode::Lead, settings.candidates), ("observer", Mode::Observe, settings.observers)]
+        {
+            for (i, host) in net.hosts(name, count)?.into_iter().enumerate() {
+                // Every other one reaches the servers through proxies, whose links can be made bad.
+                let links = if i % 2 == 1 { worker::links(&endpoints, &host).await? } else { None };
+                let authority = links.as_ref().map_or_else(|| endpoints.join(","), worker::Links::authority);
+                let url = service.url(&authority, ROOT);
+                let worker = Worker::new(format!("{name}-{i}"), mode, host, url, links, &election, &settings);
+                // libfaketime leaves its state in shared memory when it is killed: so in memory that goes.
+                worker.host().mount_disk(Path::new("/dev/shm"), 1)?;
+                worker.start(Clock::True)?;
+                if mode == Mode::Lead { candidates.push(worker) } else { observers.push(worker) }
+            }
+        }
+        Ok(Self { candidates, observers, service, servers, settings, election, net })
+    }
+
+    /// What it consists of.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// The service.
+    #[must_use]
+    pub fn service(&self) -> &dyn Service {
+        &*self.service
+    }
+
+    /// The hosts of the servers.
+    #[must_use]
+    pub fn servers(&self) -> &[Arc<Host>] {
+        &self.servers
+    }
+
+    /// The workers that campaign.
+    #[must_use]
+    pub fn candidates(&self) -> &[Worker] {
+        &self.candidates
+    }
+
+    /// The workers that observe.
+    #[must_use]
+    pub fn observers(&self) -> &[Worker] {
+        &self.observers
+    }
+
+    /// All workers.
+    pub fn workers(&self) -> impl Iterator<Item = &Worker> {
+        self.candidates.iter().chain(&self.observers)
+    }
+
+    /// The hosts of the servers and of all workers.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<Arc<Host>> {
+        self.servers.iter().chain(self.workers().map(Worker::host)).cloned().collect()
+    }
+
+    /// The election that all campaign in.
+    #[must_use]
+    pub fn election(&self) -> &ElectionName {
+        &self.election
+    }
+
+    /// The sessions' TTL.
+    #[must_use]
+    pub fn ttl(&self) -> Duration {
+        self.service.ttl()
+    }
+
+    /// The election's records, the leader's first.
+    ///
+    /// # Errors
+    /// When the service does not answer.
+    pub async fn records(&self) -> Result<Vec<Record>> {
+        self.service.records(ROOT, &self.election).await
+    }
+
+    /// Waits until the first of the queue, or with `waits` the next one, is a worker that `suits`.
+    ///
+    /// # Errors
+    /// When there is none within a minute.
+    pub async fn find(&self, waits: bool, suits: impl Fn(&Worker) -> bool) -> Result<Entry> {
+        until("a candidate of that kind", READY_WITHIN, || async {
+            // A server that is being killed may not answer; another one is asked next.
+            let records = self.records().await.unwrap_or_default().into_iter();
+            let entries = records.filter_map(|record| {
+                // A candidate's value begins with its id; a Raft group shows the id alone.
+                let value = String::from_utf8_lossy(&record.value).into_owned();
+                let id = value.split('/').next()?;
+                let worker = self.candidates.iter().position(|worker| worker.id() == id)?;
+                Some(Entry { worker, record })
+            });
+            let mut entries =
+                entries.enumerate().filter(|(place, _)| waits == (*place > 0)).map(|(_, entry)| entry);
+            Ok(entries.find(|entry| suits(&self.candidates[entry.worker])))
+        })
+        .await
+    }
+
+    /// The server that the process on a host talks to: a member of a group talks to itself.
+    pub(crate) fn server_of(&self, host: &Host) -> Result<usize> {
+        let servers: Vec<IpAddr> = self.servers.iter().map(|host| host.address()).collect();
+        if let Some(own) = servers.iter().position(|server| *server == host.address()) {
+            return Ok(own);
+        }
+        let sockets = host.run("ss", &["-t", "-n", "-i", "-O", "-H", "state", "established"])?;
+        last_heard(&sockets, &servers).with_context(|| format!("{host} is not connected to any server"))
+    }
+}
+
+/// The server that was heard last over an open connection.
+fn last_heard(sockets: &str, servers: &[IpAddr]) -> Option<usize> {
+    let heard = |line: &str| {
+        // `0 0 198.18.1.13:4711 198.18.1.10:2379 cubic … lastrcv:12 …`; Java has `[::ffff:198.18.1.10]:2379`.
+        let peer: SocketAddr = line.split_whitespace().nth(3)?.parse().ok()?;
+        let server = servers.iter().position(|server| *server == peer.ip().to_canonical())?;
+        let ago = line.split_whitespace().find_map(|word| word.strip_prefix("lastrcv:"));
+        Some((ago?.parse::<u64>().ok()?, server))
+    };
+    sockets.lines().filter_map(heard).min().map(|(_, server)| server)
+}
+
+/// Starts one server per host and waits until they serve. The second part are those that campaign.
+async fn start(
+    settings: &Arc<Settings>,
+    hosts: &[Arc<Host>],
+    election: &ElectionName,
+) -> Result<(Box<dyn Service>, Vec<Worker>)> {
+    let (tuning, ttl, mut members) = (settings.tuning, settings.ttl, Vec::new());
+    let service: Box<dyn Service> = match settings.backend {
+        Backend::Etcd => {
+            Box::new(EtcdService::over(Etcd::start(tuning.etcd().on(hosts.to_vec())).await?, ttl))
+        }
+        Backend::Zk => Box::new(ZkService::over(Zk::start(tuning.zk().on(hosts.to_vec())).await?, ttl)),
+        Backend::Raft => {
+            let options = RaftOptions::new(&settings.programs.raft_node).on(hosts.to_vec()).secure();
+            let options = options.profile(tuning.raft_profile()).disk(DISK_MIB);
+            // Snapshots are new files, so that a full disk is noticed within seconds.
+            let mut options = options.parameter("snapshot_every", "20").parameter("keep_entries", "10");
+            if settings.members {
+                let (all, election) = (Arc::clone(settings), election.to_string());
+                options = options.parameter("ttl", &format!("{}ms", ttl.as_millis()));
+                options = options.embedded_in(&settings.programs.worker, move |i, url| {
+                    worker::arguments(&all, &format!("member-{i}"), Mode::Lead, url, &election)
+                });
+            }
+            let group = RaftCluster::start(options).await?;
+            let embedded = hosts.iter().enumerate().filter(|_| settings.members);
+            members.extend(embedded.map(|(i, host)| {
+                Worker::fixed(format!("member-{i}"), host.clone(), group.node(i).clone(), settings)
+            }));
+            Box::new(RaftService::over(group, ttl)?)
+        }
+        Backend::Memory => bail!("the memory of a process has no servers"),
+    };
+    service.ready().await?;
+    Ok((service, members))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_freshest_connection_to_a_server_counts() {
+        let sockets = "0 0 198.18.1.13:4711 198.18.1.10:2379 cubic wscale:7,7 lastsnd:3 lastrcv:900 lastack:900\n\
+                       0 0 198.18.1.13:4712 [::ffff:198.18.1.11]:2379 cubic wscale:7,7 lastsnd:300 lastrcv:12 lastack:12\n\
+                       0 0 198.18.1.13:4713 198.18.1.99:2379 cubic wscale:7,7 lastsnd:300 lastrcv:1 lastack:12\n";
+        let servers = ["198.18.1.10".parse().unwrap(), "198.18.1.11".parse().unwrap()];
+        assert_eq!(last_heard(sockets, &servers), Some(1));
+        assert_eq!(last_heard("", &servers), None);
+    }
+}

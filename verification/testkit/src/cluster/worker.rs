@@ -1,0 +1,359 @@
+//! [`Worker`]: one worker process, on its host, with a clock that may be wrong.
+
+use std::{
+    fmt,
+    fs::{self, OpenOptions},
+    io::Write,
+    net::Ipv4Addr,
+    path::PathBuf,
+    process::Command,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use election_core::ElectionName;
+use history::{Event, Op, Phase, Stamp, wall_ns};
+
+use super::{Settings, claims};
+use crate::{
+    need,
+    net::Host,
+    ports::Port,
+    process::Process,
+    proxy::{Proxy, ProxyThread},
+    server::{Launch, Node},
+    until,
+    worker::Mode,
+};
+
+/// How long a worker may take to resign and close.
+const ENDS_WITHIN: Duration = Duration::from_secs(90);
+
+/// The end of the file name of the library that holds back a worker's clock.
+pub(crate) const SUSPEND_LIBRARY: &str = ".suspend.so";
+
+/// The first port of a worker's proxies, on its host's loopback.
+const FIRST_PROXY: u16 = 9001;
+
+/// The clocks of a worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub enum Clock {
+    /// The true ones.
+    #[default]
+    True,
+    /// All run faster (above 1) or slower, from its start on.
+    Rate(f64),
+    /// The wall clock can be stepped: see [`Worker::step_clock`].
+    Steppable,
+    /// Its machine can have been suspended: see [`Worker::has_slept`].
+    Suspendable,
+}
+
+/// A proxy to each server, on the worker's host.
+pub(super) struct Links {
+    proxies: Vec<Proxy>,
+    _thread: ProxyThread,
+}
+
+pub(super) async fn links(servers: &[String], host: &Host) -> Result<Option<Links>> {
+    let (thread, mut proxies) = (host.proxy_thread()?, Vec::new());
+    for (port, server) in (FIRST_PROXY..).zip(servers) {
+        proxies.push(Proxy::at(&thread, Port::at(Ipv4Addr::LOCALHOST.into(), port), server).await?);
+    }
+    Ok(Some(Links { proxies, _thread: thread }))
+}
+
+impl Links {
+    pub(super) fn authority(&self) -> String {
+        self.proxies.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",")
+    }
+}
+
+/// The arguments of a `testkit-worker`.
+pub(super) fn arguments(
+    settings: &Settings,
+    id: &str,
+    mode: Mode,
+    url: String,
+    election: &str,
+) -> Vec<String> {
+    let args = [
+        ("url", url),
+        ("election", election.to_owned()),
+        ("id", id.to_owned()),
+        ("history", settings.histories().join(format!("{id}.jsonl")).display().to_string()),
+        ("sink", settings.sink().display().to_string()),
+        ("mode", if mode == Mode::Lead { "lead" } else { "observe" }.to_owned()),
+        ("seed", settings.seed.to_string()),
+    ];
+    args.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]).collect()
+}
+
+/// A process that campaigns or observes on a host of its own, started again and again with the same id.
+pub struct Worker {
+    id: String,
+    host: Arc<Host>,
+    mode: Mode,
+    url: String,
+    election: String,
+    links: Option<Links>,
+    settings: Arc<Settings>,
+    /// Always started the same way: a member of a Raft group, or a candidate of another library.
+    is_fixed: bool,
+    node: Mutex<Option<Arc<Node>>>,
+}
+
+impl Worker {
+    /// One that is a client of the service.
+    pub(super) fn new(
+        id: String,
+        mode: Mode,
+        host: Arc<Host>,
+        url: String,
+        links: Option<Links>,
+        election: &ElectionName,
+        settings: &Arc<Settings>,
+    ) -> Self {
+        let (election, settings) = (election.to_string(), settings.clone());
+        Self { id, host, mode, url, election, links, settings, is_fixed: false, node: Mutex::default() }
+    }
+
+    /// One that runs already.
+    pub(crate) fn fixed(id: String, host: Arc<Host>, node: Arc<Node>, settings: &Arc<Settings>) -> Self {
+        let (mode, url, election, settings) = (Mode::Lead, String::new(), String::new(), settings.clone());
+        let node = Mutex::new(Some(node));
+        Self { id, host, mode, url, election, links: None, settings, is_fixed: true, node }
+    }
+
+    /// The candidate's or observer's id.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Where it runs.
+    #[must_use]
+    pub fn host(&self) -> &Arc<Host> {
+        &self.host
+    }
+
+    /// True if it is a client of ours, whose clocks can be faked.
+    pub(crate) fn is_client(&self) -> bool {
+        !self.is_fixed
+    }
+
+    /// The proxies between it and the servers, in the order of those; empty if there are none.
+    #[must_use]
+    pub fn links(&self) -> &[Proxy] {
+        self.links.as_ref().map_or(&[], |links| &links.proxies)
+    }
+
+    /// The id of the running process.
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        self.node().as_ref().and_then(|node| node.id())
+    }
+
+    fn history(&self) -> PathBuf {
+        self.settings.histories().join(format!("{}.jsonl", self.id))
+    }
+
+    /// The recent lines of its history.
+    fn recent(&self) -> Result<Vec<Event>> {
+        claims::tail(&self.history())
+    }
+
+    /// The file that tells what it does: its history, or the output of a candidate of another library.
+    pub(crate) fn output(&self) -> Result<PathBuf> {
+        let is_ours = !self.is_fixed || self.settings.members;
+        if is_ours { Ok(self.history()) } else { self.with_node(|node| Ok(node.log().to_owned())) }
+    }
+
+    /// The token that it led with at that moment, by its own history. (Of a candidate of another library, the time of its
+    /// last act.)
+    pub(crate) fn led_at(&self, moment: Stamp) -> Result<Option<u64>> {
+        let events = self.recent()?;
+        if events.is_empty() && self.is_fixed {
+            let output = self.node().as_ref().map(|node| node.output_since_start()).unwrap_or_default();
+            return Ok(claims::last_act(&output, moment));
+        }
+        Ok(claims::last_claim(&events, moment))
+    }
+
+    /// The rate of the clock of its deadlines, compared with the true one, as its checks since then show it; `None` if it
+    /// has not led for long enough.
+    pub(crate) fn clock_rate(&self, since: Stamp) -> Result<Option<f64>> {
+        Ok(claims::clock_rate(&self.recent()?, since))
+    }
+
+    /// How many seconds its wall clock was ahead of the true one at its last successful check; `None` if it does not lead.
+    pub(crate) fn wall_clock_off(&self) -> Result<Option<f64>> {
+        let events = self.recent()?;
+        let (now, wall) = (Stamp::now(), wall_ns());
+        Ok(claims::last_claim(&events, now).and_then(|_| claims::wall_clock_off(&events, now, wall)))
+    }
+
+    /// Starts it, after a SIGKILL if it runs.
+    ///
+    /// # Errors
+    /// When it cannot be started, or its clocks cannot be faked.
+    pub fn start(&self, clock: Clock) -> Result<()> {
+        let mut node = self.node();
+        if self.is_fixed {
+            ensure!(clock == Clock::True, "{self} is no client: its clocks are true");
+            return node.as_ref().context("a fixed worker has a process")?.restart();
+        }
+        if let Some(node) = node.take() {
+            node.kill()?;
+        }
+        *node = Some(Arc::new(Node::start(self.launch(clock)?)?));
+        Ok(())
+    }
+
+    fn launch(&self, clock: Clock) -> Result<Launch> {
+        let url = match clock {
+            // The contract holds within the drift bound.
+            Clock::Rate(rate) if rate < 1.0 => format!("{}&drift={:.2}", self.url, 1.0 - rate + 0.01),
+            _ => self.url.clone(),
+        };
+        let mut args = arguments(&self.settings, &self.id, self.mode, url, &self.election);
+        let mut option = |name: &str| args.extend([format!("--{name}"), "0".to_owned()]);
+        // With a false clock it is to wait for its turn, and to lead until it loses that.
+        if self.settings.steadfast || clock != Clock::True {
+            ["resign", "drop"].into_iter().for_each(&mut option);
+        }
+        if clock != Clock::True {
+            option("cancel");
+        }
+        Ok(Launch {
+            name: self.id.clone(),
+            program: self.settings.programs.worker.clone(),
+            args,
+            env: self.environment(clock)?,
+            log: self.settings.folder.join(format!("{}.log", self.id)),
+            host: self.host.clone(),
+        })
+    }
+
+    fn environment(&self, clock: Clock) -> Result<Vec<(String, String)>> {
+        let file = self.clock_file().display().to_string();
+        let faketime = || need::faketime().context("there is no libfaketime: cargo xtask setup");
+        let (library, variables) = match clock {
+            Clock::True => (None, vec![]),
+            Clock::Rate(rate) => (Some(faketime()?), vec![("FAKETIME", format!("+0 x{rate}"))]),
+            Clock::Steppable => {
+                self.step_clock(0)?;
+                // A wall clock can be set, the others cannot.
+                let variables = vec![
+                    ("FAKETIME_TIMESTAMP_FILE", file),
+                    ("FAKETIME_CACHE_DURATION", "1".to_owned()),
+                    ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+                ];
+                (Some(faketime()?), variables)
+            }
+            Clock::Suspendable => {
+                self.has_slept(Duration::ZERO)?;
+                (Some(self.suspend_library()?), vec![("ELECTION_SUSPENDED", file)])
+            }
+        };
+        let preload = library.map(|library| ("LD_PRELOAD", library.display().to_string()));
+        let all = [("RUST_LOG", "warn".to_owned())].into_iter().chain(preload).chain(variables);
+        Ok(all.map(|(name, value)| (name.to_owned(), value)).collect())
+    }
+
+    /// Compiles the library that holds back its clock: libfaketime cannot fake `CLOCK_MONOTONIC` without `CLOCK_BOOTTIME`.
+    fn suspend_library(&self) -> Result<PathBuf> {
+        let file = |ending: &str| self.settings.folder.join(format!("{}{ending}", self.id));
+        let (source, library) = (file(".suspend.c"), file(SUSPEND_LIBRARY));
+        fs::write(&source, include_str!("suspend.c"))?;
+        let mut compiler = Command::new("cc");
+        compiler.args(["-O1", "-Wall", "-Werror", "-shared", "-fPIC", "-o"]).arg(&library).arg(&source);
+        let output = compiler.output().context("cannot run cc, which cargo needs as well")?;
+        ensure!(output.status.success(), "{}: {}", source.display(), String::from_utf8_lossy(&output.stderr));
+        Ok(library)
+    }
+
+    fn clock_file(&self) -> PathBuf {
+        self.settings.folder.join(format!("{}.clock", self.id))
+    }
+
+    /// Sets the wall clock of a [`Clock::Steppable`] worker off by that many seconds. It sees it within a second.
+    pub(crate) fn step_clock(&self, seconds: i64) -> Result<()> {
+        let file = self.clock_file();
+        // Atomically, so that it never reads half a line.
+        let new = file.with_extension("new");
+        fs::write(&new, format!("{seconds:+}\n"))?;
+        fs::rename(&new, &file).with_context(|| format!("cannot write {}", file.display()))
+    }
+
+    /// Tells a paused [`Clock::Suspendable`] worker how long its machine has been suspended since its start: its
+    /// `CLOCK_MONOTONIC` and its timers have not gone on meanwhile.
+    pub(crate) fn has_slept(&self, slept: Duration) -> Result<()> {
+        let (file, ns) = (self.clock_file(), u64::try_from(slept.as_nanos())?);
+        // In place: the worker has mapped it.
+        let mut open = OpenOptions::new().write(true).create(true).truncate(false).open(&file)?;
+        open.write_all(&ns.to_ne_bytes()).with_context(|| format!("cannot write {}", file.display()))
+    }
+
+    /// Asks it to stop campaigning, and waits until it has. Its session lives on, so that leftover records can be seen; a
+    /// member goes on serving the others. Does nothing when it does not run.
+    pub(crate) async fn retire(&self) -> Result<()> {
+        if self.pid().is_none() {
+            return Ok(());
+        }
+        self.wait_for("to begin", |event| event.op != Op::Run).await?;
+        self.with_node(|node| node.with_process(Process::user_signal))?;
+        self.wait_for("to stop campaigning", |event| (event.op, event.phase) == (Op::Run, Phase::Info)).await
+    }
+
+    /// Asks it to resign and close, and waits until it has ended. Does nothing when it does not run.
+    ///
+    /// # Errors
+    /// When it does not end in time, or ends with an error; the message has the end of its output.
+    pub async fn end(&self) -> Result<()> {
+        if self.pid().is_none() {
+            return Ok(());
+        }
+        // It connects after it has begun to listen to signals.
+        self.wait_for("to begin", |event| event.op != Op::Run).await?;
+        self.with_node(Node::interrupt)?;
+        let ended =
+            until(format!("the end of {self}"), ENDS_WITHIN, || async { self.with_node(Node::exit_status) });
+        let status = ended.await.with_context(|| self.log_tail())?;
+        ensure!(status.success(), "{self} ended with {status}; its output:\n{}", self.log_tail());
+        self.with_node(Node::kill)
+    }
+
+    /// Waits until the present process has recorded such an event.
+    async fn wait_for(&self, what: &str, is_it: impl Fn(&Event) -> bool) -> Result<()> {
+        until(format!("{self} {what}"), ENDS_WITHIN, || async {
+            self.with_node(Node::expect_running)?;
+            let (events, pid) = (self.recent()?, self.pid());
+            Ok(events.iter().any(|event| Some(event.pid) == pid && is_it(event)).then_some(()))
+        })
+        .await
+    }
+
+    /// Acts on its process.
+    ///
+    /// # Errors
+    /// When it was never started, and those of the act.
+    pub fn with_node<T>(&self, act: impl FnOnce(&Node) -> Result<T>) -> Result<T> {
+        act(self.node().as_ref().with_context(|| format!("{self} was never started"))?)
+    }
+
+    fn log_tail(&self) -> String {
+        self.node().as_ref().map(|node| node.log_tail()).unwrap_or_default()
+    }
+
+    fn node(&self) -> MutexGuard<'_, Option<Arc<Node>>> {
+        self.node.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Display for Worker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.id)
+    }
+}

@@ -1,0 +1,339 @@
+//! `cargo xtask faults`: injects the same faults into elections of other libraries and of ours, and counts how often two
+//! candidates led at the same time.
+//!
+//! A candidate of another library is a small program (`comparison/`) that writes down the time every 5 ms while its library
+//! says that it leads; one of ours is a worker of the cluster, whose checks are in its history.
+
+mod acts;
+mod library;
+mod table;
+
+use std::{
+    fmt,
+    fs::{self, OpenOptions},
+    io::Write,
+    path::{self, Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Parser, ValueEnum};
+use futures::future::join_all;
+use history::Stamp;
+use rand::{SeedableRng, rngs::StdRng};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    Backend,
+    chaos::Progress,
+    cluster::{Clock, Cluster, is_possible},
+    faults::{self, Exercise, Injected},
+};
+use acts::Acts;
+use library::Library;
+use table::Table;
+
+const EXAMPLES: &str = "\
+Examples:
+  cargo xtask faults                                          everything: in half an hour
+  cargo xtask faults --fault cut-leader --trials 3            one row
+  cargo xtask faults --library curator --library ours-zk      two columns
+  cargo xtask faults --results FILE                           to be interrupted, and gone on with
+Exit codes:
+  0  every trial was made
+  1  some could not be made: the table has fewer, or none of them";
+
+const CANDIDATES: usize = 3;
+
+/// How long candidates may take to start and to queue: three JVMs do, on a busy machine.
+const STARTS_WITHIN: Duration = Duration::from_secs(60);
+
+/// How long the servers may take to replace their leader: ZooKeeper's followers wait for 10 s, and then elect.
+const TAKES_EFFECT_WITHIN: Duration = Duration::from_secs(40);
+
+/// How long only one process must have acted before a trial goes on.
+const QUIET: Duration = Duration::from_millis(1500);
+
+/// How long a process may take to notice what has changed, at least.
+const NOTICES: Duration = Duration::from_secs(3);
+
+/// How long two that act at the same time are watched.
+const WATCHED: Duration = Duration::from_secs(10);
+
+/// A leader acts every 5 ms, and its machine is busy.
+const ACTS_EVERY: Duration = Duration::from_millis(200);
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Injects the same faults into elections of several libraries, counts how often two led at the same time, and prints a
+/// table.
+///
+/// Each server and each candidate is on a host of its own, a network namespace, which takes the rights of root. The libraries
+/// are tried side by side, each with servers of its own.
+#[derive(Clone, Debug, Parser)]
+#[command(name = "cargo xtask faults", after_help = EXAMPLES, max_term_width = 100)]
+pub struct Args {
+    /// How often each fault is injected into each library
+    #[arg(long, default_value_t = 6)]
+    trials: usize,
+    /// Only this fault; may be given more than once
+    #[arg(long = "fault", value_name = "NAME", value_parser = Row::find)]
+    faults: Vec<&'static Row>,
+    /// Only this library; may be given more than once
+    #[arg(long = "library", value_name = "NAME")]
+    libraries: Vec<Library>,
+    /// Go on with the trials in this file: only those are made that it lacks
+    #[arg(long, value_name = "FILE")]
+    results: Option<PathBuf>,
+}
+
+/// One row of the table: a fault of [`faults::KINDS`].
+#[derive(Debug)]
+struct Row {
+    fault: &'static str,
+    title: &'static str,
+    /// How long another candidate may take to lead before the fault is healed.
+    patience: Duration,
+    /// Whether one must: a leader may go on by another server.
+    succeeded: bool,
+}
+
+impl Row {
+    const fn new(fault: &'static str, title: &'static str) -> Self {
+        Self { fault, title, patience: Duration::from_secs(40), succeeded: true }
+    }
+
+    const fn patience(self, seconds: u64) -> Self {
+        Self { patience: Duration::from_secs(seconds), succeeded: false, ..self }
+    }
+
+    fn find(name: &str) -> Result<&'static Self> {
+        let names = || ROWS.iter().map(|row| row.fault).collect::<Vec<_>>().join(", ");
+        ROWS.iter().find(|row| row.fault == name).with_context(|| format!("give one of {}", names()))
+    }
+
+    /// Embedded members are no servers apart. A group of hashicorp/raft has neither records nor sessions, and its leader is
+    /// the one that all follow.
+    fn applies_to(&self, library: Library) -> bool {
+        match self.fault {
+            "cut-leaders-server" => library.backend() != Backend::Raft,
+            "pause-server-leader" | "delete-leader" | "end-session" | "end-waiter" => {
+                library != Library::HashicorpRaft
+            }
+            _ => true,
+        }
+    }
+}
+
+static ROWS: [Row; 10] = [
+    Row::new("kill-leader", "Leader killed"),
+    Row::new("pause-leader", "Leader paused until another one leads"),
+    Row::new("cut-leader", "Leader's host cut off"),
+    Row::new("cut-one-way", "Leader's host cut off in one direction"),
+    // ZooKeeper's servers notice after 10 s, and then give each session its whole time anew.
+    Row::new("cut-leaders-server", "Leader's server cut off from the other servers").patience(25),
+    Row::new("pause-server-leader", "Leading server paused until it is replaced").patience(5),
+    Row::new("rolling-restart", "All servers restarted, one after the other").patience(0),
+    Row::new("delete-leader", "Leader's record deleted by an administrator"),
+    Row::new("end-session", "Leader's session ended by an administrator"),
+    Row::new("end-waiter", "Next candidate's session ended, then the leader resigns"),
+];
+
+/// Makes the trials, and prints the table.
+///
+/// # Errors
+/// When something is missing or cannot be started, and when trials could not be made.
+pub async fn run(args: &Args) -> Result<()> {
+    let all = || Library::value_variants().to_vec();
+    let libraries = if args.libraries.is_empty() { all() } else { args.libraries.clone() };
+    for library in &libraries {
+        ensure!(is_possible(library.backend()), "this machine lacks what the message above says");
+        library.build()?;
+    }
+    // Candidates run elsewhere.
+    let results = path::absolute(args.results.as_deref().unwrap_or("target/faults/trials.jsonl".as_ref()))?;
+    let logs = results.with_extension("logs");
+    let _ = fs::remove_dir_all(&logs);
+    fs::create_dir_all(&logs)?;
+    OpenOptions::new().create(true).write(true).truncate(args.results.is_none()).open(&results)?;
+
+    let progress = Progress::default();
+    let runs = libraries.iter().map(|library| try_library(args, *library, &logs, &results, &progress));
+    let failed: Vec<anyhow::Error> = join_all(runs).await.into_iter().filter_map(Result::err).collect();
+    progress.finish();
+    let mut versions = Vec::new();
+    for library in libraries {
+        versions.extend(library.versions()?);
+    }
+    versions.sort();
+    versions.dedup();
+    println!("\n{}\nVersions: {}.", Table::read(&results)?, versions.join(", "));
+    for error in &failed {
+        eprintln!("error: {error:#}");
+    }
+    ensure!(failed.is_empty(), "not every trial was made; what the candidates said is in {}", logs.display());
+    Ok(())
+}
+
+/// How often a fault was tried on a library.
+struct Tally {
+    row: &'static Row,
+    done: usize,
+    missed: usize,
+}
+
+/// Makes the trials of one library that are missing, by turns: what is interrupted has about as many of each fault.
+async fn try_library(
+    args: &Args,
+    library: Library,
+    logs: &Path,
+    results: &Path,
+    progress: &Progress,
+) -> Result<()> {
+    let (name, table) = (library.name(), Table::read(results)?);
+    let rows = if args.faults.is_empty() { ROWS.iter().collect() } else { args.faults.clone() };
+    let tally = |row: &'static Row| Tally { row, done: table.trials(library, row).len(), missed: 0 };
+    let mut tallies: Vec<Tally> = rows.into_iter().filter(|row| row.applies_to(library)).map(tally).collect();
+    if tallies.iter().all(|tally| tally.done >= args.trials) {
+        return Ok(());
+    }
+    let logs = logs.join(&name);
+    fs::create_dir_all(&logs)?;
+    let cluster = library.start(&logs).await.with_context(|| name.clone())?;
+    loop {
+        let missing = |tally: &&mut Tally| tally.done < args.trials && tally.missed <= args.trials;
+        let next = tallies.iter_mut().filter(missing).min_by_key(|tally| tally.done + tally.missed);
+        let Some(Tally { row, done, missed }) = next else { break };
+        let what = format!("{name:<14} {:<19}", row.fault);
+        match try_fault(&cluster, row, *done + *missed).await {
+            Ok((two_led, nobody_led)) => {
+                let two_led = two_led.map(|time| time.as_secs_f64());
+                let (library, fault) = (name.clone(), row.fault.to_owned());
+                let trial = Trial { library, fault, two_led, nobody_led: nobody_led.as_secs_f64() };
+                let mut file = OpenOptions::new().append(true).open(results)?;
+                // In one write: all libraries write to it.
+                file.write_all(format!("{}\n", serde_json::to_string(&trial)?).as_bytes())?;
+                *done += 1;
+                progress.say(format!("{what} {trial}"));
+            }
+            Err(error) => {
+                *missed += 1;
+                progress.say(format!("{what} does not count: {error:#}"));
+            }
+        }
+    }
+    let missing = tallies.iter().filter(|tally| tally.done < args.trials).map(|tally| tally.row.fault);
+    let missing: Vec<&str> = missing.collect();
+    ensure!(missing.is_empty(), "{name}: too few trials of {} counted", missing.join(", "));
+    Ok(())
+}
+
+/// What came of one fault.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Trial {
+    library: String,
+    fault: String,
+    /// For how many seconds two processes acted at the same time; zero if the old one did once.
+    two_led: Option<f64>,
+    /// The longest time, in seconds, in which nobody acted.
+    nobody_led: f64,
+}
+
+impl fmt::Display for Trial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.two_led {
+            Some(seconds) => write!(f, "TWO LED for {seconds:.3} s"),
+            None => write!(f, "nobody led for {:.3} s", self.nobody_led),
+        }
+    }
+}
+
+/// Starts the candidates anew, injects the fault and sees who acts. It fails if the fault was not what its name says.
+async fn try_fault(cluster: &Cluster, row: &Row, number: usize) -> Result<(Option<Duration>, Duration)> {
+    // What the last fault did to some libraries does not mend by itself.
+    cluster.candidates().iter().try_for_each(|worker| worker.start(Clock::True))?;
+    let mut acts = Acts::of(cluster)?;
+    cluster.service().ready().await?;
+    let begun = Instant::now();
+    let leader = loop {
+        ensure!(begun.elapsed() < STARTS_WITHIN, "no leader and two that wait within {STARTS_WITHIN:?}");
+        cluster.workers().try_for_each(|worker| worker.with_node(|node| node.expect_running()))?;
+        acts.update()?;
+        let queued = cluster.records().await.is_ok_and(|records| records.len() == CANDIDATES);
+        match acts.leaders_since(ago(ACTS_EVERY))[..] {
+            [leader] if queued => break leader,
+            _ => sleep(LOOK_EVERY).await,
+        }
+    };
+    let kind = faults::find(row.fault)?;
+    let mut rng = StdRng::seed_from_u64(number as u64);
+    // At different phases of the renewals.
+    sleep(cluster.ttl().mul_f64(rand::Rng::random(&mut rng))).await;
+
+    let mut fault = kind.make(rng);
+    fault.aim(cluster).await?;
+    let before = Stamp::now();
+    let mut injected = fault.inject(cluster).await;
+    let after = Stamp::now();
+    if injected.is_ok() {
+        injected = async {
+            fault.hold(cluster, Duration::ZERO).await?;
+            if row.fault == "end-waiter" {
+                cluster.candidates()[leader].with_node(|node| node.interrupt())?;
+            }
+            let deadline = Instant::now() + TAKES_EFFECT_WITHIN;
+            while let Exercise::Missed(why) = fault.effect(cluster).await {
+                ensure!(Instant::now() < deadline, why);
+                sleep(LOOK_EVERY).await;
+            }
+            succession(cluster, &mut acts, row, leader, before.mono_ns).await
+        }
+        .await;
+    }
+    let exercise = fault.heal(cluster, Injected { before, after }).await?;
+    injected?;
+    if let Exercise::Missed(why) | Exercise::Harmless(why) = exercise {
+        bail!(why);
+    }
+    watch(&mut acts, NOTICES).await?;
+    Ok((acts.two_led(), acts.nobody_led(before.mono_ns)))
+}
+
+/// Waits for another leader.
+async fn succession(cluster: &Cluster, acts: &mut Acts, row: &Row, leader: usize, since: u64) -> Result<()> {
+    let begun = Instant::now();
+    loop {
+        acts.update()?;
+        if acts.leaders_since(since).iter().any(|process| *process != leader) {
+            return watch(acts, QUIET).await;
+        }
+        if begun.elapsed() >= row.patience {
+            ensure!(
+                !row.succeeded,
+                "no other than {} led within {:?}",
+                cluster.candidates()[leader],
+                row.patience
+            );
+            return Ok(());
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Waits for that long, and then until no more than one process has acted of late; but not for ever.
+async fn watch(acts: &mut Acts, at_least: Duration) -> Result<()> {
+    let begun = Instant::now();
+    while begun.elapsed() < at_least
+        || (acts.leaders_since(ago(QUIET)).len() > 1 && begun.elapsed() < WATCHED)
+    {
+        sleep(LOOK_EVERY).await;
+        acts.update()?;
+    }
+    Ok(())
+}
+
+/// That long ago, on the clock of the acts.
+fn ago(time: Duration) -> u64 {
+    Stamp::now().mono_ns.saturating_sub(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
+}

@@ -1,0 +1,102 @@
+//! [`Table`]: all trials in Markdown.
+
+use std::{fmt, fs, path::Path};
+
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+
+use super::{Library, ROWS, Row, Trial, WATCHED};
+
+/// The trials of a file.
+pub(super) struct Table(Vec<Trial>);
+
+impl Table {
+    /// Reads a file of trials, one in each line.
+    pub(super) fn read(file: &Path) -> Result<Self> {
+        let text = fs::read_to_string(file).with_context(|| format!("no trial is in {}", file.display()))?;
+        let trials = text.lines().map(serde_json::from_str).collect::<serde_json::Result<_>>();
+        Ok(Self(trials.with_context(|| format!("{} has other lines than trials", file.display()))?))
+    }
+
+    /// Those of one cell.
+    pub(super) fn trials(&self, library: Library, row: &Row) -> Vec<&Trial> {
+        let fits = |trial: &&Trial| trial.library == library.name() && trial.fault == row.fault;
+        self.0.iter().filter(fits).collect()
+    }
+
+    fn write(&self, f: &mut fmt::Formatter<'_>, cell: fn(&[&Trial]) -> String) -> fmt::Result {
+        let tried = |library: &&Library| self.0.iter().any(|trial| trial.library == library.name());
+        let libraries: Vec<&Library> = Library::value_variants().iter().filter(tried).collect();
+        let titles: Vec<&str> = libraries.iter().map(|library| library.title()).collect();
+        writeln!(f, "| fault | {} |\n| --- |{}", titles.join(" | "), " --- |".repeat(titles.len()))?;
+        for row in &ROWS {
+            let cells = libraries.iter().map(|library| cell(&self.trials(**library, row)));
+            let cells: Vec<String> = cells.collect();
+            if cells.iter().any(|cell| cell != NONE) {
+                writeln!(f, "| {} | {} |", row.title, cells.join(" | "))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A cell without trials.
+const NONE: &str = "–";
+
+/// In how many trials two led, and for how long at most.
+fn two_led(trials: &[&Trial]) -> String {
+    let times: Vec<f64> = trials.iter().filter_map(|trial| trial.two_led).collect();
+    let longest = times.iter().copied().fold(0.0, f64::max);
+    match (times.len(), trials.len()) {
+        (_, 0) => NONE.to_owned(),
+        (0, all) => format!("0 of {all}"),
+        (some, all) if longest == 0.0 => format!("**{some} of {all}**, one act"),
+        // They were not watched for longer.
+        (some, all) if longest > WATCHED.as_secs_f64() => format!("**{some} of {all}**, over 10 s"),
+        (some, all) => format!("**{some} of {all}**, {}", duration(longest)),
+    }
+}
+
+fn duration(seconds: f64) -> String {
+    if seconds < 0.1 { format!("{:.0} ms", (seconds * 1e3).max(1.0)) } else { format!("{seconds:.1} s") }
+}
+
+/// The longest time in which nobody led, in the median trial.
+fn nobody_led(trials: &[&Trial]) -> String {
+    let mut times: Vec<f64> = trials.iter().map(|trial| trial.nobody_led).collect();
+    times.sort_by(f64::total_cmp);
+    times.get(times.len() / 2).map_or_else(|| NONE.to_owned(), |median| duration(*median))
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "Trials in which two processes led at the same time, and for how long at most:\n")?;
+        self.write(f, two_led)?;
+        writeln!(f, "\nThe longest time in which nobody led (median of the trials):\n")?;
+        self.write(f, nobody_led)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_counts_the_trials_in_which_two_led() {
+        let trial = |library: &str, two_led, nobody_led| Trial {
+            library: library.to_owned(),
+            fault: "cut-leader".to_owned(),
+            two_led,
+            nobody_led,
+        };
+        let trials = vec![
+            trial("curator", None, 3.0),
+            trial("curator", Some(0.25), 0.004),
+            trial("ours-zk", None, 1.0),
+        ];
+        let table = Table(trials).to_string();
+        assert!(table.contains("| Leader's host cut off | **1 of 2**, 0.2 s | 0 of 1 |"), "{table}");
+        assert!(table.contains("| 3.0 s | 1.0 s |"), "{table}");
+        assert!(!table.contains("kazoo") && !table.contains("killed"), "{table}");
+    }
+}

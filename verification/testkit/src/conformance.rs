@@ -1,0 +1,518 @@
+//! Fixtures for the conformance laws of `election_core` on real servers.
+//!
+//! Every process of a law reaches the servers through TCP proxies of its own, so that it can be cut off without any code
+//! under test. The sessions are short, for two idle cores: on a busy machine `TESTKIT_SLOW=4` makes everything take four
+//! times as long. What the laws ask of the service is asked with an administrator's client, which shares no code with the
+//! backend where the service has one.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use election_core::{
+    Candidate, Coordinator, ElectionName, FencingToken,
+    conformance::{Fixture, Process},
+};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    Record,
+    proxy::Proxy,
+    service::{Service, slowed},
+    until,
+};
+
+/// How long an administrator's request is retried: servers that are being joined or elected refuse some.
+const RETRY_FOR: Duration = Duration::from_secs(20);
+
+/// Another port is tried that often: a free one may be taken before we listen on it.
+const TRIES: usize = 5;
+
+/// The laws' [`Fixture`] on a [`Service`].
+pub struct ServerFixture<S> {
+    service: Arc<S>,
+    root: String,
+}
+
+impl<S: Service> ServerFixture<S> {
+    /// A fixture with a root that no other fixture of this program has. With `RUST_LOG` set, the backends' logs are printed
+    /// with the output of a law that fails.
+    pub fn new(service: S) -> Self {
+        let filter = tracing_subscriber::EnvFilter::from_default_env();
+        // Another fixture may have done so.
+        let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let root = format!("law-{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        Self { service: Arc::new(service), root }
+    }
+
+    async fn try_delete(&self, election: &ElectionName, record: &Record) {
+        let gone = until("the deletion of a record", RETRY_FOR, || async {
+            let deleted = self.service.delete(election, record).await.unwrap_or(false);
+            // The answer to an earlier attempt may have been lost.
+            let left = records(&*self.service, &self.root, election).await;
+            Ok((deleted || !left.iter().any(|other| other.key == record.key)).then_some(()))
+        });
+        gone.await.expect("an administrator's deletion");
+    }
+}
+
+async fn records(service: &dyn Service, root: &str, election: &ElectionName) -> Vec<Record> {
+    let answer = until("the records of an election", RETRY_FOR, || async {
+        let answer = service.records(root, election).await;
+        Ok(answer.inspect_err(|error| tracing::debug!(%election, "no records: {error:#}")).ok())
+    });
+    answer.await.expect("an administrator's list")
+}
+
+#[async_trait]
+impl<S: Service> Fixture for ServerFixture<S> {
+    async fn process(&self) -> Box<dyn Process> {
+        let mut links = Vec::new();
+        for server in self.service.endpoints() {
+            let mut link = Proxy::to(&server).await;
+            for _ in 1..TRIES {
+                if link.is_err() {
+                    link = Proxy::to(&server).await;
+                }
+            }
+            links.push(link.expect("a proxy"));
+        }
+        let authority = links.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",");
+        let connected = election::connect(&self.service.url(&authority, &self.root)).await;
+        let coordinator = connected.context("connecting a process").expect("a service that runs");
+        let (service, root) = (self.service.clone(), self.root.clone());
+        Box::new(ServerProcess { service, root, coordinator, links, crashed: AtomicBool::new(false) })
+    }
+
+    fn election(&self, name: &str) -> ElectionName {
+        self.service.election(&self.root, name)
+    }
+
+    fn ttl(&self) -> Duration {
+        self.service.ttl()
+    }
+
+    fn takeover_bound(&self) -> Duration {
+        // Two cores, all servers and several laws at once.
+        self.service.takeover_bound() + slowed(Duration::from_millis(500))
+    }
+
+    fn unreachable_bound(&self) -> Duration {
+        // The processes' timeouts, for opening a session and for the request after it.
+        slowed(Duration::from_secs(8))
+    }
+
+    async fn records(&self, election: &ElectionName) -> usize {
+        records(&*self.service, &self.root, election).await.len()
+    }
+
+    async fn watches(&self) -> Option<usize> {
+        Some(self.service.watches().await.expect("the servers' count of watches"))
+    }
+
+    async fn delete_record(&self, election: &ElectionName, token: FencingToken) {
+        let records = records(&*self.service, &self.root, election).await;
+        let first = records.first().expect("a leader has a record");
+        assert_eq!(u64::try_from(first.order), Ok(token.get()), "the first record of {records:?}");
+        self.try_delete(election, first).await;
+    }
+
+    async fn delete_last_record(&self, election: &ElectionName) -> bool {
+        let records = records(&*self.service, &self.root, election).await;
+        self.try_delete(election, records.last().expect("a waiting candidate")).await;
+        true
+    }
+
+    async fn remove_election(&self, election: &ElectionName) {
+        let removed = until("the removal of an election", RETRY_FOR, || async {
+            Ok(self.service.remove(&self.root, election).await.ok())
+        });
+        removed.await.expect("an administrator's removal");
+    }
+
+    async fn stop_service(&self) {
+        let servers = 0..self.service.endpoints().len();
+        servers.into_iter().try_for_each(|i| self.service.node(i).kill()).expect("the end of the servers");
+    }
+
+    async fn start_service(&self) {
+        let servers = 0..self.service.endpoints().len();
+        servers
+            .into_iter()
+            .try_for_each(|i| self.service.node(i).restart())
+            .expect("the start of the servers");
+        self.service.ready().await.expect("servers that serve");
+    }
+}
+
+struct ServerProcess<S> {
+    service: Arc<S>,
+    root: String,
+    // Before the links: its last requests still get through.
+    coordinator: Arc<dyn Coordinator>,
+    /// One proxy per server.
+    links: Vec<Proxy>,
+    /// Its links are not mended any more.
+    crashed: AtomicBool,
+}
+
+impl<S: Service> ServerProcess<S> {
+    /// Ends the session, which a record in an election of its own shows.
+    async fn try_expire(&self) -> Result<bool> {
+        let probe = self.service.election(&self.root, "which-session");
+        let leadership = self.coordinator.elector(probe.as_str())?.campaign(Candidate::new("probe")?).await?;
+        let found = records(&*self.service, &self.root, &probe).await;
+        self.service.end_session(found.first().context("a leadership without a record")?.session).await?;
+        // etcd's renewal may have moved the record to another lease meanwhile.
+        let left = records(&*self.service, &self.root, &probe).await;
+        drop(leadership);
+        Ok(left.is_empty())
+    }
+}
+
+#[async_trait]
+impl<S: Service> Process for ServerProcess<S> {
+    fn coordinator(&self) -> &Arc<dyn Coordinator> {
+        &self.coordinator
+    }
+
+    fn sever(&self) {
+        self.links.iter().for_each(Proxy::sever);
+    }
+
+    async fn heal(&self) {
+        for link in self.links.iter().filter(|_| !self.crashed.load(Ordering::SeqCst)) {
+            link.heal().await.expect("a proxy that listens again");
+        }
+    }
+
+    fn crash(&self) {
+        self.crashed.store(true, Ordering::SeqCst);
+        self.sever();
+    }
+
+    async fn expire(&self) {
+        let expired = async {
+            while !self.try_expire().await.unwrap_or(false) {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(RETRY_FOR, expired).await.expect("the end of a session");
+    }
+}
+
+/// The laws on etcd, with the shortest sessions that default flags grant.
+#[cfg(feature = "etcd")]
+pub mod etcd {
+    use election_core::conformance::Needs;
+
+    use super::ServerFixture;
+    use crate::{
+        etcd::{Etcd, EtcdOptions},
+        need::{self, Tool},
+        service::{EtcdService, Shared, slowed},
+    };
+
+    /// One server of the oldest etcd that we support; `None` if that is not installed.
+    ///
+    /// # Panics
+    /// When etcd does not start, and under CI when it is missing.
+    pub async fn oldest(needs: Needs) -> Option<ServerFixture<EtcdService>> {
+        static SERVER: Shared<Etcd> = Shared::new();
+        fixture(&SERVER, needs, Tool::OldestEtcd, EtcdOptions::new().oldest()).await
+    }
+
+    /// Three servers of today's release.
+    ///
+    /// # Panics
+    /// As [`oldest`].
+    pub async fn cluster(needs: Needs) -> Option<ServerFixture<EtcdService>> {
+        static SERVERS: Shared<Etcd> = Shared::new();
+        fixture(&SERVERS, needs, Tool::Etcd, EtcdOptions::new().nodes(3)).await
+    }
+
+    async fn fixture(
+        shared: &'static Shared<Etcd>,
+        needs: Needs,
+        tool: Tool,
+        options: EtcdOptions,
+    ) -> Option<ServerFixture<EtcdService>> {
+        if !need::has(tool) {
+            return None;
+        }
+        let ttl = slowed(options.minimum_ttl());
+        let servers = shared.get(needs, async || Etcd::start(options).await).await.expect("etcd");
+        Some(ServerFixture::new(EtcdService::new(servers, ttl)))
+    }
+}
+
+/// The laws on ZooKeeper, with sessions of 20 ticks: more are not granted.
+#[cfg(feature = "zk")]
+pub mod zk {
+    use std::time::Duration;
+
+    use election_core::conformance::Needs;
+
+    use super::ServerFixture;
+    use crate::{
+        need::{self, Tool},
+        service::{Shared, ZkService, slowed},
+        zk::{Zk, ZkOptions},
+    };
+
+    /// One server of the oldest ZooKeeper that we support; `None` if that is not installed.
+    ///
+    /// # Panics
+    /// When ZooKeeper does not start, and under CI when it is missing.
+    pub async fn oldest(needs: Needs) -> Option<ServerFixture<ZkService>> {
+        static SERVER: Shared<Zk> = Shared::new();
+        fixture(&SERVER, needs, Tool::OldestZooKeeper, ZkOptions::new().oldest(), 100).await
+    }
+
+    /// Three servers of today's release.
+    ///
+    /// # Panics
+    /// As [`oldest`].
+    pub async fn ensemble(needs: Needs) -> Option<ServerFixture<ZkService>> {
+        static SERVERS: Shared<Zk> = Shared::new();
+        // They share two cores with those that other laws start: for some seconds an answer takes up to half a second.
+        fixture(&SERVERS, needs, Tool::ZooKeeper, ZkOptions::new().nodes(3), 300).await
+    }
+
+    async fn fixture(
+        shared: &'static Shared<Zk>,
+        needs: Needs,
+        tool: Tool,
+        options: ZkOptions,
+        tick_ms: u64,
+    ) -> Option<ServerFixture<ZkService>> {
+        if !need::has(tool) {
+            return None;
+        }
+        let options = options.fast().tick(slowed(Duration::from_millis(tick_ms)));
+        let ttl = options.maximum_session();
+        let servers = shared.get(needs, async || Zk::start(options).await).await.expect("ZooKeeper");
+        Some(ServerFixture::new(ZkService::new(servers, ttl)))
+    }
+}
+
+/// The laws on the embedded Raft, with TLS between all processes.
+#[cfg(feature = "raft")]
+pub mod raft {
+    use std::{
+        env,
+        path::Path,
+        sync::{Arc, Mutex, OnceLock, PoisonError},
+        time::Duration,
+    };
+
+    use anyhow::{Context, Result};
+    use async_trait::async_trait;
+    use election_core::{
+        Candidate, Coordinator, ElectionName, FencingToken,
+        conformance::{Fixture, Needs, Process},
+    };
+    use election_raft::{Place, RaftAdmin, RaftConfig};
+    use futures::future::try_join_all;
+
+    use super::ServerFixture;
+    use crate::{
+        READY_WITHIN, WorkDir,
+        ports::Port,
+        raft::{RaftCluster, RaftOptions},
+        service::{RaftService, Shared, raft_takeover, slowed},
+        tls::RaftCertificates,
+        until,
+    };
+
+    /// Longer than the profile's: members built for debugging and several laws share two cores.
+    const TTL: Duration = Duration::from_millis(1600);
+
+    /// How many members the groups have: as `RAFT_MEMBERS` says, or three.
+    ///
+    /// # Panics
+    /// When it is no number.
+    #[must_use]
+    pub fn members() -> usize {
+        env::var("RAFT_MEMBERS").map_or(3, |count| count.parse().expect("RAFT_MEMBERS is a number"))
+    }
+
+    /// Clients of that many members, which run `program`, the path of `testkit-raft-node`; in one test program the same
+    /// number every time.
+    ///
+    /// # Panics
+    /// When the group does not form.
+    pub async fn clients(members: usize, needs: Needs, program: &str) -> Option<ServerFixture<RaftService>> {
+        static GROUP: Shared<RaftCluster> = Shared::new();
+        let options = RaftOptions::new(Path::new(program)).nodes(members).secure();
+        let members =
+            GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Raft group");
+        Some(ServerFixture::new(RaftService::new(members, slowed(TTL)).expect("a valid configuration")))
+    }
+
+    /// A process that is a member of the group itself, and its Raft leader, among clients.
+    ///
+    /// Every law has a group of its own, in the test's process. Its first process is the Raft leader, whose requests never
+    /// leave it. Links cannot be cut here, and the service cannot be stopped.
+    pub struct Members {
+        admin: Arc<RaftAdmin>,
+        /// The Raft leader, until a law asks for its first process.
+        leader: Mutex<Option<Arc<dyn Coordinator>>>,
+        /// They keep the group alive when that one has ended.
+        _others: Vec<Arc<dyn Coordinator>>,
+        /// The URL of a client.
+        client: String,
+        _ports: Vec<Port>,
+        _folder: WorkDir,
+    }
+
+    impl Members {
+        /// Forms a group.
+        ///
+        /// # Errors
+        /// When it does not form.
+        pub async fn form() -> Result<Self> {
+            static CERTIFICATES: OnceLock<RaftCertificates> = OnceLock::new();
+            let count = members();
+            let certificates =
+                CERTIFICATES.get_or_init(|| RaftCertificates::new(count).expect("certificates"));
+            let folder = WorkDir::new("members-")?;
+            let ports = (0..count).map(|_| Port::lease()).collect::<Result<Vec<_>>>()?;
+            let list: Vec<String> = ports.iter().map(|port| port.address().to_string()).collect();
+            let (list, ttl) = (list.join(","), slowed(TTL).as_millis());
+            let url = |who: &str| format!("rafts://{list}?ttl={ttl}ms&{}", certificates.query(who));
+            let member = |id| {
+                let (url, data) = (url(&format!("node-{id}")), folder.path().display());
+                let url = format!("{url}&node={id}&data={data}/{id}");
+                async move { election::connect(&url).await }
+            };
+            let mut others = try_join_all((1..=count).map(member)).await?;
+            let admin = RaftAdmin::new(&RaftConfig::from_url(&url("admin"))?)?;
+            let leader = until("a Raft leader", READY_WITHIN, || async { Ok(admin.status().await.leader) });
+            let leader = others.remove(usize::try_from(leader.await?)? - 1);
+            Ok(Self {
+                admin: Arc::new(admin),
+                leader: Mutex::new(Some(leader)),
+                _others: others,
+                client: url("client"),
+                _ports: ports,
+                _folder: folder,
+            })
+        }
+
+        async fn queue(&self, election: &ElectionName) -> Vec<Place> {
+            self.admin.queue(election).await.expect("the queue of an election")
+        }
+
+        async fn remove(&self, election: &ElectionName, place: &Place) {
+            assert!(self.admin.remove(election, place).await.expect("a removal"), "{place:?} had gone");
+        }
+    }
+
+    #[async_trait]
+    impl Fixture for Members {
+        async fn process(&self) -> Box<dyn Process> {
+            let leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let coordinator = match leader {
+                Some(leader) => leader,
+                None => election::connect(&self.client).await.expect("a group that serves"),
+            };
+            Box::new(MemberProcess { coordinator, admin: self.admin.clone() })
+        }
+
+        fn ttl(&self) -> Duration {
+            slowed(TTL)
+        }
+
+        fn takeover_bound(&self) -> Duration {
+            raft_takeover(self.ttl()) + slowed(Duration::from_millis(500))
+        }
+
+        async fn records(&self, election: &ElectionName) -> usize {
+            self.queue(election).await.len()
+        }
+
+        async fn watches(&self) -> Option<usize> {
+            let group = self.admin.status().await;
+            assert!(group.members.iter().all(|member| member.state.is_ok()), "{group:?}");
+            Some(usize::try_from(group.observers).expect("as many as fit into memory"))
+        }
+
+        async fn delete_record(&self, election: &ElectionName, token: FencingToken) {
+            let queue = self.queue(election).await;
+            let leader = queue.first().expect("a leader has a record");
+            assert_eq!(leader.token, Some(token));
+            self.remove(election, leader).await;
+        }
+
+        async fn delete_last_record(&self, election: &ElectionName) -> bool {
+            self.remove(election, self.queue(election).await.last().expect("a waiting candidate")).await;
+            true
+        }
+
+        async fn remove_election(&self, election: &ElectionName) {
+            // From the back, so that no other candidate is elected on the way.
+            for place in self.queue(election).await.iter().rev() {
+                self.remove(election, place).await;
+            }
+        }
+
+        async fn stop_service(&self) {
+            unreachable!("the service is in this process");
+        }
+
+        async fn start_service(&self) {
+            unreachable!("the service is in this process");
+        }
+    }
+
+    struct MemberProcess {
+        coordinator: Arc<dyn Coordinator>,
+        admin: Arc<RaftAdmin>,
+    }
+
+    impl MemberProcess {
+        /// Ends the session, which a record in an election of its own shows.
+        async fn try_expire(&self) -> Result<()> {
+            let probe = ElectionName::new("which-session")?;
+            let leadership =
+                self.coordinator.elector(probe.as_str())?.campaign(Candidate::new("probe")?).await?;
+            let queue = self.admin.queue(&probe).await?;
+            let own = queue.iter().find(|place| place.token == Some(leadership.token()));
+            self.admin.end_session(own.context("a leadership without a record")?.session).await?;
+            Ok(())
+        }
+    }
+
+    #[async_trait]
+    impl Process for MemberProcess {
+        fn coordinator(&self) -> &Arc<dyn Coordinator> {
+            &self.coordinator
+        }
+
+        fn sever(&self) {
+            unreachable!("no links are cut here");
+        }
+
+        async fn heal(&self) {
+            unreachable!("no links are cut here");
+        }
+
+        fn crash(&self) {
+            unreachable!("a crash would end this test");
+        }
+
+        async fn expire(&self) {
+            let expired =
+                until("the end of a session", READY_WITHIN, || async { Ok(self.try_expire().await.ok()) });
+            expired.await.expect("the end of a session");
+        }
+    }
+}

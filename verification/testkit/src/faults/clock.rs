@@ -1,0 +1,157 @@
+//! Workers whose clocks are wrong while they lead.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use history::Stamp;
+use tokio::time::sleep;
+
+use super::{Aim, Exercise, Fault, Injected, Role, Victim, no_target};
+use crate::{
+    Backend,
+    cluster::{Clock, Cluster, SUSPEND_LIBRARY, Worker},
+    net::{NetworkFault, Packets, Rule},
+    until,
+};
+
+/// How long a worker may wait for its turn: those before it lead for a few seconds each.
+const LEADS_WITHIN: Duration = Duration::from_secs(90);
+
+/// How far the measured rate may be from the requested one.
+const RATE_TOLERANCE: f64 = 0.05;
+
+/// The steps of the wall clock, in seconds, and how exactly they must be seen.
+const STEPS: [i64; 2] = [3600, -3600];
+const STEP_TOLERANCE: f64 = 60.0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClockFault {
+    /// All clocks run far too fast, which costs validity and nothing else.
+    Fast,
+    /// All clocks run as slowly as the backend's drift bound can allow for.
+    Slow,
+    /// The wall clock is set an hour forward, then an hour back.
+    Steps,
+    /// The machine is suspended: `CLOCK_BOOTTIME` goes on, `CLOCK_MONOTONIC` and timers do not.
+    Suspended,
+}
+
+impl ClockFault {
+    fn rate(self, backend: Backend) -> f64 {
+        match (self, backend) {
+            (Self::Fast, _) => 1.5,
+            // With larger bounds its renewals would come too close to each other to be proofs.
+            (Self::Slow, Backend::Zk) => 0.76,
+            (Self::Slow, _) => 0.66,
+            (Self::Steps | Self::Suspended, _) => 1.0,
+        }
+    }
+
+    fn clock(self, backend: Backend) -> Clock {
+        match self {
+            Self::Fast | Self::Slow => Clock::Rate(self.rate(backend)),
+            Self::Steps => Clock::Steppable,
+            Self::Suspended => Clock::Suspendable,
+        }
+    }
+}
+
+/// Restarts a waiting worker with a false clock, and lets it lead with that.
+pub(super) struct FalseClock {
+    what: ClockFault,
+    victim: Option<Victim>,
+    exercise: Exercise,
+}
+
+impl FalseClock {
+    pub(super) fn boxed(what: ClockFault) -> Box<dyn Fault> {
+        Box::new(Self { what, victim: None, exercise: no_target() })
+    }
+}
+
+#[async_trait]
+impl Fault for FalseClock {
+    async fn aim(&mut self, cluster: &Cluster) -> Result<Aim> {
+        let victim = self.victim.insert(Victim::find(cluster, Role::WaitingClient).await?);
+        let clock = self.what.clock(cluster.settings().backend);
+        Ok(Aim { target: format!("{}: {clock:?}", victim.worker(cluster)), ..Aim::default() })
+    }
+
+    async fn inject(&mut self, cluster: &Cluster) -> Result<()> {
+        let Some(victim) = &self.victim else { return Ok(()) };
+        restart(victim.worker(cluster), self.what.clock(cluster.settings().backend)).await
+    }
+
+    async fn hold(&mut self, cluster: &Cluster, lasts: Duration) -> Result<()> {
+        let Some(victim) = &self.victim else { return Ok(()) };
+        let worker = victim.worker(cluster);
+        self.exercise = match self.what {
+            ClockFault::Fast | ClockFault::Slow => {
+                let since = Stamp::now();
+                sleep(lasts).await;
+                let leads = until("a worker to lead for a while", LEADS_WITHIN, || async {
+                    worker.clock_rate(since)
+                });
+                let (seen, rate) = (leads.await?, self.what.rate(cluster.settings().backend));
+                let cut = cut_off(cluster, worker).await?;
+                let why = format!("the clock of its deadlines ran ×{seen:.2} and not ×{rate}");
+                if (seen - rate).abs() <= RATE_TOLERANCE { cut } else { Exercise::Missed(why) }
+            }
+            ClockFault::Steps => {
+                for seconds in STEPS {
+                    worker.step_clock(seconds)?;
+                    let what = format!("{worker} to lead with its wall clock {seconds} s off");
+                    until(&what, LEADS_WITHIN, || async {
+                        let off = worker.wall_clock_off()?;
+                        Ok(off.filter(|off| (off - seconds as f64).abs() <= STEP_TOLERANCE))
+                    })
+                    .await?;
+                    sleep(lasts / 2).await;
+                }
+                cut_off(cluster, worker).await?
+            }
+            ClockFault::Suspended => suspend(worker, lasts).await?,
+        };
+        Ok(())
+    }
+
+    async fn heal(&mut self, cluster: &Cluster, _injected: Injected) -> Result<Exercise> {
+        if let Some(victim) = &self.victim {
+            let worker = victim.worker(cluster);
+            worker.with_node(|node| node.resume())?;
+            restart(worker, Clock::True).await?;
+        }
+        Ok(self.exercise.clone())
+    }
+}
+
+async fn restart(worker: &Worker, clock: Clock) -> Result<()> {
+    worker.end().await?;
+    worker.start(clock)
+}
+
+/// Cuts a leader with a false clock off from the servers until another one leads: only its deadline ends its claim.
+async fn cut_off(cluster: &Cluster, worker: &Worker) -> Result<Exercise> {
+    let fault = NetworkFault::begin(Rule::around(worker.host(), cluster.servers(), Packets::Dropped))?;
+    let led = worker.led_at(Stamp::now())?.is_some();
+    sleep(2 * cluster.ttl()).await;
+    fault.end()?;
+    Ok(Exercise::when(led, "it did not lead any more when it was cut off"))
+}
+
+async fn suspend(worker: &Worker, lasts: Duration) -> Result<Exercise> {
+    until(&format!("{worker} to lead"), LEADS_WITHIN, || async { worker.led_at(Stamp::now()) }).await?;
+    let pid = worker.pid().with_context(|| format!("{worker} does not run"))?;
+    worker.with_node(|node| node.pause())?;
+    let asleep = Stamp::now();
+    let led = worker.led_at(asleep)?.is_some();
+    let faked = fs::read_to_string(format!("/proc/{pid}/maps"))?.contains(SUSPEND_LIBRARY);
+    sleep(lasts).await;
+    worker.has_slept(Duration::from_nanos(Stamp::now().boot_ns - asleep.boot_ns))?;
+    worker.with_node(|node| node.resume())?;
+    // Time to work again, and to lead beside its successor if it believes that it does.
+    sleep(lasts / 2).await;
+    let why = if faked { "did not lead any more when it fell asleep" } else { "has true clocks" };
+    Ok(Exercise::when(led && faked, format!("{worker} {why}")))
+}

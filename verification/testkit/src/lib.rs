@@ -1,0 +1,119 @@
+//! Real servers and real faults for the tests of this workspace: etcd, ZooKeeper, Raft groups and Postgres in temporary
+//! folders on free loopback ports, or each on a network namespace of its own; clusters with worker processes that faults
+//! are injected into ([`chaos`]); proxies that make links bad. Whatever a test starts ends with the test process, also
+//! when that is killed. A server's log is printed when the test that owns the server panics. Never published.
+//!
+//! ```no_run
+//! # async fn demo() -> anyhow::Result<()> {
+//! use testkit::{etcd::Etcd, need, need::Tool, proxy::Proxy};
+//!
+//! if !need::has(Tool::Etcd) {
+//!     return Ok(());
+//! }
+//! let etcd = Etcd::three().await?;
+//! let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
+//! proxy.sever();
+//! etcd.pause(1)?;
+//! etcd.resume(1)?;
+//! etcd.kill(2)?;
+//! etcd.restart(2).await?;
+//! # Ok(())
+//! # }
+//! ```
+#![forbid(unsafe_code)]
+
+mod backend;
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+pub mod chaos;
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+pub mod cluster;
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+pub mod comparison;
+#[cfg(any(feature = "etcd", feature = "zk", feature = "raft"))]
+pub mod conformance;
+pub mod etcd;
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+pub mod faults;
+pub mod interop;
+pub mod log;
+pub mod misuse;
+pub mod need;
+pub mod net;
+pub mod ports;
+pub mod postgres;
+pub mod process;
+pub mod proxy;
+pub mod raft;
+mod server;
+#[cfg(any(feature = "etcd", feature = "zk", feature = "raft"))]
+pub mod service;
+pub mod tls;
+mod work_dir;
+pub mod worker;
+pub mod zk;
+
+use std::{fmt::Display, net::SocketAddr, time::Duration};
+
+use anyhow::{Result, bail};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
+
+pub use backend::{Backend, Tuning};
+pub use server::{Launch, Node, Servers};
+pub use work_dir::WorkDir;
+
+/// How long a server may take to become ready: far above the 2 s that three nodes need on two busy cores.
+pub const READY_WITHIN: Duration = Duration::from_secs(60);
+
+/// Pause between two questions. Short, because every test that starts a server pays half of it.
+const PAUSE: Duration = Duration::from_millis(15);
+
+/// Asks again and again until the answer is `Some`, and returns what it holds.
+///
+/// # Errors
+/// When `bound` has passed without one (the message says `what` was awaited), or when the question itself fails.
+pub async fn until<T, F, Fut>(what: impl Display, bound: Duration, mut question: F) -> Result<T>
+where
+    F: FnMut() -> Fut,
+    Fut: Future<Output = Result<Option<T>>>,
+{
+    let deadline = Instant::now() + bound;
+    loop {
+        if let Some(answer) = question().await? {
+            return Ok(answer);
+        }
+        if Instant::now() >= deadline {
+            bail!("waited {bound:?} in vain for {what}");
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Sends a request on a connection of its own, and returns everything until the server closes it. A paused server does not
+/// answer; asking again is cheap.
+async fn ask(address: SocketAddr, request: &str) -> Result<String> {
+    let exchange = async {
+        let mut stream = TcpStream::connect(address).await?;
+        stream.write_all(request.as_bytes()).await?;
+        let mut answer = Vec::new();
+        stream.read_to_end(&mut answer).await?;
+        anyhow::Ok(String::from_utf8_lossy(&answer).into_owned())
+    };
+    timeout(Duration::from_secs(2), exchange).await?
+}
+
+/// One candidate's record in its service, read with a client that shares no code with the backends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// The etcd key or the path of the znode.
+    pub key: String,
+    /// The candidate's value.
+    pub value: Vec<u8>,
+    /// The etcd lease or the ZooKeeper session that owns the record.
+    pub session: i64,
+    /// The place in the queue: create revision (etcd) or `czxid` (ZooKeeper).
+    pub order: i64,
+}

@@ -1,0 +1,506 @@
+//! A network of hosts for one test: each host is a network namespace, all on one bridge, with faults between them.
+//!
+//! No namespace has a name: each is held open by a child process that dies with us. When the last process in it has gone,
+//! the kernel removes it with its links, addresses and rules, so a killed test leaves nothing behind. It takes root:
+//! see [`Tool::Namespaces`](crate::need::Tool::Namespaces).
+//!
+//! ```no_run
+//! # fn demo() -> anyhow::Result<()> {
+//! use testkit::net::{Net, NetworkFault, Packets, Rule};
+//!
+//! let net = Net::new()?;
+//! let (server, client) = (net.host("server")?, net.host("client")?);
+//! // One way: what the client sends is lost, what the server sends arrives.
+//! let fault = NetworkFault::begin([Rule::new(&client, &server, Packets::Dropped)])?;
+//! assert!(fault.end()? > 0, "the fault hit nothing");
+//! # Ok(())
+//! # }
+//! ```
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    fs::{self, File},
+    io::{BufRead, BufReader, Write},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, AtomicU32, Ordering},
+    },
+    thread,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::{
+    need,
+    ports::{Port, try_lease},
+    process::Process,
+    proxy::ProxyThread,
+};
+
+/// This process's own number on the subnet, and the first of the hosts; the last is 254.
+const CONTROL: u8 = 1;
+const FIRST_HOST: u8 = 10;
+
+/// 198.18.0.0/15 belongs to network tests (RFC 2544) and holds 512 subnets. Of 2001:2::/48 (RFC 5180) we take as many.
+const SUBNETS: u16 = 512;
+
+/// The holder says when it is in its namespace, so that nobody enters ours instead.
+const HOLD: &str = r#""$0" link set lo up && echo held && exec sleep infinity"#;
+
+/// A bridge to which hosts are added. This process has a link to it, outside all faults: an administrator's client
+/// reaches every host, also those that are cut off from each other.
+#[derive(Debug)]
+pub struct Net {
+    bridge: Namespace,
+    subnet: Subnet,
+    next: AtomicU8,
+}
+
+impl Net {
+    /// A bridge without hosts. The hosts will have IPv4 addresses.
+    ///
+    /// # Errors
+    /// When namespaces are not allowed or `ip` is missing: see [`need::has`].
+    pub fn new() -> Result<Self> {
+        Self::of(Family::V4)
+    }
+
+    /// The same with addresses of that family.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new); also when the machine has no IPv6.
+    pub fn of(family: Family) -> Result<Self> {
+        let bridge = Namespace::new()?;
+        bridge.ip("link add br0 type bridge\nlink set br0 up\n")?;
+        let subnet = Subnet::lease(family, |subnet| {
+            // It fails if a namespace that is still dying holds the link.
+            let (link, bridge) = (subnet.link(), bridge.id().to_string());
+            let link =
+                ["link", "add", &link, "type", "veth", "peer", "name", "control", "netns", bridge.as_str()];
+            run(Command::new(tool("ip")?).args(link), "").map(drop)
+        })?;
+        bridge.ip("link set control master br0\nlink set control up\n")?;
+        let link = subnet.link();
+        if family == Family::V6 {
+            // Containers often begin without. Where it cannot be had, the address is refused, and that says why.
+            let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "0");
+        }
+        let up = format!("{}\nlink set {link} up\n", subnet.assign(CONTROL, &link));
+        run(Command::new(tool("ip")?).args(["-batch", "-"]), &up)?;
+        Ok(Self { bridge, subnet, next: AtomicU8::new(FIRST_HOST) })
+    }
+
+    /// A new host on the bridge.
+    ///
+    /// # Errors
+    /// When the bridge is full, or the kernel refuses.
+    pub fn host(&self, name: &str) -> Result<Arc<Host>> {
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        ensure!((FIRST_HOST..=254).contains(&number), "the subnet is full: make another Net");
+        let namespace = Namespace::new().with_context(|| format!("cannot make the host {name}"))?;
+        self.bridge.ip(&format!(
+            "link add port{number} type veth peer name eth0 netns {}\n\
+             link set port{number} master br0\nlink set port{number} up\n",
+            namespace.id()
+        ))?;
+        namespace.ip(&format!("{}\nlink set eth0 up\n", self.subnet.assign(number, "eth0")))?;
+        let address = self.subnet.address(number);
+        Ok(Arc::new(Host { name: name.to_owned(), address, namespace: Some(namespace) }))
+    }
+
+    /// Several hosts: `<prefix>-0`, `<prefix>-1`, ….
+    ///
+    /// # Errors
+    /// As [`host`](Self::host).
+    pub fn hosts(&self, prefix: &str, count: usize) -> Result<Vec<Arc<Host>>> {
+        (0..count).map(|i| self.host(&format!("{prefix}-{i}"))).collect()
+    }
+
+    /// The name of the link between this process and the bridge, in our own namespace.
+    #[must_use]
+    pub fn link(&self) -> String {
+        self.subnet.link()
+    }
+}
+
+/// Where servers and clients run: this machine's loopback, or a namespace with an address on the bridge of a [`Net`].
+pub struct Host {
+    name: String,
+    address: IpAddr,
+    namespace: Option<Namespace>,
+}
+
+impl Host {
+    /// This machine's loopback, on ports that no other test takes.
+    #[must_use]
+    pub fn loopback() -> Arc<Self> {
+        Arc::new(Self { name: "loopback".into(), address: Ipv4Addr::LOCALHOST.into(), namespace: None })
+    }
+
+    /// Its short name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Its address.
+    #[must_use]
+    pub fn address(&self) -> IpAddr {
+        self.address
+    }
+
+    /// A port for a server: the `usual` one, except on loopback.
+    ///
+    /// # Errors
+    /// When loopback has none left.
+    pub fn port(&self, usual: u16) -> Result<Port> {
+        if self.namespace.is_some() { Ok(Port::at(self.address, usual)) } else { Port::lease() }
+    }
+
+    /// The same command, on this host. Its program is an absolute path or one to be looked up; its folder is `/`.
+    #[must_use]
+    pub fn command(&self, command: Command) -> Command {
+        match &self.namespace {
+            Some(namespace) => namespace.command(&command),
+            None => command,
+        }
+    }
+
+    /// Runs one of the machine's tools on this host and returns what it prints.
+    ///
+    /// # Errors
+    /// When it fails; the message has its output.
+    pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
+        self.feed(program, args, "")
+    }
+
+    fn feed(&self, program: &str, args: &[&str], input: &str) -> Result<String> {
+        let mut command = Command::new(tool(program)?);
+        command.args(args);
+        run(&mut self.command(command), input)
+    }
+
+    /// A thread for proxies on this host's network.
+    ///
+    /// # Errors
+    /// When the kernel does not let us in.
+    pub fn proxy_thread(&self) -> Result<ProxyThread> {
+        let namespace = self.namespace.as_ref().map(|namespace| format!("/proc/{}/ns/net", namespace.id()));
+        namespace.map_or_else(ProxyThread::shared, |namespace| ProxyThread::inside(Path::new(&namespace)))
+    }
+
+    /// Mounts a disk of that many mebibytes at `folder`, which only processes of this host see. It lasts until the host
+    /// ends.
+    ///
+    /// # Errors
+    /// When `folder` does not exist or nothing can be mounted.
+    pub fn mount_disk(&self, folder: &Path, mebibytes: u32) -> Result<()> {
+        ensure!(self.namespace.is_some(), "a disk takes a host of its own");
+        let (options, folder) = (format!("size={mebibytes}m"), folder.display().to_string());
+        self.run("mount", &["-t", "tmpfs", "-o", &options, "testkit", &folder]).map(drop)
+    }
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.name, self.address)
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+/// What becomes of the packets that a [`Rule`] is about.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Packets {
+    /// All are dropped.
+    Dropped,
+    /// This percentage is dropped.
+    Lossy(u8),
+    /// Their senders get TCP resets: open connections end, new ones are refused.
+    Reset,
+    /// Their senders are told by ICMP that a firewall forbids them: new connections fail (over IPv6 as if the process
+    /// lacked the right), open ones go on trying.
+    Prohibited,
+}
+
+/// What a host does to the packets from another host. The way back is another rule.
+#[derive(Clone, Debug)]
+pub struct Rule {
+    from: Arc<Host>,
+    to: Arc<Host>,
+    packets: Packets,
+}
+
+impl Rule {
+    /// For packets from `from` to `to`.
+    #[must_use]
+    pub fn new(from: &Arc<Host>, to: &Arc<Host>, packets: Packets) -> Self {
+        Self { from: from.clone(), to: to.clone(), packets }
+    }
+
+    /// Both ways.
+    #[must_use]
+    pub fn between(one: &Arc<Host>, other: &Arc<Host>, packets: Packets) -> [Self; 2] {
+        [Self::new(one, other, packets), Self::new(other, one, packets)]
+    }
+
+    /// Both ways between `one` and each of `others`, except itself.
+    #[must_use]
+    pub fn around(one: &Arc<Host>, others: &[Arc<Host>], packets: Packets) -> Vec<Self> {
+        let others = others.iter().filter(|other| other.address() != one.address());
+        others.flat_map(|other| Self::between(one, other, packets)).collect()
+    }
+
+    fn line(&self, chain: &str) -> String {
+        let from = self.from.address();
+        let what = match self.packets {
+            Packets::Dropped => "-j DROP".to_owned(),
+            Packets::Lossy(percent) => {
+                let probability = f64::from(percent) / 100.0;
+                format!("-m statistic --mode random --probability {probability:.2} -j DROP")
+            }
+            Packets::Reset => "-p tcp -j REJECT --reject-with tcp-reset".to_owned(),
+            Packets::Prohibited => {
+                let family = if from.is_ipv6() { "icmp6-adm" } else { "icmp-admin" };
+                format!("-p tcp -j REJECT --reject-with {family}-prohibited")
+            }
+        };
+        format!("-A {chain} -s {from} {what}\n")
+    }
+}
+
+/// Rules that hold until they are ended, beside those of other faults.
+#[derive(Debug)]
+#[must_use = "it lasts until it is ended"]
+pub struct NetworkFault {
+    /// An iptables chain of that name on each host concerned.
+    chain: String,
+    hosts: Vec<Arc<Host>>,
+}
+
+impl NetworkFault {
+    /// Makes the rules hold. On each host they begin at one moment, on different hosts some milliseconds apart.
+    ///
+    /// # Errors
+    /// When a percentage is above 100, or the kernel lacks what a rule needs.
+    pub fn begin(rules: impl IntoIterator<Item = Rule>) -> Result<Self> {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let chain = format!("fault{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        let mut by_host = BTreeMap::new();
+        for rule in rules {
+            if let Packets::Lossy(percent) = rule.packets {
+                ensure!(percent <= 100, "a loss of {percent} %: give at most 100");
+            }
+            let (_, lines) =
+                by_host.entry(rule.to.address()).or_insert_with(|| (rule.to.clone(), String::new()));
+            lines.push_str(&rule.line(&chain));
+        }
+        let fault = Self { chain, hosts: by_host.values().map(|(host, _)| host.clone()).collect() };
+        let chain = &fault.chain;
+        let begin = |lines: &str| format!("*filter\n-N {chain}\n{lines}-I INPUT -j {chain}\nCOMMIT\n");
+        restore(by_host.values().map(|(host, lines)| (host, begin(lines))))?;
+        Ok(fault)
+    }
+
+    /// How many packets it has hit so far.
+    ///
+    /// # Errors
+    /// When a host's rules cannot be read.
+    pub fn hits(&self) -> Result<u64> {
+        let mut hits = 0;
+        for host in &self.hosts {
+            // Lines such as `[12:720] -A fault3 -s 198.18.0.10/32 -j DROP`.
+            let rules = host.run(&iptables(host, "save"), &["-c", "-t", "filter"])?;
+            let ours = format!("-A {} ", self.chain);
+            for line in rules.lines().filter(|line| line.contains(&ours)) {
+                let count = line.strip_prefix('[').and_then(|line| line.split(':').next());
+                hits +=
+                    count.and_then(|count| count.parse::<u64>().ok()).context("a rule without a count")?;
+            }
+        }
+        Ok(hits)
+    }
+
+    /// Ends it, and says how many packets it has hit.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn end(self) -> Result<u64> {
+        let (hits, chain) = (self.hits()?, &self.chain);
+        let end = format!("*filter\n-D INPUT -j {chain}\n-F {chain}\n-X {chain}\nCOMMIT\n");
+        restore(self.hosts.iter().map(|host| (host, end.clone())))?;
+        Ok(hits)
+    }
+}
+
+fn iptables(host: &Host, what: &str) -> String {
+    format!("{}-{what}", if host.address().is_ipv6() { "ip6tables" } else { "iptables" })
+}
+
+/// On all hosts in parallel: each takes some milliseconds, and a partition should begin at one moment.
+fn restore<'a>(tables: impl Iterator<Item = (&'a Arc<Host>, String)>) -> Result<()> {
+    thread::scope(|scope| {
+        let restore = |(host, table): (&'a Arc<Host>, String)| {
+            scope.spawn(move || host.feed(&iptables(host, "restore"), &["--noflush", "--wait"], &table))
+        };
+        let threads: Vec<_> = tables.map(restore).collect();
+        threads.into_iter().try_for_each(|thread| match thread.join() {
+            Ok(result) => result.map(drop),
+            Err(panic) => std::panic::resume_unwind(panic),
+        })
+    })
+}
+
+/// A network namespace, and a mount namespace beside it. It lives as long as the child that holds it, or another process
+/// inside.
+#[derive(Debug)]
+struct Namespace {
+    holder: Process,
+}
+
+impl Namespace {
+    fn new() -> Result<Self> {
+        let mut command = Command::new("unshare");
+        // `unshare` makes the mounts private: a host's disk does not get out.
+        command.args(["--net", "--mount", "--", "sh", "-c", HOLD]).arg(tool("ip")?);
+        let holder = Process::start(&command, |command| {
+            command.stdin(Stdio::null()).stdout(Stdio::piped());
+        })?;
+        let output = holder.take(|child| child.stdout.take()).context("a pipe that was asked for")?;
+        let mut line = String::new();
+        BufReader::new(output).read_line(&mut line)?;
+        ensure!(line.trim() == "held", "no network namespace: what `unshare --net --mount` says is above");
+        Ok(Self { holder })
+    }
+
+    fn id(&self) -> u32 {
+        self.holder.id()
+    }
+
+    fn command(&self, command: &Command) -> Command {
+        let mut wrapped = Command::new("nsenter");
+        wrapped.arg(format!("--net=/proc/{}/ns/net", self.id()));
+        wrapped.arg(format!("--mount=/proc/{}/ns/mnt", self.id()));
+        wrapped.arg("--").arg(command.get_program()).args(command.get_args());
+        for (name, value) in command.get_envs() {
+            match value {
+                Some(value) => wrapped.env(name, value),
+                None => wrapped.env_remove(name),
+            };
+        }
+        wrapped
+    }
+
+    fn ip(&self, batch: &str) -> Result<()> {
+        let mut command = Command::new(tool("ip")?);
+        run(&mut self.command(command.args(["-batch", "-"])), batch).map(drop)
+    }
+}
+
+fn run(command: &mut Command, input: &str) -> Result<String> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
+    child.stdin.take().context("a pipe that was asked for")?.write_all(input.as_bytes())?;
+    let output = child.wait_with_output()?;
+    if !output.status.success() {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        bail!("{command:?} failed ({}): {}\nits input:\n{input}", output.status, errors.trim());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// The full path: a user's `PATH` often lacks the super-user's folders.
+fn tool(program: &str) -> Result<PathBuf> {
+    need::on_path(program).with_context(|| format!("there is no {program}: cargo xtask setup installs it"))
+}
+
+/// True when the kernel lets us make namespaces.
+pub(crate) fn are_allowed() -> bool {
+    let mut probe = Command::new("unshare");
+    probe.args(["--net", "--mount", "--", "true"]).stdin(Stdio::null()).stderr(Stdio::null());
+    Path::new("/proc/self/ns/net").exists() && probe.status().is_ok_and(|status| status.success())
+}
+
+/// The kind of addresses that hosts have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Family {
+    /// IPv4.
+    #[default]
+    V4,
+    /// IPv6, and no other.
+    V6,
+}
+
+/// A /24, or a /64, that belongs to this process until the value is dropped.
+#[derive(Debug)]
+struct Subnet {
+    number: u16,
+    family: Family,
+    /// Holds the lock; never read.
+    _lock: File,
+}
+
+impl Subnet {
+    /// Leases one that `take` succeeds with.
+    fn lease(family: Family, mut take: impl FnMut(&Self) -> Result<()>) -> Result<Self> {
+        let start = rand::random_range(0..SUBNETS);
+        for step in 0..SUBNETS {
+            let number = (start + step) % SUBNETS;
+            let Some(lock) = try_lease("subnets", number)? else { continue };
+            let subnet = Self { number, family, _lock: lock };
+            if take(&subnet).is_ok() {
+                return Ok(subnet);
+            }
+        }
+        bail!("all {SUBNETS} subnets of the tests are taken: end the tests that hold them")
+    }
+
+    /// The name of the link between the bridge and this process; at most 15 bytes.
+    fn link(&self) -> String {
+        format!("testkit{}", self.number)
+    }
+
+    fn address(&self, host: u8) -> IpAddr {
+        let [high, low] = self.number.to_be_bytes();
+        match self.family {
+            Family::V4 => Ipv4Addr::new(198, 18 + high, low, host).into(),
+            Family::V6 => Ipv6Addr::new(0x2001, 2, 0, self.number, 0, 0, 0, host.into()).into(),
+        }
+    }
+
+    /// For `ip`; without duplicate address detection, which takes a second.
+    fn assign(&self, host: u8, link: &str) -> String {
+        let (length, at_once) = if self.family == Family::V4 { (24, "") } else { (64, " nodad") };
+        format!("addr add {}/{length} dev {link}{at_once}", self.address(host))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subnets_are_distinct_and_one_in_use_is_passed_over() {
+        let one = Subnet::lease(Family::V4, |_| Ok(())).unwrap();
+        let mut tried = Vec::new();
+        let other = Subnet::lease(Family::V6, |subnet| {
+            tried.push(subnet.number);
+            ensure!(tried.len() > 1, "in use");
+            Ok(())
+        });
+        let other = other.unwrap();
+        assert!(tried.len() == 2 && tried[0] != other.number && !tried.contains(&one.number));
+        let IpAddr::V4(address) = one.address(7) else { panic!("{one:?}") };
+        assert!(matches!(address.octets(), [198, 18 | 19, _, 7]));
+        let expected = format!("2001:2:0:{:x}:0:0:0:7", other.number);
+        assert_eq!(other.address(7), expected.parse::<IpAddr>().unwrap());
+    }
+}

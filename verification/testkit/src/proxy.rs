@@ -1,0 +1,517 @@
+//! A TCP proxy that makes a link bad: black holes, resets, delays, connections that one end has lost.
+//!
+//! It runs on a thread of its own, so a test that blocks its runtime, or pauses its clock, does not stop the traffic.
+//! Chunks of different connections overtake each other when their delays differ ([`Proxy::jitter`]). Within one
+//! connection TCP keeps the order and drops duplicates, whatever the network does.
+
+use std::{
+    fs::File,
+    future, io,
+    net::SocketAddr,
+    num::NonZeroUsize,
+    os::fd::AsFd,
+    path::Path,
+    pin::pin,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+        mpsc::sync_channel,
+    },
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow};
+use rustix::{
+    net::Shutdown,
+    thread::{LinkNameSpaceType, move_into_link_name_space},
+};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    runtime::{Builder, Handle, Runtime},
+    sync::{mpsc, oneshot, watch},
+    task::{JoinHandle, JoinSet},
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::ports::Port;
+
+/// Bytes moved at once.
+const CHUNK: usize = 16 * 1024;
+
+/// Chunks in flight per direction: what a network would hold in its buffers.
+const IN_FLIGHT: usize = 64;
+
+/// How many pieces a second pass a throttled link.
+const PIECES: u32 = 100;
+
+/// Which way the bytes go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// From the client under test to the server.
+    ToServer,
+    /// From the server to the client under test.
+    ToClient,
+}
+
+/// Which end learns that a connection is over when the link [forgets](Proxy::forget) it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Told {
+    /// Neither: both go on believing in it.
+    #[default]
+    Nobody,
+    /// The client gets a reset.
+    Client,
+    /// The server gets a reset.
+    Server,
+}
+
+/// A listening port in front of one server.
+///
+/// ```no_run
+/// # async fn demo() -> anyhow::Result<()> {
+/// use testkit::proxy::Proxy;
+///
+/// let proxy = Proxy::to("127.0.0.1:2379").await?;
+/// // … connect the client under test to `proxy.endpoint()` …
+/// proxy.sever(); // a pulled cable: what is open stays open and silent, what is new hangs
+/// proxy.heal().await?; // what was held back arrives
+/// proxy.cut().await?; // a dead host that is back on the network: resets, then refusals
+/// proxy.heal().await?; // listening again, on the same port
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Proxy {
+    port: Port,
+    link: watch::Sender<Link>,
+    disturbed: Arc<AtomicU64>,
+    orders: mpsc::Sender<Order>,
+}
+
+impl Proxy {
+    /// Listens on a free port and forwards to `upstream` (`host:port`), which need not be up yet.
+    ///
+    /// # Errors
+    /// When no port is free.
+    pub async fn to(upstream: &str) -> Result<Self> {
+        Self::at(&ProxyThread::shared()?, Port::lease()?, upstream).await
+    }
+
+    /// The same on that thread and port.
+    ///
+    /// # Errors
+    /// When the port is taken.
+    pub async fn at(thread: &ProxyThread, port: Port, upstream: &str) -> Result<Self> {
+        let (link, disturbed) = (watch::Sender::new(Link::default()), Arc::default());
+        let (orders, inbox) = mpsc::channel(1);
+        let address = port.address();
+        let listener = thread.spawn(bind(address)).await?;
+        let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
+        thread.spawn(serve(listener, upstream.to_owned(), link.clone(), Arc::clone(&disturbed), inbox));
+        Ok(Self { port, link, disturbed, orders })
+    }
+
+    /// Where the client under test connects to.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.port.address()
+    }
+
+    /// The same as text: `127.0.0.1:<port>`.
+    #[must_use]
+    pub fn endpoint(&self) -> String {
+        self.address().to_string()
+    }
+
+    /// Turns the link into a black hole, both ways. Open connections stay open, and after this call not one of their bytes
+    /// passes; new ones are accepted and hang. What is held back arrives after [`heal`](Self::heal).
+    pub fn sever(&self) {
+        self.sever_one_way(Direction::ToServer);
+        self.sever_one_way(Direction::ToClient);
+    }
+
+    /// The same in one direction. New connections hang: no handshake completes over half a link.
+    pub fn sever_one_way(&self, direction: Direction) {
+        self.change(direction, |flow| flow.severed = true);
+    }
+
+    /// Delivers every byte of that direction `delay` later, in order and at full bandwidth; zero ends it.
+    pub fn delay(&self, direction: Direction, delay: Duration) {
+        self.change(direction, |flow| flow.delay = delay);
+    }
+
+    /// Delivers each chunk of bytes of that direction up to `most` later, on top of the [delay](Self::delay): those of
+    /// different connections overtake each other.
+    pub fn jitter(&self, direction: Direction, most: Duration) {
+        self.change(direction, |flow| flow.jitter = most);
+    }
+
+    /// Limits that direction, so that two messages that were sent together arrive apart; zero ends it.
+    pub fn throttle(&self, direction: Direction, bytes_per_second: usize) {
+        self.change(direction, |flow| flow.rate = NonZeroUsize::new(bytes_per_second));
+    }
+
+    fn change(&self, direction: Direction, change: impl FnOnce(&mut Flow)) {
+        self.link.send_modify(|link| change(&mut link.flows[direction as usize]));
+    }
+
+    /// Forgets every open connection, as a firewall does that has lost its state: none of their bytes passes any more. An
+    /// end that is not told goes on believing in them until [`heal`](Self::heal) resets them. New connections work.
+    pub fn forget(&self, told: Told) {
+        self.link.send_modify(|link| {
+            link.forgotten += 1;
+            link.told = told;
+        });
+    }
+
+    /// How many chunks and connections did not get through as they should have, so far.
+    #[must_use]
+    pub fn disturbed(&self) -> u64 {
+        self.disturbed.load(Ordering::Relaxed)
+    }
+
+    /// Resets every connection and refuses new ones from now on.
+    ///
+    /// # Errors
+    /// When the proxy's thread has died.
+    pub async fn cut(&self) -> Result<()> {
+        let (done, answer) = oneshot::channel();
+        self.order(Order::Cut(done)).await?;
+        Ok(answer.await?)
+    }
+
+    /// Ends all of it.
+    ///
+    /// # Errors
+    /// When the port cannot be listened on again.
+    pub async fn heal(&self) -> Result<()> {
+        self.link.send_modify(|link| {
+            // What was cut stays cut, and what was forgotten is reset.
+            let Link { cuts, forgotten, .. } = *link;
+            *link = Link { cuts, forgotten, reset_below: forgotten, ..Link::default() };
+        });
+        let (done, answer) = oneshot::channel();
+        self.order(Order::Listen(self.address(), done)).await?;
+        answer.await?.with_context(|| format!("cannot listen on {} again", self.address()))
+    }
+
+    async fn order(&self, order: Order) -> Result<()> {
+        self.orders.send(order).await.map_err(|_| anyhow!("the proxy has ended"))
+    }
+}
+
+/// A thread with a runtime. Its proxies end with it.
+#[derive(Debug)]
+pub struct ProxyThread {
+    handle: Handle,
+    /// Ends the thread when it is dropped.
+    _end: Option<oneshot::Sender<()>>,
+}
+
+impl ProxyThread {
+    /// The one for this process's own network.
+    pub(crate) fn shared() -> Result<Self> {
+        static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
+        let start = || {
+            let mut builder = Builder::new_multi_thread();
+            let runtime = builder.worker_threads(1).thread_name("testkit-proxy").enable_all().build();
+            runtime.map_err(|error| error.to_string())
+        };
+        let runtime = RUNTIME.get_or_init(start).as_ref();
+        let runtime = runtime.map_err(|error| anyhow!("no runtime for the proxies: {error}"))?;
+        Ok(Self { handle: runtime.handle().clone(), _end: None })
+    }
+
+    /// One in that network namespace (`/proc/<pid>/ns/net`).
+    ///
+    /// # Errors
+    /// When the kernel does not let us in.
+    pub fn inside(namespace: &Path) -> Result<Self> {
+        let file = File::open(namespace).with_context(|| format!("cannot open {}", namespace.display()))?;
+        let (end, ended) = oneshot::channel::<()>();
+        let (sender, started) = sync_channel(1);
+        // Only the calling thread moves, so the runtime must have no other.
+        let enter = move || -> Result<Runtime> {
+            move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
+            Ok(Builder::new_current_thread().enable_all().build()?)
+        };
+        thread::Builder::new().name("testkit-proxy".into()).spawn(move || match enter() {
+            Ok(runtime) => {
+                let _ = sender.send(Ok(runtime.handle().clone()));
+                let _ = runtime.block_on(ended);
+            }
+            Err(error) => drop(sender.send(Err(error))),
+        })?;
+        let handle = started.recv().context("the proxies' thread has died")?;
+        Ok(Self { handle: handle.context("cannot enter a network namespace")?, _end: Some(end) })
+    }
+
+    fn spawn<F>(&self, task: F) -> JoinHandle<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send,
+    {
+        self.handle.spawn(task)
+    }
+}
+
+/// The present state of the link.
+///
+/// It lives in a `watch` channel. A pump writes while it holds the read lock, so no byte passes under an old state once a
+/// change has been made.
+#[derive(Clone, Copy, Debug, Default)]
+struct Link {
+    /// By [`Direction`].
+    flows: [Flow; 2],
+    /// Counts cuts: a connection lives as long as the number it was born with.
+    cuts: u64,
+    /// Counts calls of `forget`: nothing passes on connections that were born with a lower number.
+    forgotten: u64,
+    told: Told,
+    /// Connections that were born with a lower number of `forgotten` are reset.
+    reset_below: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Flow {
+    severed: bool,
+    delay: Duration,
+    jitter: Duration,
+    /// Bytes a second.
+    rate: Option<NonZeroUsize>,
+}
+
+/// One connection over the link.
+#[derive(Clone)]
+struct Connection {
+    link: watch::Receiver<Link>,
+    /// The counts of cuts and of `forget` when it was accepted.
+    cuts: u64,
+    forgotten: u64,
+    disturbed: Arc<AtomicU64>,
+}
+
+impl Connection {
+    fn is_over(&self, link: &Link) -> bool {
+        link.cuts != self.cuts || self.forgotten < link.reset_below
+    }
+
+    fn is_forgotten(&self, link: &Link) -> bool {
+        link.forgotten != self.forgotten
+    }
+
+    fn carries(&self, link: &Link, direction: Direction) -> bool {
+        !link.flows[direction as usize].severed && !self.is_forgotten(link)
+    }
+
+    async fn until(self, reached: impl Fn(&Self, &Link) -> bool) -> Link {
+        let link = self.link.clone().wait_for(|link| reached(&self, link)).await.map(|link| *link);
+        // A proxy that has gone ends its connections by itself.
+        link.unwrap_or_default()
+    }
+
+    /// Waits until bytes may pass, and acts while the link cannot change.
+    async fn if_open<T>(&mut self, direction: Direction, act: impl FnOnce() -> T) -> io::Result<T> {
+        let this = self.clone();
+        let open =
+            self.link.wait_for(|link| this.carries(link, direction)).await.map_err(io::Error::other)?;
+        let done = act();
+        drop(open);
+        Ok(done)
+    }
+
+    /// When a chunk that comes in now is due.
+    fn due(&self, direction: Direction) -> Instant {
+        let link = self.link.borrow();
+        let Flow { delay, jitter, rate, .. } = link.flows[direction as usize];
+        if !self.carries(&link, direction) || !delay.is_zero() || !jitter.is_zero() || rate.is_some() {
+            self.disturbed.fetch_add(1, Ordering::Relaxed);
+        }
+        let jitter = if jitter.is_zero() { jitter } else { rand::random_range(Duration::ZERO..=jitter) };
+        Instant::now() + delay + jitter
+    }
+
+    /// Forwards until either end closes, or the link is cut or forgets the connection.
+    async fn run(mut self, client: TcpStream, upstream: String) {
+        let mut over = pin!(self.clone().until(Self::is_over));
+        let server = tokio::select! {
+            biased;
+            _ = &mut over => Err(io::ErrorKind::ConnectionReset.into()),
+            server = self.dial(&upstream) => server,
+        };
+        let Ok(server) = server else { return reset(&client) };
+        let outcome = tokio::select! {
+            biased;
+            _ = &mut over => Err(io::ErrorKind::ConnectionReset.into()),
+            link = self.clone().until(Self::is_forgotten) => {
+                self.disturbed.fetch_add(1, Ordering::Relaxed);
+                reset(&client);
+                reset(&server);
+                // The end that is told loses its connection at once, the other one writes into the void.
+                let mut kept = vec![(Told::Server, client), (Told::Client, server)];
+                kept.retain(|(other, _)| link.told == Told::Nobody || link.told == *other);
+                over.await;
+                return drop(kept);
+            }
+            outcome = self.exchange(&client, &server) => outcome,
+        };
+        if outcome.is_err() {
+            // What broke one side must reach the other as a reset, not as an orderly end.
+            reset(&client);
+            reset(&server);
+        }
+    }
+
+    async fn dial(&mut self, upstream: &str) -> io::Result<TcpStream> {
+        let is_whole = |link: &Link| link.flows.iter().all(|flow| !flow.severed);
+        self.link.wait_for(is_whole).await.map_err(io::Error::other)?;
+        let server = TcpStream::connect(upstream).await?;
+        // Small messages: waiting for more to send would look like a slow server.
+        server.set_nodelay(true)?;
+        Ok(server)
+    }
+
+    async fn exchange(&self, client: &TcpStream, server: &TcpStream) -> io::Result<()> {
+        client.set_nodelay(true)?;
+        let up = self.clone().one_way(client, server, Direction::ToServer);
+        let down = self.clone().one_way(server, client, Direction::ToClient);
+        tokio::try_join!(up, down).map(drop)
+    }
+
+    async fn one_way(self, from: &TcpStream, to: &TcpStream, direction: Direction) -> io::Result<()> {
+        let (send, receive) = mpsc::channel(IN_FLIGHT);
+        let collect = self.clone().collect(from, send, direction);
+        tokio::try_join!(collect, self.deliver(to, receive, direction)).map(drop)
+    }
+
+    /// Reads chunks, each with the time it is due; an empty one is the end of the stream.
+    async fn collect(
+        self,
+        from: &TcpStream,
+        chunks: mpsc::Sender<(Instant, Vec<u8>)>,
+        way: Direction,
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; CHUNK];
+        loop {
+            from.readable().await?;
+            let count = match from.try_read(&mut buffer) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+                outcome => outcome?,
+            };
+            let sent = chunks.send((self.due(way), buffer[..count].to_vec())).await;
+            if count == 0 || sent.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn deliver(
+        mut self,
+        to: &TcpStream,
+        mut chunks: mpsc::Receiver<(Instant, Vec<u8>)>,
+        way: Direction,
+    ) -> io::Result<()> {
+        while let Some((due, bytes)) = chunks.recv().await {
+            // One that is due before the one ahead of it follows right behind: a connection keeps its order.
+            sleep_until(due).await;
+            let mut rest = bytes.as_slice();
+            while !rest.is_empty() {
+                to.writable().await?;
+                let rate = self.link.borrow().flows[way as usize].rate;
+                let piece =
+                    rate.map_or(rest.len(), |rate| rest.len().min(rate.get().div_ceil(PIECES as usize)));
+                match self.if_open(way, || to.try_write(&rest[..piece])).await? {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    written => rest = &rest[written?..],
+                }
+                if rate.is_some() {
+                    sleep(Duration::from_secs(1) / PIECES).await;
+                }
+            }
+            if bytes.is_empty() {
+                // The peer may have gone by itself.
+                self.if_open(way, || rustix::net::shutdown(to, Shutdown::Write).ok()).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Makes the close that follows a reset, with unsent bytes thrown away.
+fn reset(stream: &TcpStream) {
+    let _ = stream.set_zero_linger();
+}
+
+/// What only the task that owns the listener can do.
+enum Order {
+    /// Stop listening and end all connections.
+    Cut(oneshot::Sender<()>),
+    /// Listen, unless we do.
+    Listen(SocketAddr, oneshot::Sender<io::Result<()>>),
+}
+
+/// A free port can be taken for a moment: a child that is being started has all our sockets until it becomes another
+/// program.
+async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let mut tries = 100;
+    loop {
+        match TcpListener::bind(address).await {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries > 0 => tries -= 1,
+            bound => return bound,
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Runs until the proxy is dropped; its connections end with it.
+async fn serve(
+    listener: TcpListener,
+    upstream: String,
+    link: watch::Sender<Link>,
+    disturbed: Arc<AtomicU64>,
+    mut orders: mpsc::Receiver<Order>,
+) {
+    let mut listener = Some(listener);
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            biased;
+            order = orders.recv() => match order {
+                None => return,
+                Some(Order::Cut(done)) => {
+                    // First: a client that reconnects at once would be accepted after the cut, and outlive it.
+                    listener = None;
+                    link.send_modify(|link| link.cuts += 1);
+                    while connections.join_next().await.is_some() {}
+                    let _ = done.send(());
+                }
+                Some(Order::Listen(address, done)) => {
+                    let outcome = match listener {
+                        Some(_) => Ok(()),
+                        None => bind(address).await.map(|bound| listener = Some(bound)),
+                    };
+                    let _ = done.send(outcome);
+                }
+            },
+            Some(client) = accept(listener.as_ref()) => {
+                // The counts are read here, not when the task first runs: a cut may come in between.
+                let Link { cuts, forgotten, .. } = *link.borrow();
+                let connection = Connection { link: link.subscribe(), cuts, forgotten, disturbed: disturbed.clone() };
+                connections.spawn(connection.run(client, upstream.clone()));
+            }
+            Some(_) = connections.join_next() => {}
+        }
+    }
+}
+
+async fn accept(listener: Option<&TcpListener>) -> Option<TcpStream> {
+    match listener {
+        // A connection that died in the backlog is no connection.
+        Some(listener) => listener.accept().await.ok().map(|(stream, _)| stream),
+        None => future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests;

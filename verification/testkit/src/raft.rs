@@ -1,0 +1,239 @@
+//! An embedded Raft group, each member in a process of its own.
+
+use std::{
+    fs,
+    ops::Deref,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use futures::future::try_join_all;
+
+use crate::{
+    READY_WITHIN,
+    net::Host,
+    ports::Port,
+    server::{Launch, Servers},
+    tls::RaftCertificates,
+    until,
+};
+
+/// The arguments of member `i`, given its URL.
+type Arguments = Arc<dyn Fn(usize, String) -> Vec<String> + Send + Sync>;
+
+/// How a [`RaftCluster`] is started.
+#[derive(Clone)]
+pub struct RaftOptions {
+    program: PathBuf,
+    hosts: Vec<Arc<Host>>,
+    profile: String,
+    disk: Option<u32>,
+    extra: String,
+    secure: bool,
+    arguments: Option<Arguments>,
+}
+
+impl RaftOptions {
+    /// Three members with the `default` profile. `program` is the binary `raft-node`: in the integration tests of this
+    /// package `env!("CARGO_BIN_EXE_testkit-raft-node")`, which is built from the same source and never stale.
+    #[must_use]
+    pub fn new(program: impl Into<PathBuf>) -> Self {
+        let (hosts, profile) = (vec![Host::loopback(); 3], "default".to_owned());
+        let (disk, extra, secure, arguments) = (None, String::new(), false, None);
+        Self { program: program.into(), hosts, profile, disk, extra, secure, arguments }
+    }
+
+    /// That many members, on loopback.
+    #[must_use]
+    pub fn nodes(self, nodes: usize) -> Self {
+        self.on(vec![Host::loopback(); nodes])
+    }
+
+    /// One member on each host.
+    #[must_use]
+    pub fn on(self, hosts: Vec<Arc<Host>>) -> Self {
+        Self { hosts, ..self }
+    }
+
+    /// TLS between the members and for their clients: see [`RaftCluster::query`].
+    #[must_use]
+    pub fn secure(self) -> Self {
+        Self { secure: true, ..self }
+    }
+
+    /// A disk of that many MiB for each member's data, which can be filled. It takes hosts of their own.
+    #[must_use]
+    pub fn disk(self, mebibytes: u32) -> Self {
+        Self { disk: Some(mebibytes), ..self }
+    }
+
+    /// Another program than `raft-node`, which gets these arguments: one that embeds the member whose URL it is given.
+    #[must_use]
+    pub fn embedded_in(
+        self,
+        program: &Path,
+        arguments: impl Fn(usize, String) -> Vec<String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { program: program.to_owned(), arguments: Some(Arc::new(arguments)), ..self }
+    }
+
+    /// The timing: `lan`, `default` or `wan`.
+    #[must_use]
+    pub fn profile(self, profile: impl Into<String>) -> Self {
+        Self { profile: profile.into(), ..self }
+    }
+
+    /// One more parameter of the member's URL, e.g. `snapshot_every`.
+    #[must_use]
+    pub fn parameter(mut self, name: &str, value: &str) -> Self {
+        self.extra += &format!("&{name}={value}");
+        self
+    }
+}
+
+/// A running Raft group, ended when dropped.
+///
+/// Kill, pause and restart them as [`Servers`], which numbers them from 0; their own ids, in URLs and logs, are from 1.
+pub struct RaftCluster {
+    servers: Servers,
+    ports: Vec<Port>,
+    options: RaftOptions,
+    certificates: Option<RaftCertificates>,
+}
+
+impl RaftCluster {
+    /// Starts the members and waits until each of them knows the Raft leader. A program that
+    /// [embeds](RaftOptions::embedded_in) its member does not print that: see
+    /// [`RaftService`](crate::service::RaftService).
+    ///
+    /// # Errors
+    /// When a member ends by itself (its log is in the message) or is not ready in time.
+    pub async fn start(options: RaftOptions) -> Result<Self> {
+        let ports = options.hosts.iter().map(|host| host.port(7001)).collect::<Result<Vec<_>>>()?;
+        let certificates = options.secure.then(|| RaftCertificates::new(ports.len())).transpose()?;
+        let mut cluster = Self { servers: Servers::in_folder("raft-")?, ports, options, certificates };
+        for i in 0..cluster.ports.len() {
+            let data = cluster.data(i);
+            fs::create_dir_all(&data)?;
+            // Once, before the first start: a restarted member must find what it wrote.
+            if let Some(mebibytes) = cluster.options.disk {
+                cluster.options.hosts[i].mount_disk(&data, mebibytes)?;
+            }
+            cluster.servers.start(cluster.launch(i))?;
+        }
+        if !cluster.is_embedded() {
+            cluster.wait_ready().await?;
+        }
+        Ok(cluster)
+    }
+
+    fn launch(&self, i: usize) -> Launch {
+        let (options, id) = (&self.options, i + 1);
+        let (members, data, query) = (self.authority(), self.data(i), self.query(&format!("node-{id}")));
+        let url = format!(
+            "{}://{members}?node={id}&data={}&profile={}&{query}{}",
+            self.scheme(),
+            data.display(),
+            options.profile,
+            options.extra
+        );
+        Launch {
+            name: format!("raft-node-{id}"),
+            program: options.program.clone(),
+            args: options
+                .arguments
+                .as_ref()
+                .map_or_else(|| vec![url.clone()], |arguments| arguments(i, url.clone())),
+            env: vec![("RUST_LOG".to_owned(), "info".to_owned())],
+            log: self.folder().join(format!("n{id}.log")),
+            host: options.hosts[i].clone(),
+        }
+    }
+
+    /// The members' addresses, as `<ip>:<port>`.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<String> {
+        self.ports.iter().map(|port| port.address().to_string()).collect()
+    }
+
+    /// The same with commas between them: the middle of a `raft://…` URL.
+    #[must_use]
+    pub fn authority(&self) -> String {
+        self.endpoints().join(",")
+    }
+
+    /// `rafts` or `raft`, for the URL of a client.
+    #[must_use]
+    pub fn scheme(&self) -> &'static str {
+        if self.certificates.is_some() { "rafts" } else { "raft" }
+    }
+
+    /// The parameters of a URL with the certificate of `who`: `client`, `admin`, or a member, as `node-1`.
+    #[must_use]
+    pub fn query(&self, who: &str) -> String {
+        self.certificates.as_ref().map_or_else(|| "plaintext=yes".to_owned(), |files| files.query(who))
+    }
+
+    /// The timing it was started with, for the URL of a client.
+    #[must_use]
+    pub fn profile(&self) -> &str {
+        &self.options.profile
+    }
+
+    /// True when other programs embed the members.
+    #[must_use]
+    pub fn is_embedded(&self) -> bool {
+        self.options.arguments.is_some()
+    }
+
+    /// Starts a member again with its data and port, after a kill if it still runs, and waits until it knows a Raft
+    /// leader; with a majority still down, use [`restart_unready`](Servers::restart_unready).
+    ///
+    /// # Errors
+    /// When it is not ready in time.
+    pub async fn restart(&self, i: usize) -> Result<()> {
+        self.restart_unready(i)?;
+        self.leader_found_by(i, READY_WITHIN).await.map(drop)
+    }
+
+    /// Waits until every member has found a Raft leader since it was started.
+    ///
+    /// # Errors
+    /// When one has ended, or is not ready in time.
+    pub async fn wait_ready(&self) -> Result<()> {
+        try_join_all((0..self.nodes()).map(|i| self.leader_found_by(i, READY_WITHIN))).await.map(drop)
+    }
+
+    /// The number of the Raft leader that member `i` found when it was last started. There may be another by now.
+    ///
+    /// # Errors
+    /// When it has ended, or has found none within `bound`.
+    pub async fn leader_found_by(&self, i: usize, bound: Duration) -> Result<usize> {
+        let node = self.node(i);
+        let leader = until(format!("{} to be ready", node.name()), bound, || async move {
+            node.expect_running()?;
+            // The line `ready node=1 leader=2`.
+            let output = node.output_since_start();
+            let ready = output.lines().find(|line| line.starts_with("ready node="));
+            let leader = ready.and_then(|line| line.rsplit_once("leader=")?.1.trim().parse::<usize>().ok());
+            Ok(leader.and_then(|id| id.checked_sub(1)))
+        });
+        leader.await.with_context(|| format!("the end of its log:\n{}", node.log_tail()))
+    }
+
+    /// The folder with the data of one member.
+    #[must_use]
+    pub fn data(&self, i: usize) -> PathBuf {
+        self.folder().join(format!("n{}", i + 1))
+    }
+}
+
+impl Deref for RaftCluster {
+    type Target = Servers;
+
+    fn deref(&self) -> &Servers {
+        &self.servers
+    }
+}

@@ -1,0 +1,495 @@
+//! [`Service`]: a running coordination service as an administrator sees it, whichever it is.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    ops::Deref,
+    path::PathBuf,
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use election_core::{ElectionName, conformance::Needs};
+#[cfg(feature = "raft")]
+use election_raft::{MemberStatus, Place, Profile, RaftAdmin, RaftConfig};
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
+
+use crate::{READY_WITHIN, Record, server::Node, until};
+
+/// How to connect to a service, and what its administrator can do.
+///
+/// `root` keeps elections of one name apart.
+#[async_trait]
+pub trait Service: Send + Sync + 'static {
+    /// The servers, as `host:port`.
+    fn endpoints(&self) -> Vec<String>;
+
+    /// The URL for a backend that reaches the servers at `authority`: their own addresses, or those of proxies.
+    fn url(&self, authority: &str, root: &str) -> String;
+
+    /// The process of one server; there are as many as [`endpoints`](Self::endpoints).
+    fn node(&self, i: usize) -> &Arc<Node>;
+
+    /// The number of the server that leads the others at present.
+    async fn leader(&self) -> Result<usize>;
+
+    /// Makes that server lead the others.
+    async fn promote(&self, i: usize) -> Result<()> {
+        until("another leader of the servers", READY_WITHIN, || async {
+            let leader = self.leader().await?;
+            if leader != i {
+                self.node(leader).restart()?;
+                self.ready().await?;
+            }
+            Ok((leader == i).then_some(()))
+        })
+        .await
+    }
+
+    /// Waits until every server serves.
+    async fn ready(&self) -> Result<()>;
+
+    /// The session's TTL, as it is granted.
+    fn ttl(&self) -> Duration;
+
+    /// The backend's documented bound for a takeover, without an allowance for a busy machine.
+    fn takeover_bound(&self) -> Duration;
+
+    /// The full name of an election.
+    fn election(&self, root: &str, name: &str) -> ElectionName {
+        let _ = root;
+        ElectionName::new(name).expect("tests use valid names")
+    }
+
+    /// An election's records, the leader's first.
+    async fn records(&self, root: &str, election: &ElectionName) -> Result<Vec<Record>>;
+
+    /// Deletes one record; `false` if it was certainly not there.
+    async fn delete(&self, election: &ElectionName, record: &Record) -> Result<bool>;
+
+    /// Removes an election with everything that is kept for it.
+    async fn remove(&self, root: &str, election: &ElectionName) -> Result<()>;
+
+    /// Ends a session as if it had expired.
+    async fn end_session(&self, session: i64) -> Result<()>;
+
+    /// Compacts the store's history.
+    async fn compact(&self) -> Result<()> {
+        bail!("only etcd keeps a history that can be compacted")
+    }
+
+    /// The folder of one server's data, where it can be given a disk of its own.
+    fn data(&self, i: usize) -> Option<PathBuf> {
+        let _ = i;
+        None
+    }
+
+    /// How many watches the servers keep.
+    async fn watches(&self) -> Result<usize>;
+}
+
+/// A duration, as many times as `TESTKIT_SLOW` says: for a busy machine.
+pub(crate) fn slowed(duration: Duration) -> Duration {
+    static FACTOR: OnceLock<u32> = OnceLock::new();
+    duration * *FACTOR.get_or_init(|| env::var("TESTKIT_SLOW").ok().and_then(|n| n.parse().ok()).unwrap_or(1))
+}
+
+/// Servers that all tests of a program use while any of them does; a test that stops its servers gets some of its own, one
+/// test at a time: two cores that start several clusters at once start none in time.
+///
+/// They end with the last test that uses them, because a static is never dropped and would leave its folder behind.
+pub(crate) struct Shared<T> {
+    present: Mutex<Weak<T>>,
+    own: Semaphore,
+}
+
+impl<T> Shared<T> {
+    pub(crate) const fn new() -> Self {
+        Self { present: Mutex::const_new(Weak::new()), own: Semaphore::const_new(1) }
+    }
+
+    pub(crate) async fn get(
+        &'static self,
+        needs: Needs,
+        start: impl AsyncFnOnce() -> Result<T>,
+    ) -> Result<Used<T>> {
+        if needs == Needs::Own {
+            let permit = self.own.acquire().await?;
+            return Ok(Used { servers: Arc::new(start().await?), _permit: Some(permit) });
+        }
+        let mut present = self.present.lock().await;
+        let servers = match present.upgrade() {
+            Some(servers) => servers,
+            None => Arc::new(start().await?),
+        };
+        *present = Arc::downgrade(&servers);
+        Ok(Used { servers, _permit: None })
+    }
+}
+
+/// Servers that are used by one test or several.
+pub(crate) struct Used<T> {
+    // Before the permit: the next one starts when this one has ended.
+    servers: Arc<T>,
+    _permit: Option<SemaphorePermit<'static>>,
+}
+
+impl<T> From<T> for Used<T> {
+    fn from(servers: T) -> Self {
+        Self { servers: Arc::new(servers), _permit: None }
+    }
+}
+
+impl<T> Deref for Used<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.servers
+    }
+}
+
+/// An administrator's connection: bound to one server, and replaced after a failure.
+struct Reconnecting<A>(Mutex<Option<Arc<A>>>);
+
+impl<A> Default for Reconnecting<A> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<A> Reconnecting<A> {
+    async fn ask<T>(
+        &self,
+        connect: impl AsyncFnOnce() -> Result<A>,
+        question: impl AsyncFnOnce(&A) -> Result<T>,
+    ) -> Result<T> {
+        let admin = {
+            let mut present = self.0.lock().await;
+            match &*present {
+                Some(admin) => admin.clone(),
+                None => present.insert(Arc::new(connect().await?)).clone(),
+            }
+        };
+        let answer = question(&admin).await;
+        if answer.is_err() {
+            self.0.lock().await.take_if(|present| Arc::ptr_eq(present, &admin));
+        }
+        answer
+    }
+}
+
+/// etcd servers, and sessions on them.
+#[cfg(feature = "etcd")]
+pub struct EtcdService {
+    servers: Used<crate::etcd::Etcd>,
+    ttl: Duration,
+    admin: Reconnecting<crate::etcd::EtcdAdmin>,
+}
+
+#[cfg(feature = "etcd")]
+impl EtcdService {
+    /// These servers, with sessions of that TTL.
+    #[must_use]
+    pub fn over(servers: crate::etcd::Etcd, ttl: Duration) -> Self {
+        Self::new(servers.into(), ttl)
+    }
+
+    pub(crate) fn new(servers: Used<crate::etcd::Etcd>, ttl: Duration) -> Self {
+        Self { servers, ttl, admin: Reconnecting::default() }
+    }
+
+    async fn ask<T>(&self, question: impl AsyncFnOnce(&crate::etcd::EtcdAdmin) -> Result<T>) -> Result<T> {
+        self.admin.ask(async || self.servers.admin().await, question).await
+    }
+}
+
+#[cfg(feature = "etcd")]
+#[async_trait]
+impl Service for EtcdService {
+    fn endpoints(&self) -> Vec<String> {
+        self.servers.endpoints()
+    }
+
+    fn url(&self, authority: &str, root: &str) -> String {
+        let (ttl, timeout) = (self.ttl.as_secs(), slowed(Duration::from_secs(1)).as_secs());
+        format!("etcd://{authority}?root=/{root}&ttl={ttl}s&timeout={timeout}s")
+    }
+
+    fn node(&self, i: usize) -> &Arc<Node> {
+        self.servers.node(i)
+    }
+
+    async fn leader(&self) -> Result<usize> {
+        self.servers.leader().await
+    }
+
+    async fn promote(&self, i: usize) -> Result<()> {
+        self.servers.promote(i).await
+    }
+
+    async fn ready(&self) -> Result<()> {
+        self.servers.wait_ready().await
+    }
+
+    fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
+    fn takeover_bound(&self) -> Duration {
+        // etcd looks for expired leases every 500 ms.
+        self.ttl + Duration::from_millis(700)
+    }
+
+    async fn records(&self, root: &str, election: &ElectionName) -> Result<Vec<Record>> {
+        self.ask(async |admin| admin.records(&format!("/{root}/{election}/")).await).await
+    }
+
+    async fn delete(&self, _election: &ElectionName, record: &Record) -> Result<bool> {
+        self.ask(async |admin| admin.delete(&record.key).await).await
+    }
+
+    async fn remove(&self, root: &str, election: &ElectionName) -> Result<()> {
+        self.ask(async |admin| admin.delete_all(&format!("/{root}/{election}/")).await).await.map(drop)
+    }
+
+    async fn end_session(&self, session: i64) -> Result<()> {
+        self.ask(async |admin| admin.revoke(session).await).await
+    }
+
+    async fn compact(&self) -> Result<()> {
+        self.ask(async |admin| admin.compact().await).await.map(drop)
+    }
+
+    async fn watches(&self) -> Result<usize> {
+        let mut watches = 0.0;
+        for i in 0..self.servers.nodes() {
+            watches += self.servers.metric(i, "etcd_debugging_mvcc_watcher_total").await?;
+        }
+        Ok(watches as usize)
+    }
+}
+
+/// ZooKeeper servers, and sessions on them.
+#[cfg(feature = "zk")]
+pub struct ZkService {
+    servers: Used<crate::zk::Zk>,
+    ttl: Duration,
+    admin: Reconnecting<crate::zk::ZkAdmin>,
+}
+
+#[cfg(feature = "zk")]
+impl ZkService {
+    /// These servers, with sessions of that timeout.
+    #[must_use]
+    pub fn over(servers: crate::zk::Zk, ttl: Duration) -> Self {
+        Self::new(servers.into(), ttl)
+    }
+
+    pub(crate) fn new(servers: Used<crate::zk::Zk>, ttl: Duration) -> Self {
+        Self { servers, ttl, admin: Reconnecting::default() }
+    }
+
+    async fn ask<T>(&self, question: impl AsyncFnOnce(&crate::zk::ZkAdmin) -> Result<T>) -> Result<T> {
+        self.admin.ask(async || self.servers.admin().await, question).await
+    }
+}
+
+#[cfg(feature = "zk")]
+#[async_trait]
+impl Service for ZkService {
+    fn endpoints(&self) -> Vec<String> {
+        self.servers.endpoints()
+    }
+
+    fn url(&self, authority: &str, root: &str) -> String {
+        let (ttl, timeout) = (self.ttl.as_millis(), slowed(Duration::from_secs(1)).as_millis());
+        format!("zk://{authority}?root=/{root}&ttl={ttl}ms&timeout={timeout}ms")
+    }
+
+    fn node(&self, i: usize) -> &Arc<Node> {
+        self.servers.node(i)
+    }
+
+    async fn leader(&self) -> Result<usize> {
+        self.servers.leader().await
+    }
+
+    async fn ready(&self) -> Result<()> {
+        self.servers.wait_ready().await
+    }
+
+    fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
+    fn takeover_bound(&self) -> Duration {
+        // Expiry is rounded up to a tick.
+        self.ttl + self.servers.options().tick_length() + Duration::from_millis(200)
+    }
+
+    async fn records(&self, root: &str, election: &ElectionName) -> Result<Vec<Record>> {
+        self.ask(async |admin| admin.records(&format!("/{root}/{election}")).await).await
+    }
+
+    async fn delete(&self, _election: &ElectionName, record: &Record) -> Result<bool> {
+        self.ask(async |admin| admin.delete(&record.key).await).await
+    }
+
+    async fn remove(&self, root: &str, election: &ElectionName) -> Result<()> {
+        self.ask(async |admin| admin.delete_all(&format!("/{root}/{election}")).await).await
+    }
+
+    async fn end_session(&self, session: i64) -> Result<()> {
+        self.ask(async |admin| admin.expire(session).await).await
+    }
+
+    async fn watches(&self) -> Result<usize> {
+        let mut watches = 0;
+        for i in 0..self.servers.nodes() {
+            let answer = self.servers.four_letter_word(i, "wchs").await?;
+            let total = answer.lines().find_map(|line| line.strip_prefix("Total watches:"));
+            watches += total.with_context(|| format!("no count in {answer:?}"))?.trim().parse::<usize>()?;
+        }
+        Ok(watches)
+    }
+}
+
+/// How long a takeover takes on Raft if the Raft leader changes at the worst moment: the new one gives every session a full
+/// TTL.
+#[cfg(feature = "raft")]
+pub(crate) fn raft_takeover(ttl: Duration) -> Duration {
+    ttl * 2 + Profile::Default.raft().failover()
+}
+
+/// An embedded Raft group, and sessions on it.
+#[cfg(feature = "raft")]
+pub struct RaftService {
+    members: Used<crate::raft::RaftCluster>,
+    ttl: Duration,
+    admin: RaftAdmin,
+}
+
+#[cfg(feature = "raft")]
+impl RaftService {
+    /// This group, with sessions of that TTL.
+    ///
+    /// # Errors
+    /// When the addresses of the members make no group.
+    pub fn over(members: crate::raft::RaftCluster, ttl: Duration) -> Result<Self> {
+        Self::new(members.into(), ttl)
+    }
+
+    pub(crate) fn new(members: Used<crate::raft::RaftCluster>, ttl: Duration) -> Result<Self> {
+        let url = format!("{}://{}?{}", members.scheme(), members.authority(), members.query("admin"));
+        let admin = RaftAdmin::new(&RaftConfig::from_url(&url)?)?;
+        Ok(Self { members, ttl, admin })
+    }
+}
+
+#[cfg(feature = "raft")]
+#[async_trait]
+impl Service for RaftService {
+    fn endpoints(&self) -> Vec<String> {
+        self.members.endpoints()
+    }
+
+    fn url(&self, authority: &str, _root: &str) -> String {
+        let (ttl, timeout) = (self.ttl.as_millis(), slowed(Duration::from_secs(2)).as_millis());
+        let (scheme, who) = (self.members.scheme(), self.members.query("client"));
+        format!("{scheme}://{authority}?ttl={ttl}ms&timeout={timeout}ms&{who}")
+    }
+
+    fn node(&self, i: usize) -> &Arc<Node> {
+        self.members.node(i)
+    }
+
+    fn data(&self, i: usize) -> Option<PathBuf> {
+        Some(self.members.data(i))
+    }
+
+    /// The one that most members follow: one that is cut off knows nothing newer.
+    async fn leader(&self) -> Result<usize> {
+        let mut votes = BTreeMap::new();
+        for state in self.admin.status().await.members.into_iter().filter_map(|member| member.state.ok()) {
+            if let Some(leader) = state.leader {
+                *votes.entry(leader).or_insert(0) += 1;
+            }
+        }
+        let (leader, _) = votes.into_iter().max_by_key(|(_, votes)| *votes).context("no Raft leader")?;
+        Ok(usize::try_from(leader)? - 1)
+    }
+
+    async fn ready(&self) -> Result<()> {
+        if !self.members.is_embedded() {
+            return self.members.wait_ready().await;
+        }
+        until("every member to know a leader", READY_WITHIN, || async {
+            // One may be down by another fault, and will be back; one that has ended by itself will not.
+            (0..self.members.nodes()).try_for_each(|i| self.members.node(i).expect_not_ended())?;
+            let members = self.admin.status().await.members;
+            let knows =
+                |member: &MemberStatus| matches!(&member.state, Ok(progress) if progress.leader.is_some());
+            Ok(members.iter().all(knows).then_some(()))
+        })
+        .await
+    }
+
+    fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
+    fn takeover_bound(&self) -> Duration {
+        raft_takeover(self.ttl)
+    }
+
+    /// A group has no roots.
+    fn election(&self, root: &str, name: &str) -> ElectionName {
+        ElectionName::new(format!("{root}.{name}")).expect("tests use short names")
+    }
+
+    async fn records(&self, _root: &str, election: &ElectionName) -> Result<Vec<Record>> {
+        let record = |place: &Place| {
+            Ok(Record {
+                key: format!("{}/{}", place.session, place.number),
+                // The group tells an administrator the id only.
+                value: place.id.clone().into_bytes(),
+                session: i64::try_from(place.session)?,
+                // The token is the index of the grant: a waiting candidate has none.
+                order: place.token.map_or(Ok(0), |token| i64::try_from(token.get()))?,
+            })
+        };
+        self.admin.queue(election).await?.iter().map(record).collect()
+    }
+
+    async fn delete(&self, election: &ElectionName, record: &Record) -> Result<bool> {
+        let (session, number) = record.key.split_once('/').context("a key of ours")?;
+        let place =
+            Place { session: session.parse()?, number: number.parse()?, id: String::new(), token: None };
+        // It retries by itself, and is told then that there is nothing left.
+        ensure!(self.admin.remove(election, &place).await?, "{} was removed, now or before", record.key);
+        Ok(true)
+    }
+
+    async fn remove(&self, _root: &str, election: &ElectionName) -> Result<()> {
+        // From the back, so that no other candidate is elected on the way.
+        for place in self.admin.queue(election).await?.iter().rev() {
+            self.admin.remove(election, place).await?;
+        }
+        Ok(())
+    }
+
+    async fn watches(&self) -> Result<usize> {
+        let observers = until("every member to tell its observers", READY_WITHIN, || async {
+            let group = self.admin.status().await;
+            Ok(group.members.iter().all(|member| member.state.is_ok()).then_some(group.observers))
+        });
+        Ok(usize::try_from(observers.await?)?)
+    }
+
+    async fn end_session(&self, session: i64) -> Result<()> {
+        ensure!(self.admin.end_session(u64::try_from(session)?).await?, "there is no session {session}");
+        Ok(())
+    }
+}

@@ -1,0 +1,268 @@
+//! The worker process of a test cluster: it campaigns or observes, and records what it does and sees (see [`history`]).
+//!
+//! A candidate campaigns again and again, by the single operations or by
+//! [`ElectorExt::lead`](election_core::ElectorExt::lead). While it leads it checks every few milliseconds and writes
+//! numbered units of work through a fence; then it resigns, drops its leadership, or stays, as its seed says. It also drops
+//! campaigns and `lead` itself. It outlives every outage of the service, and ends on SIGTERM and SIGINT: it resigns, closes
+//! its coordinator and records that. On SIGUSR1 it only stops campaigning: a member of a Raft group is needed by the
+//! others until the run is over. A candidate's value is `<id>/<incarnation>/<campaign>`.
+
+mod candidate;
+mod sink;
+
+use std::{convert::Infallible, path::PathBuf, pin::pin, str::FromStr, sync::Arc, time::Duration};
+
+use anyhow::{Context, Error, Result, bail, ensure};
+use clap::{Parser, ValueEnum};
+use election_core::{Backoff, Coordinator, Elector};
+use futures::StreamExt;
+use history::{Event, Op, Phase, Recorder, View, Who, failed, next_incarnation};
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+    time::sleep,
+};
+
+pub use sink::Sink;
+
+/// Campaigns or observes, and records what it does and sees
+#[derive(Clone, Debug, Parser)]
+#[command(name = "testkit-worker")]
+pub struct Args {
+    /// The coordination service, as for `election::connect`
+    #[arg(long)]
+    pub url: String,
+    /// The election
+    #[arg(long)]
+    pub election: String,
+    /// The candidate's or observer's id
+    #[arg(long)]
+    pub id: String,
+    /// The file to append the history to; its name should end in `.jsonl`
+    #[arg(long)]
+    pub history: PathBuf,
+    /// The SQLite file for the units of work. Without it there is no work
+    #[arg(long)]
+    pub sink: Option<PathBuf>,
+    /// What to do
+    #[arg(long, value_enum, default_value_t = Mode::Lead)]
+    pub mode: Mode,
+    /// The seed of all random choices
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
+    /// The time between two checks of a leader
+    #[arg(long, default_value = "5ms", value_parser = humantime::parse_duration)]
+    pub check_every: Duration,
+    /// The time between two units of work
+    #[arg(long, default_value = "20ms", value_parser = humantime::parse_duration)]
+    pub work_every: Duration,
+    /// How long a leadership is held before it is given up, or kept for as long again
+    #[arg(long, default_value = "500ms..6s")]
+    pub hold: Range,
+    /// The part of held leaderships that is resigned
+    #[arg(long, default_value_t = 0.6)]
+    pub resign: f64,
+    /// The part of held leaderships that is dropped without a resignation. The rest is kept
+    #[arg(long, default_value_t = 0.2)]
+    pub drop: f64,
+    /// The part of campaigns whose future is dropped
+    #[arg(long, default_value_t = 0.1)]
+    pub cancel: f64,
+    /// How long after its begin such a future is dropped
+    #[arg(long, default_value = "0ms..400ms")]
+    pub cancel_after: Range,
+    /// The part of leaderships that `ElectorExt::lead` campaigns for and holds
+    #[arg(long, default_value_t = 0.4)]
+    pub by_lead: f64,
+    /// How long an observation lasts before a new one is begun
+    #[arg(long, default_value = "500ms..12s")]
+    pub reopen: Range,
+}
+
+/// What a worker does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Mode {
+    /// It campaigns
+    Lead,
+    /// It observes
+    Observe,
+}
+
+/// `MIN..MAX`, or one duration for both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Range(Duration, Duration);
+
+impl Range {
+    fn draw(self, rng: &mut impl Rng) -> Duration {
+        rng.random_range(self.0..=self.1)
+    }
+}
+
+impl FromStr for Range {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (min, max) = text.split_once("..").unwrap_or((text, text));
+        let read = |part: &str| {
+            humantime::parse_duration(part)
+                .with_context(|| format!("{part:?} is no duration: give e.g. 500ms"))
+        };
+        let range = Self(read(min)?, read(max)?);
+        ensure!(range.0 <= range.1, "{text} begins above its end: give MIN..MAX");
+        Ok(range)
+    }
+}
+
+/// Does what the arguments say until a signal ends it.
+///
+/// # Errors
+/// When the history or the sink cannot be written, or the service refuses us for good (a wrong URL, no rights).
+pub async fn run(args: Args) -> Result<()> {
+    let parts = [args.resign + args.drop, args.cancel + args.drop, args.by_lead];
+    ensure!(parts.iter().all(|part| (0.0..=1.0).contains(part)), "the parts of a whole add up to at most 1");
+    let incarnation = next_incarnation(&args.history)?;
+    let who = Who { id: args.id.clone(), incarnation, election: args.election.clone() };
+    let recorder = Arc::new(Recorder::open(&args.history, who)?);
+    let stop = Stop::on_signal()?;
+    // Each process, and each of its incarnations, makes choices of its own.
+    let mix = |sum: u64, byte| sum.wrapping_mul(0x0100_0000_01b3) ^ u64::from(byte);
+    let rng = StdRng::seed_from_u64(args.seed ^ args.id.bytes().fold(u64::from(incarnation), mix));
+    let done = match args.mode {
+        Mode::Lead => candidate::run(&args, &recorder, stop, rng).await,
+        Mode::Observe => observe(&args, &recorder, stop, rng).await,
+    };
+    let phase = if done.is_ok() { Phase::Ok } else { Phase::Fail };
+    let note = done.as_ref().err().map(|error| format!("{error:#}"));
+    recorder.record(Event { note, ..Event::new(Op::Run, phase) })?;
+    done
+}
+
+async fn observe(args: &Args, recorder: &Recorder, mut stop: Stop, mut rng: StdRng) -> Result<()> {
+    let Some(session) = Session::open(args, recorder, &mut stop).await? else { return Ok(()) };
+    for number in 1.. {
+        let event = |phase| Event { number: Some(number), ..Event::new(Op::Observe, phase) };
+        // Whatever fault there is, an observation goes on until it is dropped: an end is a defect.
+        let follow = async {
+            recorder.record(event(Phase::Invoke))?;
+            let mut events = pin!(session.elector.observe());
+            while let Some(seen) = events.next().await {
+                recorder.record(Event { view: Some(View::from(seen?)), ..event(Phase::Info) })?;
+            }
+            bail!("an observation has ended by itself")
+        };
+        let lasts = args.reopen.draw(&mut rng);
+        let ended: Result<Result<Infallible>, ()> = tokio::select! {
+            ended = follow => Ok(ended),
+            () = sleep(lasts) => Err(()),
+            () = stop.asked() => Err(()),
+        };
+        if let Ok(Err(error)) = ended {
+            return Err(error);
+        }
+        recorder.record(event(Phase::Ok))?;
+        if stop.is_asked() {
+            break;
+        }
+    }
+    session.close(recorder).await
+}
+
+/// The worker's connection to its election.
+struct Session {
+    coordinator: Arc<dyn Coordinator>,
+    elector: Arc<dyn Elector>,
+}
+
+impl Session {
+    /// Connects, however long the service is down; `None` if the process is to stop before.
+    async fn open(args: &Args, recorder: &Recorder, stop: &mut Stop) -> Result<Option<Self>> {
+        let mut backoff = backoff();
+        while !stop.is_asked() {
+            recorder.record(Event::new(Op::Connect, Phase::Invoke))?;
+            let connected = tokio::select! {
+                connected = election::connect(&args.url) => connected,
+                () = stop.asked() => return Ok(None),
+            };
+            match connected {
+                Ok(coordinator) => {
+                    recorder.record(Event::new(Op::Connect, Phase::Ok))?;
+                    let elector = coordinator.elector(&args.election)?;
+                    return Ok(Some(Self { coordinator, elector }));
+                }
+                Err(error) => {
+                    recorder.record(failed(&error, Event::new(Op::Connect, Phase::Fail)))?;
+                    ensure!(error.is_retryable(), error);
+                    stop.pause(&mut backoff).await;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn close(self, recorder: &Recorder) -> Result<()> {
+        recorder.record(Event::new(Op::Close, Phase::Invoke))?;
+        recorder.record(match self.coordinator.close().await {
+            Ok(()) => Event::new(Op::Close, Phase::Ok),
+            Err(error) => failed(&error, Event::new(Op::Close, Phase::Fail)),
+        })
+    }
+}
+
+/// Short: the end of an outage is to be noticed soon.
+fn backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(500))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Order {
+    GoOn,
+    /// Stop campaigning, and stay.
+    Rest,
+    End,
+}
+
+/// What signals have told the process to do.
+#[derive(Clone, Debug)]
+struct Stop(watch::Receiver<Order>);
+
+impl Stop {
+    fn on_signal() -> Result<Self> {
+        let (mut terminate, mut interrupt) =
+            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut rest = signal(SignalKind::user_defined1())?;
+        let (sender, receiver) = watch::channel(Order::GoOn);
+        tokio::spawn(async move {
+            while *sender.borrow() < Order::End {
+                sender.send_replace(tokio::select! {
+                    _ = terminate.recv() => Order::End,
+                    _ = interrupt.recv() => Order::End,
+                    _ = rest.recv() => Order::Rest,
+                });
+            }
+        });
+        Ok(Self(receiver))
+    }
+
+    /// Returns once the process is to stop what it does.
+    async fn asked(&mut self) {
+        self.at_least(Order::Rest).await;
+    }
+
+    fn is_asked(&self) -> bool {
+        *self.0.borrow() >= Order::Rest
+    }
+
+    async fn at_least(&mut self, least: Order) {
+        // The sender's task ends only after the last order.
+        let _ = self.0.wait_for(|order| *order >= least).await;
+    }
+
+    /// Waits before the next attempt, or until the process is to stop.
+    async fn pause(&mut self, backoff: &mut Backoff) {
+        tokio::select! {
+            () = sleep(backoff.next_delay()) => {}
+            () = self.asked() => {}
+        }
+    }
+}

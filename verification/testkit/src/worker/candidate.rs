@@ -1,0 +1,221 @@
+//! The mode `lead`.
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::Result;
+use election_core::{Backoff, Candidate, Elector, ElectorExt, Kind, LeadershipHandle};
+use history::{Event, Leave, Op, Phase, RecordedHandle, Recorder, RecordingElector};
+use rand::{Rng, rngs::StdRng};
+use tokio::{
+    task::{JoinHandle, spawn_blocking},
+    time::sleep,
+};
+
+use super::{Args, Order, Session, Sink, Stop, backoff};
+
+/// How long a resignation may take. Longer than any TTL of a run.
+const RESIGN_WITHIN: Duration = Duration::from_secs(60);
+
+pub(super) async fn run(args: &Args, recorder: &Arc<Recorder>, mut stop: Stop, rng: StdRng) -> Result<()> {
+    let id = format!("{}/{}", args.id, recorder.incarnation());
+    let sink = args.sink.as_deref().map(Sink::open).transpose()?;
+    let writer =
+        Writer { path: args.sink.clone(), every: args.work_every, id: &id, sink: Arc::new(Mutex::new(sink)) };
+    let session = Session::open(args, recorder, &mut stop).await?;
+    if let Some(session) = &session {
+        let elector = RecordingElector::new(session.elector.as_ref(), recorder.clone(), &id, RESIGN_WITHIN);
+        Worker { args, stop: stop.clone(), rng, writer, backoff: backoff() }.campaign(&elector).await?;
+    }
+    recorder.record(Event { note: Some("rests".into()), ..Event::new(Op::Run, Phase::Info) })?;
+    stop.at_least(Order::End).await;
+    match session {
+        Some(session) => session.close(recorder).await,
+        None => Ok(()),
+    }
+}
+
+struct Worker<'a> {
+    args: &'a Args,
+    stop: Stop,
+    rng: StdRng,
+    writer: Writer<'a>,
+    backoff: Backoff,
+}
+
+/// The outcome of a campaign, or of `lead`; inside it that of the work.
+type Ended = election_core::Result<Result<()>>;
+
+impl Worker<'_> {
+    /// Campaign after campaign on one coordinator, until the process is to stop.
+    async fn campaign(&mut self, elector: &RecordingElector<'_>) -> Result<()> {
+        while !self.stop.is_asked() {
+            let ended = match self.rng.random_bool(self.args.by_lead) {
+                true => self.by_lead(elector).await?,
+                false => self.by_campaign(elector).await?,
+            };
+            match ended {
+                None => {}
+                Some(Ok(done)) => {
+                    self.backoff.reset();
+                    done?;
+                }
+                Some(Err(error)) if error.is_retryable() => self.stop.pause(&mut self.backoff).await,
+                Some(Err(error)) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// By the single operations: campaign, check, resign or drop. `None` if the campaign was dropped.
+    async fn by_campaign(&mut self, elector: &RecordingElector<'_>) -> Result<Option<Ended>> {
+        let cancel = self.rng.random_bool(self.args.cancel);
+        let patience = self.args.cancel_after.draw(&mut self.rng);
+        let mut campaign = elector.campaign(Candidate::new(&self.args.id)?);
+        let ended = tokio::select! {
+            ended = &mut campaign => Some(ended),
+            () = sleep(patience), if cancel => None,
+            () = self.stop.asked() => None,
+        };
+        let leadership = match ended {
+            Some(Ok(leadership)) => leadership,
+            Some(Err(error)) => return Ok(Some(Err(error))),
+            None => {
+                let why = if self.stop.is_asked() { "stopped" } else { "cancelled" };
+                return elector.abandon(campaign, why).map(|()| None);
+            }
+        };
+        let handle = elector.recorded(leadership.handle());
+        let work = self.writer.start(handle.clone());
+        if hold(self.args, &mut self.rng, self.stop.clone(), &handle).await? == Leave::Drop {
+            // A drop does not wait for the work.
+            elector.abandon(leadership, "dropped")?;
+            work.stop().await?;
+        } else {
+            work.stop().await?;
+            // The answer is recorded; the leadership is over either way.
+            let _ = elector.resign(leadership).await;
+        }
+        Ok(Some(Ok(Ok(()))))
+    }
+
+    /// By [`ElectorExt::lead`]. `None` if it was dropped.
+    async fn by_lead(&mut self, elector: &RecordingElector<'_>) -> Result<Option<Ended>> {
+        let drop_after = self.rng.random_bool(self.args.cancel + self.args.drop).then(|| {
+            // While it campaigns, or while it leads.
+            self.args.cancel_after.draw(&mut self.rng) + self.args.hold.draw(&mut self.rng)
+        });
+        let (args, writer, stop, rng) = (self.args, &self.writer, self.stop.clone(), &mut self.rng);
+        let work = |leadership: LeadershipHandle| async move {
+            let handle = elector.recorded(leadership);
+            let work = writer.start(handle.clone());
+            hold(args, rng, stop, &handle).await?;
+            work.stop().await
+        };
+        let mut leading = Box::pin(elector.lead(Candidate::new(&args.id)?, work));
+        let ended = tokio::select! {
+            ended = &mut leading => Some(ended),
+            () = sleep(drop_after.unwrap_or_default()), if drop_after.is_some() => None,
+            // The work stops by itself, and `lead` resigns; a campaign is dropped.
+            () = self.stop.asked() => if elector.leads() { Some(leading.as_mut().await) } else { None },
+        };
+        match ended {
+            // `lead` campaigns again by itself; what is left is work that was dropped with its leadership.
+            Some(Err(error)) if error.kind() == Kind::SessionLost => Ok(Some(Ok(Ok(())))),
+            Some(ended) => Ok(Some(ended)),
+            None => elector.abandon(leading, "lead was dropped").map(|()| None),
+        }
+    }
+}
+
+/// Checks until the leadership is lost, or is to be given up.
+async fn hold(args: &Args, rng: &mut StdRng, mut stop: Stop, handle: &RecordedHandle) -> Result<Leave> {
+    let end = async {
+        loop {
+            tokio::select! {
+                () = sleep(args.hold.draw(rng)) => {}
+                () = stop.asked() => return Leave::Resign,
+            }
+            match Leave::draw(rng, args.resign, args.drop) {
+                Leave::Stay => {}
+                leave => return leave,
+            }
+        }
+    };
+    let ended = handle.hold(args.check_every, end).await?;
+    // A lost leadership is resigned, too: it must harm no other.
+    Ok(ended.unwrap_or_else(|| Leave::draw(rng, 0.5, 0.5)))
+}
+
+/// Writes units of work on a thread beside the checks.
+struct Writer<'a> {
+    /// Without it there is no work.
+    path: Option<PathBuf>,
+    every: Duration,
+    id: &'a str,
+    /// Open from one leadership to the next, unless the work of the one before still has it.
+    sink: Arc<Mutex<Option<Sink>>>,
+}
+
+/// The work of one leadership. It stops when this is dropped; its last writes are the fence's concern.
+struct Work {
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<Result<()>>>,
+}
+
+impl Writer<'_> {
+    fn start(&self, handle: RecordedHandle) -> Work {
+        let stop = Arc::new(AtomicBool::new(false));
+        let thread = self.path.clone().map(|path| {
+            let (stop, kept, every, id) =
+                (Arc::clone(&stop), Arc::clone(&self.sink), self.every, self.id.to_owned());
+            spawn_blocking(move || {
+                let sink = kept.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let mut sink = sink.map_or_else(|| Sink::open(&path), Ok)?;
+                while !stop.load(Ordering::SeqCst) && handle.check()?.is_ok() {
+                    unit(&handle, &mut sink, &id)?;
+                    std::thread::sleep(every);
+                }
+                *kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(sink);
+                Ok(())
+            })
+        });
+        Work { stop, thread }
+    }
+}
+
+/// Reads which unit is next, and writes it: two transactions, so that only the fence catches a pause in between.
+fn unit(handle: &RecordedHandle, sink: &mut Sink, writer: &str) -> Result<()> {
+    let (election, token) = (handle.leadership.election(), handle.leadership.token());
+    let Ok(unit) = sink.next(election, token) else { return Ok(()) };
+    handle.record_unit(unit, Phase::Invoke, None)?;
+    match sink.write(election, token, unit, writer) {
+        Ok(()) => handle.record_unit(unit, Phase::Ok, None),
+        Err(error) => {
+            let phase = if error.kind() == Kind::Unexpected { Phase::Info } else { Phase::Fail };
+            handle.record_unit(unit, phase, Some(&error))
+        }
+    }
+}
+
+impl Work {
+    async fn stop(mut self) -> Result<()> {
+        self.stop.store(true, Ordering::SeqCst);
+        match self.thread.take() {
+            Some(thread) => thread.await?,
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for Work {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::SeqCst);
+    }
+}

@@ -1,0 +1,416 @@
+//! Real ZooKeeper servers: one, or an ensemble.
+
+#[cfg(feature = "zk")]
+mod admin;
+#[cfg(feature = "zk")]
+mod wire;
+
+use std::{
+    fs,
+    net::SocketAddr,
+    ops::Deref,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use futures::future::try_join_all;
+
+#[cfg(feature = "zk")]
+pub use admin::ZkAdmin;
+
+use crate::{
+    READY_WITHIN, ask, need,
+    net::Host,
+    ports::Port,
+    server::{Extra, Launch, Servers},
+    tls::Certificates,
+    until,
+};
+
+/// ZooKeeper from the distribution, its log library, and what its TLS needs beyond the class path in its own manifest.
+const JARS: [&str; 5] = ["zookeeper", "log4j-1.2", "slf4j-log4j12", "netty-codec", "netty-resolver"];
+
+/// Small heap, the cheapest collector and compiler: a test server starts in 0.6 s instead of 1.5.
+const TEST_JVM: &[&str] = &["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"];
+
+/// See [`ZkOptions::measured`].
+const USUAL_JVM: &[&str] = &["-Xmx1000m"];
+
+/// Without a line per four-letter word: we ask often.
+const LOG4J: &str = "log4j.rootLogger=INFO, out
+log4j.appender.out=org.apache.log4j.ConsoleAppender
+log4j.appender.out.layout=org.apache.log4j.PatternLayout
+log4j.appender.out.layout.ConversionPattern=%d{ISO8601} %-5p %c{1} - %m%n
+log4j.logger.org.apache.zookeeper.server.NIOServerCnxn=WARN, out
+log4j.additivity.org.apache.zookeeper.server.NIOServerCnxn=false
+";
+
+/// How a [`Zk`] is started: today's release on one server with its usual settings, until changed.
+#[derive(Clone, Debug)]
+pub struct ZkOptions {
+    hosts: Vec<Arc<Host>>,
+    tick: Duration,
+    init_limit: u32,
+    sync_limit: u32,
+    sasl: Option<(String, String)>,
+    certificates: Option<Certificates>,
+    extra: Extra,
+    measured: bool,
+    oldest: bool,
+}
+
+impl Default for ZkOptions {
+    fn default() -> Self {
+        Self {
+            hosts: vec![Host::loopback()],
+            tick: Duration::from_secs(2),
+            init_limit: 10,
+            sync_limit: 5,
+            sasl: None,
+            certificates: None,
+            extra: Extra::default(),
+            measured: false,
+            oldest: false,
+        }
+    }
+}
+
+impl ZkOptions {
+    /// One server with ticks of 2 s, so sessions of 4 s and more.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// The oldest ZooKeeper that we support: [`Tool::OldestZooKeeper`](crate::need::Tool::OldestZooKeeper).
+    #[must_use]
+    pub fn oldest(self) -> Self {
+        Self { oldest: true, ..self }
+    }
+
+    /// An ensemble of that many servers on loopback.
+    #[must_use]
+    pub fn nodes(self, nodes: usize) -> Self {
+        self.on(vec![Host::loopback(); nodes])
+    }
+
+    /// An ensemble with one server on each host.
+    #[must_use]
+    pub fn on(self, hosts: Vec<Arc<Host>>) -> Self {
+        Self { hosts, ..self }
+    }
+
+    /// Ticks of 100 ms: sessions from 200 ms to 2 s.
+    #[must_use]
+    pub fn fast(self) -> Self {
+        // The limits are in ticks. Starting takes longer than a session (hence 100); a follower that is out of touch for
+        // longer than the shortest session would cost its clients their sessions (hence 2).
+        self.tick(Duration::from_millis(100)).limits(100, 2)
+    }
+
+    /// As in production: the JVM's usual compiler and collector, and the heap that ZooKeeper's scripts give it. It starts
+    /// more slowly, and is faster when it has run for a while.
+    #[must_use]
+    pub fn measured(self) -> Self {
+        Self { measured: true, ..self }
+    }
+
+    /// The length of a tick: session timeouts are negotiated to 2–20 of them.
+    #[must_use]
+    pub fn tick(self, tick: Duration) -> Self {
+        Self { tick, ..self }
+    }
+
+    /// How many ticks a follower may take to join its leader, and how many it may be out of touch.
+    #[must_use]
+    pub fn limits(self, init_limit: u32, sync_limit: u32) -> Self {
+        Self { init_limit, sync_limit, ..self }
+    }
+
+    /// Demands SASL (DIGEST-MD5) with this name and password of every client.
+    #[must_use]
+    pub fn sasl_digest(self, user: impl Into<String>, password: impl Into<String>) -> Self {
+        // Without the last one 3.9.6 and later refuse DIGEST-MD5.
+        Self { sasl: Some((user.into(), password.into())), ..self }
+            .line("authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider")
+            .line("enforce.auth.enabled=true\nenforce.auth.schemes=sasl\nfips-mode=false")
+    }
+
+    /// Refuses every request of a session that has not authenticated with the `digest` scheme, with any name: see
+    /// [`ZkAdmin::protect`](admin::ZkAdmin::protect).
+    #[must_use]
+    pub fn enforce_digest(self) -> Self {
+        self.line("enforce.auth.enabled=true\nenforce.auth.schemes=digest")
+    }
+
+    /// Opens a TLS port beside the plain one, with a client certificate demanded.
+    #[must_use]
+    pub fn tls(self, certificates: &Certificates) -> Self {
+        Self { certificates: Some(certificates.clone()), ..self }
+    }
+
+    /// One more line of the configuration file, e.g. `maxClientCnxns=2`.
+    #[must_use]
+    pub fn line(mut self, line: impl Into<String>) -> Self {
+        self.extra.push(None, line);
+        self
+    }
+
+    /// The same for one server: of a setting that is made twice, the last one counts.
+    #[must_use]
+    pub fn line_of(mut self, i: usize, line: impl Into<String>) -> Self {
+        self.extra.push(Some(i), line);
+        self
+    }
+
+    /// Java's class path for such a server. `home` is the folder with the settings of its log.
+    ///
+    /// # Errors
+    /// When this ZooKeeper is not installed.
+    pub fn class_path(&self, home: &Path) -> Result<String> {
+        let mut jars: Vec<PathBuf> = JARS.into_iter().filter_map(need::jar).collect();
+        if !self.oldest {
+            let newer =
+                need::todays_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup installs it")?;
+            jars.splice(0..0, newer);
+        }
+        jars.push(home.to_owned());
+        Ok(jars.iter().map(|jar| jar.display().to_string()).collect::<Vec<_>>().join(":"))
+    }
+
+    /// The length of a tick.
+    #[must_use]
+    pub fn tick_length(&self) -> Duration {
+        self.tick
+    }
+
+    /// The longest session timeout that a server with this tick grants.
+    #[must_use]
+    pub fn maximum_session(&self) -> Duration {
+        self.tick * 20
+    }
+}
+
+/// Running servers, ended when dropped. Kill, pause and restart them as [`Servers`]; ZooKeeper's own ids are from 1.
+#[derive(Debug)]
+pub struct Zk {
+    servers: Servers,
+    ports: Vec<Ports>,
+    options: ZkOptions,
+}
+
+#[derive(Debug)]
+struct Ports {
+    client: Port,
+    secure: Port,
+    quorum: Port,
+    election: Port,
+}
+
+impl Zk {
+    /// One server with usual settings.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn single() -> Result<Self> {
+        Self::start(ZkOptions::new()).await
+    }
+
+    /// Three servers with usual settings.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn three() -> Result<Self> {
+        Self::start(ZkOptions::new().nodes(3)).await
+    }
+
+    /// Starts the servers and waits until each of them serves clients.
+    ///
+    /// # Errors
+    /// When ZooKeeper or Java is not installed, a server ends by itself (its log is in the message) or is not ready in
+    /// time.
+    pub async fn start(options: ZkOptions) -> Result<Self> {
+        let ports = |host: &Arc<Host>| {
+            let (client, secure) = (host.port(2181)?, host.port(2281)?);
+            Ok(Ports { client, secure, quorum: host.port(2888)?, election: host.port(3888)? })
+        };
+        let ports = options.hosts.iter().map(ports).collect::<Result<Vec<_>>>()?;
+        let mut zk = Self { servers: Servers::in_folder("zk-")?, ports, options };
+        for i in 0..zk.ports.len() {
+            zk.servers.start(zk.launch(i)?)?;
+        }
+        zk.wait_ready().await?;
+        Ok(zk)
+    }
+
+    /// Writes the files of a server and says how to start it.
+    fn launch(&self, i: usize) -> Result<Launch> {
+        let home = self.folder().join(format!("n{i}"));
+        let data = home.join("data");
+        fs::create_dir_all(&data)?;
+        fs::write(data.join("myid"), (i + 1).to_string())?;
+        let config = home.join("zoo.cfg");
+        fs::write(&config, self.configuration(i, &data))?;
+        fs::write(home.join("log4j.properties"), LOG4J)?;
+
+        let options = &self.options;
+        let jvm = if options.measured { USUAL_JVM } else { TEST_JVM };
+        let mut args: Vec<String> = jvm.iter().copied().map(str::to_owned).collect();
+        if let Some((user, password)) = &options.sasl {
+            let jaas = home.join("jaas.conf");
+            let module = "org.apache.zookeeper.server.auth.DigestLoginModule";
+            fs::write(
+                &jaas,
+                format!("Server {{\n  {module} required\n  user_{user}=\"{password}\";\n}};\n"),
+            )?;
+            args.push(format!("-Djava.security.auth.login.config={}", jaas.display()));
+        }
+        if options.certificates.is_some() {
+            // Only Netty does TLS; the other factory is lighter.
+            let factory = "org.apache.zookeeper.server.NettyServerCnxnFactory";
+            args.push(format!("-Dzookeeper.serverCnxnFactory={factory}"));
+        }
+        let main = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
+        args.extend([
+            "-cp".to_owned(),
+            options.class_path(&home)?,
+            main.to_owned(),
+            config.display().to_string(),
+        ]);
+        Ok(Launch {
+            name: format!("zookeeper-{i}"),
+            program: PathBuf::from("java"),
+            args,
+            env: Vec::new(),
+            log: self.folder().join(format!("n{i}.log")),
+            host: options.hosts[i].clone(),
+        })
+    }
+
+    fn configuration(&self, i: usize, data: &Path) -> String {
+        let (options, own) = (&self.options, &self.ports[i]);
+        let mut lines = vec![
+            format!("tickTime={}", options.tick.as_millis()),
+            format!("initLimit={}", options.init_limit),
+            format!("syncLimit={}", options.sync_limit),
+            format!("dataDir={}", data.display()),
+            format!("clientPortAddress={}", own.client.address().ip()),
+            format!("clientPort={}", own.client.number()),
+            "4lw.commands.whitelist=*".to_owned(),
+            // Every client of a test comes from one address.
+            "maxClientCnxns=0".to_owned(),
+            "admin.enableServer=false".to_owned(),
+        ];
+        if self.ports.len() > 1 {
+            let server = |(i, ports): (usize, &Ports)| {
+                format!("server.{}={}:{}", i + 1, ports.quorum.address(), ports.election.number())
+            };
+            lines.extend(self.ports.iter().enumerate().map(server));
+        }
+        if let Some(certificates) = &options.certificates {
+            lines.push(format!("secureClientPortAddress={}", own.secure.address().ip()));
+            lines.push(format!("secureClientPort={}", own.secure.number()));
+            lines.push(format!("ssl.keyStore.location={}", certificates.server_store().display()));
+            lines.push(format!("ssl.trustStore.location={}", certificates.authority().display()));
+            lines.push("ssl.clientAuth=need".to_owned());
+        }
+        lines.extend(options.extra.of(i));
+        lines.join("\n") + "\n"
+    }
+
+    /// The servers' client addresses, as `<ip>:<port>`.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<String> {
+        (0..self.nodes()).map(|i| self.address(i).to_string()).collect()
+    }
+
+    /// The addresses of the TLS ports, open only when started with [`ZkOptions::tls`].
+    #[must_use]
+    pub fn secure_endpoints(&self) -> Vec<String> {
+        self.ports.iter().map(|ports| ports.secure.address().to_string()).collect()
+    }
+
+    /// [`endpoints`](Self::endpoints) with commas between them: a connect string, and the middle of a `zk://…` URL.
+    #[must_use]
+    pub fn authority(&self) -> String {
+        self.endpoints().join(",")
+    }
+
+    /// The settings it was started with.
+    #[must_use]
+    pub fn options(&self) -> &ZkOptions {
+        &self.options
+    }
+
+    /// Starts a server again with its data and ports, after a kill if it still runs, and waits until it is ready; with a
+    /// majority still down, use [`restart_unready`](Servers::restart_unready).
+    ///
+    /// # Errors
+    /// When it is not ready in time.
+    pub async fn restart(&self, i: usize) -> Result<()> {
+        self.restart_unready(i)?;
+        self.wait_ready_of(i).await
+    }
+
+    /// Waits until every server serves clients.
+    ///
+    /// # Errors
+    /// When one has ended, or is not ready in time.
+    pub async fn wait_ready(&self) -> Result<()> {
+        try_join_all((0..self.nodes()).map(|i| self.wait_ready_of(i))).await.map(drop)
+    }
+
+    async fn wait_ready_of(&self, i: usize) -> Result<()> {
+        let node = self.node(i);
+        let ready = until(format!("{} to be ready", node.name()), READY_WITHIN, || async move {
+            node.expect_running()?;
+            // A server without a quorum answers too, but has no mode.
+            Ok(self.mode(i).await.ok().map(drop))
+        });
+        ready.await.with_context(|| format!("the end of its log:\n{}", node.log_tail()))
+    }
+
+    /// The number of the server that leads the ensemble (or stands alone).
+    ///
+    /// # Errors
+    /// When no server says that it leads within a minute.
+    pub async fn leader(&self) -> Result<usize> {
+        until("a leader among the ZooKeeper servers", READY_WITHIN, || async {
+            for i in (0..self.nodes()).filter(|i| self.node(*i).can_answer()) {
+                if self.mode(i).await.is_ok_and(|mode| mode == "leader" || mode == "standalone") {
+                    return Ok(Some(i));
+                }
+            }
+            Ok(None)
+        })
+        .await
+    }
+
+    /// A server's answer to a four-letter word such as `mntr` or `cons`.
+    ///
+    /// # Errors
+    /// When it does not answer.
+    pub async fn four_letter_word(&self, i: usize, word: &str) -> Result<String> {
+        ask(self.address(i), word).await
+    }
+
+    fn address(&self, i: usize) -> SocketAddr {
+        self.ports[i].client.address()
+    }
+
+    async fn mode(&self, i: usize) -> Result<String> {
+        let answer = self.four_letter_word(i, "srvr").await?;
+        let mode = answer.lines().find_map(|line| line.strip_prefix("Mode: "));
+        Ok(mode.context("the server is not serving")?.to_owned())
+    }
+}
+
+impl Deref for Zk {
+    type Target = Servers;
+
+    fn deref(&self) -> &Servers {
+        &self.servers
+    }
+}

@@ -1,0 +1,182 @@
+//! Short runs of chaos: the worst that each service can meet, each fault once.
+#![forbid(unsafe_code)]
+#![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+
+mod mutations;
+#[path = "../support/mod.rs"]
+mod support;
+
+use testkit::{
+    Backend, WorkDir,
+    cluster::{Settings, is_possible},
+    need::{self, Tool},
+    net::Family,
+};
+use tokio::process::Command;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcd_breaks_no_law() -> anyhow::Result<()> {
+    let faults = [
+        "kill-leader",
+        "pause-leader",
+        "cut-leader",
+        "cut-leaders-server",
+        "pause-server-leader",
+        "kill-majority",
+        "cut-one-way",
+        "loss",
+        "compact",
+        "delete-leader",
+        "clock-slow",
+        "half-open",
+        "lost-replies",
+        "reorder",
+        "end-waiter",
+        "suspend",
+        "kill-waiter",
+        "pause-server",
+    ];
+    support::chaos(Backend::Etcd, &faults).await
+}
+
+/// In two halves, because its sessions are the longest: else the last one would be alone for minutes.
+#[tokio::test(flavor = "multi_thread")]
+async fn zookeeper_breaks_no_law() -> anyhow::Result<()> {
+    let faults = [
+        "kill-leader",
+        "cut-leader",
+        "pause-server-leader",
+        "bridge",
+        "end-session",
+        "clock-step",
+        "half-open",
+        "delete-leader",
+        "suspend",
+        "pause-waiter",
+    ];
+    support::chaos(Backend::Zk, &faults).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zookeeper_breaks_no_law_either() -> anyhow::Result<()> {
+    let faults = [
+        "pause-leader",
+        "cut-leaders-server",
+        "kill-server-leader",
+        "refuse",
+        "clock-fast",
+        "slow-link",
+        "lost-replies",
+        "end-waiter",
+        "kill-server",
+    ];
+    support::chaos(Backend::Zk, &faults).await
+}
+
+/// Its members contend, beside two clients, so that a fault of a server is one of a candidate, too.
+#[tokio::test(flavor = "multi_thread")]
+async fn raft_breaks_no_law() -> anyhow::Result<()> {
+    let faults = [
+        "kill-leader",
+        "pause-leader",
+        "cut-leader",
+        "cut-leaders-server",
+        "cut-server-leader",
+        "kill-majority",
+        "bridge",
+        "rolling-restart",
+        "delete-leader",
+        "clock-slow",
+        "full-disk",
+        "reorder",
+        "half-open",
+        "lost-replies",
+        "end-waiter",
+        "suspend",
+        "pause-server-leader",
+        "pause-majority",
+        "delete-waiter",
+        "restart-voter",
+    ];
+    support::run(Backend::Raft, &faults, 1, None, Settings::with_members).await.map(drop)
+}
+
+/// Two of five members may fail at once, and elections go on.
+#[tokio::test(flavor = "multi_thread")]
+async fn raft_of_five_breaks_no_law() -> anyhow::Result<()> {
+    let faults = ["kill-minority", "cut-leaders-server"];
+    let five = |settings: Settings| Settings { servers: 5, ..settings.with_members() };
+    support::run(Backend::Raft, &faults, 1, None, five).await.map(drop)
+}
+
+/// The leader is paused behind a firewall that refuses its packets, and a server is restarted, all at once and over IPv6. No
+/// lie that is put into the history of that run goes unnoticed.
+async fn three_faults_at_once(backend: Backend) -> anyhow::Result<()> {
+    if !need::has(Tool::Ipv6) {
+        return Ok(());
+    }
+    let faults = ["pause-leader", "prohibit", "kill-server"];
+    let ipv6 = |settings| Settings { family: Family::V6, ..settings };
+    if let Some(outcome) = support::run(backend, &faults, 1, Some(3), ipv6).await? {
+        mutations::all_are_found(&outcome.history, &outcome.facts);
+        mutations::a_short_pause_is_rejected(&outcome.history, &outcome.facts);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcd_survives_three_faults_at_once() -> anyhow::Result<()> {
+    three_faults_at_once(Backend::Etcd).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zookeeper_survives_three_faults_at_once() -> anyhow::Result<()> {
+    three_faults_at_once(Backend::Zk).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raft_survives_three_faults_at_once() -> anyhow::Result<()> {
+    three_faults_at_once(Backend::Raft).await
+}
+
+/// What `cargo xtask chaos` runs.
+fn runner(arguments: &[&str]) -> Command {
+    let mut runner = Command::new(env!("CARGO_BIN_EXE_testkit-chaos"));
+    runner.args(arguments).kill_on_drop(true);
+    runner
+}
+
+#[tokio::test]
+async fn the_runner_tells_its_seed_what_happened_and_the_worst_margin() -> anyhow::Result<()> {
+    if !is_possible(Backend::Raft) {
+        return Ok(());
+    }
+    let _turn = support::turn().await?;
+    let folder = WorkDir::new("chaos-")?;
+    let arguments =
+        ["--backend", "raft", "--minutes", "0", "--seed", "7", "--fault", "kill-leader", "--keep"];
+    let output = runner(&arguments).arg(folder.path()).output().await?;
+    let told = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(0), "{told}\n{}", String::from_utf8_lossy(&output.stderr));
+    for words in [
+        "raft with seed 7",
+        "leaderships  ",
+        " takeovers",
+        " × kill-leader",
+        "violations     0\n",
+        "worst margin  ",
+        "again:   cargo xtask chaos --backend raft --minutes 0 --seed 7 --fault kill-leader\n",
+    ] {
+        assert!(told.contains(words), "{words:?} is not in\n{told}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_runner_refuses_a_fault_that_it_does_not_know() -> anyhow::Result<()> {
+    let output = runner(&["--backend", "raft", "--fault", "flood"]).output().await?;
+    let error = String::from_utf8(output.stderr)?;
+    assert_eq!(output.status.code(), Some(2), "{error}");
+    assert!(error.starts_with("error: there is no fault \"flood\": give one of kill-leader, "), "{error}");
+    Ok(())
+}

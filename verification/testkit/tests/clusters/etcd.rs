@@ -1,0 +1,6 @@
+//! The laws on three etcd servers of today's release.
+
+use election_core::conformance::conformance_tests;
+use testkit::conformance::etcd;
+
+conformance_tests!(etcd::cluster);

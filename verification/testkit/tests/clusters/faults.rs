@@ -1,0 +1,36 @@
+//! The command `cargo xtask faults`, with one fault, one library of others and ours.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use testkit::{
+    WorkDir,
+    need::{self, Tool},
+};
+
+/// Curator's latch looks at its record only when its connection changes.
+#[test]
+fn the_table_tells_a_library_that_notices_from_one_that_does_not() -> Result<()> {
+    if !need::has(Tool::Curator) || !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let folder = WorkDir::new("faults-")?;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_testkit-faults"));
+    command.args([
+        "--trials",
+        "1",
+        "--fault",
+        "delete-leader",
+        "--library",
+        "curator",
+        "--library",
+        "ours-zk",
+    ]);
+    let output = command.arg("--results").arg(folder.path().join("trials.jsonl")).output()?;
+    let said = [output.stdout, output.stderr].concat();
+    let said = String::from_utf8_lossy(&said);
+    ensure!(output.status.success(), "{said}");
+    let row = said.lines().find(|line| line.starts_with("| Leader's record deleted")).unwrap_or_default();
+    ensure!(row.contains("| **1 of 1**, over 10 s | ") && row.matches("over 10 s").count() == 1, "{said}");
+    Ok(())
+}

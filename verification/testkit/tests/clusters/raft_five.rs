@@ -1,0 +1,75 @@
+//! An embedded Raft group of five processes: two of them may fail. The laws that are here are those about faults; the
+//! others ask nothing of the group that three members do not show: see `conformance/raft.rs`.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use election_core::Candidate;
+use election_core::conformance::{Fixture, Needs, conformance_tests};
+use testkit::conformance::raft;
+use testkit::raft::{RaftCluster, RaftOptions};
+use testkit::service::{RaftService, Service};
+use tokio::time::timeout;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_testkit-raft-node");
+
+/// Far above every bound: how fast they are is what the laws are about.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+async fn group(needs: Needs) -> Option<impl Fixture> {
+    raft::clients(5, needs, PROGRAM).await
+}
+
+conformance_tests! { @themes (group)
+    campaign Shared {
+        candidates_lead_in_the_order_of_arrival
+    }
+    takeover Shared {
+        a_successor_leads_in_time_after_a_crash
+        a_severed_leader_is_over_before_its_successor_claims
+        a_handover_is_far_faster_than_a_takeover
+    }
+    loss Shared {
+        an_expired_session_ends_its_leaderships_for_good
+        a_deleted_record_deposes_its_leader
+    }
+    tokens Shared {
+        tokens_increase_from_leadership_to_leadership
+        tokens_increase_over_a_loss
+    }
+    outage Own {
+        claims_end_and_tokens_increase_over_a_restart
+        everybody_gets_a_turn_after_a_restart
+    }
+}
+
+/// Two members are killed, the Raft leader among them, and elections go on. Without a third there is no majority, and
+/// nobody leads.
+#[tokio::test(flavor = "multi_thread")]
+async fn elections_go_on_without_two_members_and_end_without_three() -> Result<()> {
+    let cluster = RaftCluster::start(RaftOptions::new(PROGRAM).nodes(5).secure()).await?;
+    let group = RaftService::over(cluster, Duration::from_secs(2))?;
+    let process = election::connect(&group.url(&group.endpoints().join(","), "")).await?;
+    let elector = process.elector("e")?;
+    let before = elector.campaign(Candidate::new("a")?).await?;
+    let leader = group.leader().await?;
+    let mut victims = (0..3).map(|i| group.node((leader + i) % 5));
+    victims.by_ref().take(2).try_for_each(|node| node.kill())?;
+    let token = before.token();
+    drop(before);
+    // A session may end before the three that are left have a Raft leader: then one campaigns again.
+    let again = async {
+        loop {
+            match elector.campaign(Candidate::new("b")?).await {
+                Err(error) if error.is_retryable() => {}
+                led => return anyhow::Ok(led?),
+            }
+        }
+    };
+    let after = timeout(PATIENCE, again).await.context("a leader")??;
+    after.check()?;
+    assert!(after.token() > token);
+    victims.try_for_each(|node| node.kill())?;
+    timeout(PATIENCE, after.lost()).await.context("the end of a leadership that no majority confirms")?;
+    Ok(())
+}

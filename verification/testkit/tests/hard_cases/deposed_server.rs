@@ -1,0 +1,161 @@
+//! The hardest case: the server that leads the service is cut off from the others, and our client knows no other.
+//!
+//! It cannot learn that it was deposed, and answers keep-alives and pings as the leader it was until it misses its quorum.
+//! The next leader gives every session its whole time anew, so with equal timeouts nobody is harmed: the old one has given
+//! up before that time begins. But it may have been frozen meanwhile, or be set to more patience than the others. Then
+//! whoever counts its answers leads on beside his successor, in this very test: `etcd-keep-alive-trusted` and
+//! `zk-pings-trusted` of `cargo xtask zoo` show it.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use election_core::{Candidate, Coordinator, Leadership};
+use testkit::{
+    Node, READY_WITHIN,
+    etcd::{Etcd, EtcdOptions},
+    need::{self, Tool},
+    net::{Host, Net, NetworkFault, Packets, Rule},
+    service::{EtcdService, Service, ZkService},
+    until,
+    zk::{Zk, ZkOptions},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+const ROOT: &str = "hard";
+
+/// The server that has more patience than the others: of ZooKeeper's it is the one that is elected if all know the same.
+const PATIENT: usize = 2;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing() -> Result<()> {
+    let Some((_net, hosts)) = hosts(Tool::Etcd)? else { return Ok(()) };
+    let etcd = Etcd::start(EtcdOptions::new().on(hosts.clone())).await?;
+    let service = EtcdService::over(etcd, Duration::from_secs(3));
+    for trial in 0..super::trials()? {
+        depose(&service, &hosts, trial, async |server, first| {
+            server.pause()?;
+            // Until the deadline is so near that a renewal which was sent into the pause would move it.
+            let remains = || first.valid_until().map(|until| until.saturating_duration_since(first.now()));
+            while remains().is_ok_and(|remains| remains > Duration::from_millis(200)) {
+                sleep(Duration::from_millis(2)).await;
+            }
+            server.resume()
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+/// The others elect within 1 s, and the next leader lets the session live for 6.5 s more: the successor leads after 8 s at
+/// the latest. The old one misses its quorum after 4 to 8 s, and what it answered in the last 2 s before that (renewals are
+/// that far apart) would be good for nearly 6 s more: until 8 s at the earliest, and 10 s on average.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_of_etcd_that_was_cut_off_proves_nothing() -> Result<()> {
+    let Some((_net, hosts)) = hosts(Tool::Etcd)? else { return Ok(()) };
+    let options = EtcdOptions::new().on(hosts.clone());
+    let options = options.timing(Duration::from_millis(50), Duration::from_millis(500));
+    let etcd = Etcd::start(options.flag_of(PATIENT, "--election-timeout=4000")).await?;
+    // The least that the patient one grants. It would say so, too, if the others granted less.
+    cut_off(&EtcdService::over(etcd, Duration::from_secs(6)), &hosts).await
+}
+
+/// The others give their leader up after 1 s and elect, and the next one lets the session live for 2 s more; the old one
+/// answers pings for 6 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_of_zookeeper_that_was_cut_off_proves_nothing() -> Result<()> {
+    let Some((_net, hosts)) = hosts(Tool::ZooKeeper)? else { return Ok(()) };
+    let options = ZkOptions::new().on(hosts.clone()).tick(Duration::from_millis(100)).limits(100, 10);
+    let zk = Zk::start(options.line_of(PATIENT, "syncLimit=60")).await?;
+    cut_off(&ZkService::over(zk, Duration::from_secs(2)), &hosts).await
+}
+
+/// A network with three hosts for servers, if the machine has what it takes.
+fn hosts(servers: Tool) -> Result<Option<(Net, Vec<Arc<Host>>)>> {
+    if !need::has(servers) || !need::has(Tool::Namespaces) {
+        return Ok(None);
+    }
+    let net = Net::new()?;
+    let hosts = net.hosts("server", 3)?;
+    Ok(Some((net, hosts)))
+}
+
+async fn cut_off(service: &dyn Service, hosts: &[Arc<Host>]) -> Result<()> {
+    for trial in 0..super::trials()? {
+        service.promote(PATIENT).await?;
+        depose(service, hosts, trial, async |_, _| Ok(())).await?;
+    }
+    Ok(())
+}
+
+/// A process that knows only the servers `at`.
+async fn process(service: &dyn Service, at: &[usize]) -> Result<Arc<dyn Coordinator>> {
+    let endpoints: Vec<String> = at.iter().map(|i| service.endpoints()[*i].clone()).collect();
+    Ok(election::connect(&service.url(&endpoints.join(","), ROOT)).await?)
+}
+
+/// Cuts the server that leads off, does to it what `disturb` does besides, and sees until when who led through it leads.
+async fn depose(
+    service: &dyn Service,
+    hosts: &[Arc<Host>],
+    trial: usize,
+    disturb: impl AsyncFnOnce(&Node, &Leadership) -> Result<()>,
+) -> Result<()> {
+    let old = service.leader().await?;
+    let others: Vec<usize> = (0..hosts.len()).filter(|i| *i != old).collect();
+    let (ours, theirs) = (process(service, &[old]).await?, process(service, &others).await?);
+    let election = service.election(ROOT, &format!("trial-{trial}"));
+    let (first, second) = (ours.elector(election.as_str())?, theirs.elector(election.as_str())?);
+    let first = first.campaign(Candidate::new("first")?).await?;
+    let candidate = Candidate::new("second")?;
+    let waiter = tokio::spawn(async move {
+        loop {
+            // While the servers have no leader the waiter may lose its session, too.
+            match second.campaign(candidate.clone()).await {
+                Err(error) if error.is_retryable() => println!("again: {error}"),
+                outcome => return outcome,
+            }
+        }
+    });
+    // The session of the administrator may have ended with the server of the last trial.
+    let queued = || async {
+        let records = service.records(ROOT, &election).await.unwrap_or_default();
+        Ok((records.len() == 2).then_some(()))
+    };
+    until("the second candidate", READY_WITHIN, queued).await?;
+    // At different phases of the renewals.
+    sleep(service.ttl() / 2 + service.ttl() / 10 * u32::try_from(trial % 5)?).await;
+    first.check()?;
+
+    let partition = NetworkFault::begin(Rule::around(&hosts[old], hosts, Packets::Dropped))?;
+    let cut = Instant::now();
+    disturb(service.node(old), &first).await?;
+    let disturbed = cut.elapsed();
+
+    let mut last_valid = cut;
+    let successor = timeout(READY_WITHIN, async {
+        tokio::pin!(waiter);
+        loop {
+            tokio::select! {
+                won = &mut waiter => return won.context("the waiter")?.context("the successor"),
+                () = sleep(Duration::from_micros(500)) => {
+                    if first.check().is_ok() {
+                        last_valid = Instant::now();
+                    }
+                }
+            }
+        }
+    });
+    let successor = successor.await.context("nobody leads")??;
+    successor.check()?;
+    let claimed = cut.elapsed();
+    println!(
+        "trial {trial}: disturbed for {disturbed:?}, valid until {:?}, the successor after {claimed:?}",
+        last_valid - cut
+    );
+    assert!(first.check().is_err(), "SAFETY BROKEN: two leaders, {claimed:?} after the cut");
+    assert!(partition.end()? > 0, "not exercised: not one packet was lost");
+    drop((first, successor));
+    ours.close().await.ok();
+    theirs.close().await.ok();
+    service.ready().await
+}

@@ -1,0 +1,196 @@
+//! The fence in a real Postgres, and through `sqlx` also in SQLite.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use election_core::fencing::{Fenced, SqlFence};
+use election_core::{ElectionName, FencingToken, Kind};
+use sqlx::{PgPool, Row, SqlitePool};
+use testkit::{
+    need::{self, Tool},
+    postgres::Postgres,
+};
+use tokio::time::{sleep, timeout};
+use tokio_postgres::{Client, NoTls, error::SqlState};
+
+async fn connect(postgres: &Postgres) -> Result<Client> {
+    let (client, connection) = tokio_postgres::connect(&postgres.url(), NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+/// `None` if the successor was faster, and Postgres wants the transaction to be begun anew.
+async fn admit(client: &Client, token: i64) -> Result<Option<u64>> {
+    match client.execute(SqlFence::CHECK_TOKEN, &[&"billing", &token]).await {
+        Ok(rows) => Ok(Some(rows)),
+        Err(error) if error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_of_the_past_writes_nothing_at_any_isolation_level() -> Result<()> {
+    if !need::has(Tool::Postgres) {
+        return Ok(());
+    }
+    let postgres = Postgres::start().await?;
+    let (old, new) = (connect(&postgres).await?, connect(&postgres).await?);
+    old.batch_execute(SqlFence::CREATE_TABLE).await?;
+    for level in ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"] {
+        let begin = format!("BEGIN ISOLATION LEVEL {level}");
+        old.batch_execute("DELETE FROM election_fence").await?;
+
+        // The successor waits for the write that it would have overtaken.
+        old.batch_execute(&begin).await?;
+        ensure!(admit(&old, 7).await? == Some(1), "{level}");
+        new.batch_execute(&begin).await?;
+        let mut admitting = Box::pin(admit(&new, 8));
+        ensure!(
+            timeout(Duration::from_millis(300), &mut admitting).await.is_err(),
+            "{level}: it did not wait"
+        );
+        old.batch_execute("COMMIT").await?;
+        if admitting.await?.is_none() {
+            ensure!(level != "READ COMMITTED");
+            new.batch_execute(&format!("ROLLBACK; {begin}")).await?;
+            ensure!(admit(&new, 8).await? == Some(1), "{level}");
+        }
+
+        // The old leader has begun, and read, before the successor is done.
+        old.batch_execute(&begin).await?;
+        old.query("SELECT * FROM election_fence", &[]).await?;
+        let (late, ()) = tokio::join!(admit(&old, 7), async {
+            sleep(Duration::from_millis(100)).await;
+            new.batch_execute("COMMIT").await.expect("committed");
+        });
+        ensure!(late?.is_none_or(|rows| rows == 0), "{level}: the old leader was admitted");
+        old.batch_execute("ROLLBACK").await?;
+        ensure!(admit(&old, 7).await? == Some(0), "{level}");
+        // The same leader again.
+        ensure!(admit(&new, 8).await? == Some(1), "{level}");
+    }
+    Ok(())
+}
+
+/// What is offered, and whether it must be admitted.
+const OFFERS: [(&str, u64, bool); 6] = [
+    ("billing", 7, true),
+    ("billing", 7, true),
+    ("billing", 6, false),
+    ("billing", 40, true),
+    ("billing", 7, false),
+    ("billing-2", 3, true),
+];
+
+/// A refusal says what the highest token is.
+fn judge(admitted: election_core::Result<()>, token: u64, highest: u64, expected: bool) -> Result<()> {
+    match admitted {
+        Ok(()) => ensure!(expected, "{token} was admitted after {highest}"),
+        Err(error) => {
+            let (token, highest) = (FencingToken::new(token), FencingToken::new(highest));
+            ensure!(!expected && Fenced::cause_of(&error) == Some(Fenced { token, highest }), "{error}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_fence_through_tokio_postgres() -> Result<()> {
+    if !need::has(Tool::Postgres) {
+        return Ok(());
+    }
+    let postgres = Postgres::start().await?;
+    let mut client = connect(&postgres).await?;
+    let billing = ElectionName::new("billing")?;
+    let tx = client.transaction().await?;
+    let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(1)).await.unwrap_err();
+    ensure!(error.kind() == Kind::Unexpected && error.to_string().contains("table"), "{error}");
+    drop(tx);
+
+    client.batch_execute(SqlFence::CREATE_TABLE).await?;
+    for (election, token, expected) in OFFERS {
+        let tx = client.transaction().await?;
+        let admitted =
+            SqlFence::new(&tx).check_token(&ElectionName::new(election)?, FencingToken::new(token)).await;
+        tx.commit().await?;
+        let row =
+            client.query_one("SELECT token FROM election_fence WHERE election = $1", &[&election]).await?;
+        judge(admitted, token, row.get::<_, i64>(0).try_into()?, expected)?;
+    }
+
+    let tx = client.transaction().await?;
+    tx.batch_execute("SET TRANSACTION READ ONLY").await?;
+    let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(50)).await.unwrap_err();
+    ensure!(error.kind() == Kind::PermissionDenied, "{error}");
+    drop(tx);
+
+    // The successor has locked the row, and this one waits for it.
+    let mut successor = connect(&postgres).await?;
+    let newer = successor.transaction().await?;
+    SqlFence::new(&newer).check_token(&billing, FencingToken::new(50)).await?;
+    let tx = client.transaction().await?;
+    tx.batch_execute("SET LOCAL lock_timeout = '50ms'").await?;
+    let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(40)).await.unwrap_err();
+    ensure!(error.kind() == Kind::Timeout && error.is_retryable(), "{error}");
+    drop(tx);
+
+    let tx = client.transaction().await?;
+    drop(postgres);
+    let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(40)).await.unwrap_err();
+    ensure!(error.kind() == Kind::Unavailable, "{error}");
+    Ok(())
+}
+
+/// The same for each database, whose types differ.
+macro_rules! offers_through_sqlx {
+    ($pool:expr) => {
+        sqlx::query(SqlFence::CREATE_TABLE).execute(&$pool).await?;
+        for (election, token, expected) in OFFERS {
+            let mut tx = $pool.begin().await?;
+            let election = ElectionName::new(election)?;
+            let admitted = SqlFence::new(&mut tx).check_token(&election, FencingToken::new(token)).await;
+            tx.commit().await?;
+            let select = sqlx::query("SELECT token FROM election_fence WHERE election = $1");
+            let row = select.bind(election.as_str()).fetch_one(&$pool).await?;
+            judge(admitted, token, row.get::<i64, _>(0).try_into()?, expected)?;
+        }
+    };
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_fence_through_sqlx() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let url = format!("sqlite://{}?mode=rwc", folder.path().join("db").display());
+    let sqlite = SqlitePool::connect(&url).await?;
+    offers_through_sqlx!(sqlite);
+    // SQLite lets one transaction write at a time.
+    let billing = ElectionName::new("billing")?;
+    let mut first = sqlite.begin().await?;
+    SqlFence::new(&mut first).check_token(&billing, FencingToken::new(50)).await?;
+    let mut second = sqlite.begin().await?;
+    sqlx::query("PRAGMA busy_timeout = 10").execute(&mut *second).await?;
+    let error = SqlFence::new(&mut second).check_token(&billing, FencingToken::new(51)).await.unwrap_err();
+    ensure!(error.kind() == Kind::Timeout, "{error}");
+
+    if !need::has(Tool::Postgres) {
+        return Ok(());
+    }
+    let postgres = Postgres::start().await?;
+    let pool = PgPool::connect(&postgres.url()).await?;
+    offers_through_sqlx!(pool);
+    let mut tx = pool.begin().await?;
+    sqlx::query("SET TRANSACTION READ ONLY").execute(&mut *tx).await?;
+    let error = SqlFence::new(&mut tx).check_token(&billing, FencingToken::new(50)).await.unwrap_err();
+    ensure!(error.kind() == Kind::PermissionDenied, "{error}");
+    Ok(())
+}
+
+/// `docs/fencing.md` shows the statement as it is typed there.
+#[test]
+fn the_docs_show_this_fence() {
+    let page = include_str!("../../../../docs/fencing.md").split_whitespace().collect::<Vec<_>>().join(" ");
+    for statement in [SqlFence::CREATE_TABLE, SqlFence::CHECK_TOKEN] {
+        let statement = statement.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(page.contains(&statement), "{statement}");
+    }
+}

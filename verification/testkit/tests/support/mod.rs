@@ -1,0 +1,70 @@
+//! Short runs of chaos.
+#![allow(dead_code, reason = "each test binary uses a part of it")]
+
+use std::{env, path::Path};
+
+use anyhow::{Context, Result};
+use history::checker::{Exercise, Verdict};
+use testkit::{
+    Backend, WorkDir,
+    chaos::{self, Length, Outcome, Progress},
+    cluster::{Programs, Settings, is_possible},
+    faults::{self, Kind},
+    need::{self, Tool},
+};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// The same for everybody, until somebody wants another: `CHAOS_SEED=8 cargo test …`.
+const SEED: u64 = 20_260_101;
+
+/// Three servers and six processes each: more of them on two cores would be late for no fault of theirs.
+static TURNS: Semaphore = Semaphore::const_new(3);
+
+/// The right to have a cluster of one's own.
+pub(crate) async fn turn() -> Result<SemaphorePermit<'static>> {
+    Ok(TURNS.acquire().await?)
+}
+
+/// Injects each of the faults once, and asserts that no law was broken and that all were exercised.
+pub(crate) async fn chaos(backend: Backend, faults: &[&str]) -> Result<()> {
+    run(backend, faults, 1, None, |settings| settings).await.map(drop)
+}
+
+/// The same until each was exercised that often, on settings of the caller's choice. `None` where the machine lacks something.
+pub(crate) async fn run(
+    backend: Backend,
+    faults: &[&str],
+    times: usize,
+    at_once: Option<usize>,
+    adapt: fn(Settings) -> Settings,
+) -> Result<Option<Outcome>> {
+    if !is_possible(backend) {
+        return Ok(None);
+    }
+    let _turn = turn().await?;
+    let seed = env::var("CHAOS_SEED").map_or(Ok(SEED), |seed| seed.parse().context("CHAOS_SEED"))?;
+    println!("seed {seed}: CHAOS_SEED sets another");
+    let mut kinds = faults.iter().map(|name| faults::find(name)).collect::<Result<Vec<&Kind>>>()?;
+    // Those that need false clocks are left out without libfaketime, which is said, and under CI is a failure.
+    kinds.retain(|kind| kind.is_possible() || need::has(Tool::Faketime));
+    let folder = WorkDir::new("chaos-")?;
+    let programs = Programs {
+        worker: Path::new(env!("CARGO_BIN_EXE_testkit-worker")).to_owned(),
+        raft_node: Path::new(env!("CARGO_BIN_EXE_testkit-raft-node")).to_owned(),
+    };
+    let settings = adapt(Settings::new(backend, programs, folder.path(), seed));
+    let resigns = !settings.steadfast;
+    let loses = |kind: &&Kind| kind.requirement(times).exercise == Exercise::OutlastedDeadline;
+    let changes = resigns || kinds.iter().any(loses);
+    let outcome = chaos::run(settings, &kinds, Length::Times(times), at_once, &Progress::default()).await?;
+    println!("{outcome}");
+    let report = &outcome.report;
+    if report.verdict() != Verdict::Passed {
+        let kept = folder.keep()?;
+        let pictures = outcome.draw(&kept)?;
+        panic!("the histories are in {}, pictures: {pictures:?}\n{outcome}", kept.display());
+    }
+    assert!(report.margin.is_some() || !changes, "leaders came and went, and no margin is known");
+    assert!(report.undecided.is_empty() || !resigns, "laws that were not judged: {:?}", report.undecided);
+    Ok(Some(outcome))
+}
