@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use election_core::Kind;
 use proptest::prelude::*;
-use testkit::misuse::{duration, url};
+use testkit::config_strategies::{duration, url};
 
 use crate::config::Address;
 use crate::config::Config;

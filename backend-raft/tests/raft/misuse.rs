@@ -5,7 +5,7 @@ use std::time::Duration;
 use election_core::Kind;
 use election_raft::{NodeConfig, RaftConfig, RaftTiming};
 use proptest::prelude::*;
-use testkit::misuse::{duration, url};
+use testkit::config_strategies::{duration, url};
 
 const PARAMETERS: &str = "node|data|listen|cluster|profile|ttl|patience|snapshot_every|keep_entries";
 

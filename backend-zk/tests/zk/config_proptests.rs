@@ -5,7 +5,7 @@ use std::time::Duration;
 use election_core::Kind;
 use election_zookeeper::Config;
 use proptest::prelude::*;
-use testkit::misuse::{duration, url};
+use testkit::config_strategies::{duration, url};
 
 const PARAMETERS: &str = "ttl|root|timeout|drift|margin";
 

@@ -36,7 +36,7 @@ pub mod etcd;
 pub mod faults;
 pub mod interop;
 pub mod log;
-pub mod misuse;
+pub mod config_strategies;
 pub mod need;
 pub mod net;
 pub mod ports;
