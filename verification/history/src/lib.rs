@@ -13,7 +13,7 @@
 //! # How the harness takes part
 //! ```
 //! use std::time::Duration;
-//! use history::checker::{self, Bounds, Exercise, Facts, Requirement, Verdict};
+//! use history::checker::{self, Bounds, Exercise, RunMetadata, Requirement, Verdict};
 //! use history::{Effect, Event, Fault, History, Op, Phase, Recorder, Stamp, Who};
 //!
 //! # fn main() -> anyhow::Result<()> {
@@ -46,15 +46,15 @@
 //! let history = History::read_dir(folder)?;
 //! assert_eq!(history.events.len(), 7);
 //!
-//! let facts = Facts {
+//! let metadata = RunMetadata {
 //!     records: Some(vec![]), // what is left in the service, once all have ended
 //!     required: vec![Requirement { kind: "pause-leader".into(), times: 1, exercise: Exercise::OutlastedDeadline }],
-//!     ..Facts::new("chaos", Bounds::for_ttl(Duration::from_secs(2)))
+//!     ..RunMetadata::new("chaos", Bounds::for_ttl(Duration::from_secs(2)))
 //! };
-//! let report = checker::check(&history, &facts);
+//! let report = checker::check(&history, &metadata);
 //! assert_eq!(report.verdict(), Verdict::NotExercised, "nobody led: {report}");
 //! for violation in &report.violations {
-//!     std::fs::write("violation.svg", checker::render(&history, &facts.election, violation))?;
+//!     std::fs::write("violation.svg", checker::render(&history, &metadata.election, violation))?;
 //! }
 //! # Ok(()) }
 //! ```

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use history::checker::{Bounds, Facts, Left, Report, Verdict, check};
+use history::checker::{Bounds, LeftoverRecord, Report, RunMetadata, Verdict, check};
 use history::{History, Op, Phase};
 use serde::{Deserialize, Serialize};
 
@@ -58,10 +58,10 @@ fn bounds(settings: &Settings) -> Bounds {
 }
 
 /// The records of every election at this moment.
-pub(crate) fn what_is_left(shared: &Shared) -> Vec<Vec<Left>> {
+pub(crate) fn what_is_left(shared: &Shared) -> Vec<Vec<LeftoverRecord>> {
     let left = |election: &election_core::ElectionName| {
         let records = shared.ledger.records(election.as_str());
-        let left = |(token, _, value): (Option<u64>, String, Vec<u8>)| Left {
+        let left = |(token, _, value): (Option<u64>, String, Vec<u8>)| LeftoverRecord {
             token: token.unwrap_or_default(),
             value: String::from_utf8_lossy(&value).into_owned(),
         };
@@ -71,7 +71,7 @@ pub(crate) fn what_is_left(shared: &Shared) -> Vec<Vec<Left>> {
 }
 
 /// Has every election checked.
-pub(crate) fn judge(seed: u64, shared: &Shared, left: Vec<Vec<Left>>, now: u64) -> Outcome {
+pub(crate) fn judge(seed: u64, shared: &Shared, left: Vec<Vec<LeftoverRecord>>, now: u64) -> Outcome {
     let (events, own, journal) = shared.journal.take();
     let (delivered, stalled, net) = shared.net.counts();
     let (entries, compared, offices) = shared.ledger.counts();
@@ -95,12 +95,12 @@ pub(crate) fn judge(seed: u64, shared: &Shared, left: Vec<Vec<Left>>, now: u64) 
         *outcome.faults.entry(kind.unwrap_or_default()).or_default() += 1;
     }
     for (election, left) in shared.settings.elections.iter().zip(left) {
-        let facts = Facts {
+        let metadata = RunMetadata {
             records: Some(left),
             sink: Some(shared.sink.rows(election.as_str())),
-            ..Facts::new(election.as_str(), bounds(&shared.settings))
+            ..RunMetadata::new(election.as_str(), bounds(&shared.settings))
         };
-        outcome.add(&check(&history, &facts));
+        outcome.add(&check(&history, &metadata));
     }
     if outcome.faults.is_empty() {
         outcome.idle.push("no fault count_of".into());
@@ -113,7 +113,7 @@ pub(crate) fn judge(seed: u64, shared: &Shared, left: Vec<Vec<Left>>, now: u64) 
 
 impl Outcome {
     fn add(&mut self, report: &Report) {
-        let says = |it: &history::checker::Violation| format!("{:?}: {}", it.law, it.says);
+        let says = |it: &history::checker::Violation| format!("{:?}: {}", it.law, it.message);
         self.elections += 1;
         self.violations.extend(report.violations.iter().map(says));
         self.idle.extend(report.not_exercised.iter().cloned());

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use election_core::fencing::{Fence, Fenced, MemoryFence};
 use election_core::{ElectionName, FencingToken};
-use history::checker::Row;
+use history::checker::SinkRow;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::oneshot;
@@ -28,7 +28,7 @@ pub(crate) type Answer = Result<u64, ()>;
 #[derive(Default)]
 struct Table {
     fence: MemoryFence,
-    rows: Vec<Row>,
+    rows: Vec<SinkRow>,
     /// The highest token that was let in.
     highest: u64,
     violations: Vec<String>,
@@ -115,7 +115,7 @@ impl Sink {
     }
 
     /// All that was accepted in that election, in that order.
-    pub(crate) fn rows(&self, election: &str) -> Vec<Row> {
+    pub(crate) fn rows(&self, election: &str) -> Vec<SinkRow> {
         self.lock().tables.get(election).map(|table| table.rows.clone()).unwrap_or_default()
     }
 }
@@ -144,7 +144,7 @@ impl Table {
         let next = self.rows.iter().map(|row| row.unit).max().unwrap_or(0) + 1;
         let Some(unit) = request.unit else { return Ok(next) };
         let (token, writer) = (request.token.get(), request.writer.clone());
-        self.rows.push(Row { place: self.rows.len() as u64 + 1, unit, token, writer });
+        self.rows.push(SinkRow { place: self.rows.len() as u64 + 1, unit, token, writer });
         Ok(unit)
     }
 }

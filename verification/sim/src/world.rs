@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use history::checker::Left;
+use history::checker::LeftoverRecord;
 use history::{Event, Op, Phase};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -57,7 +57,7 @@ pub(crate) struct World {
     active: Vec<Active>,
     /// Members that were told to go.
     leaving: BTreeSet<u64>,
-    left: Vec<Vec<Left>>,
+    left: Vec<Vec<LeftoverRecord>>,
     /// Which machines start a process, and when.
     starts: Vec<(u64, usize)>,
 }

@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use futures::future::{join_all, try_join_all};
 use history::{
     Effect, Event, Fault, Follow, History, Op, Phase, Recorder, Stamp, Who,
-    checker::{Bounds, Facts, Left, Report, check, render},
+    checker::{Bounds, LeftoverRecord, Report, RunMetadata, check, render},
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rand::{SeedableRng, rngs::StdRng};
@@ -250,7 +250,7 @@ impl Run<'_> {
         self.record_tokens().await
     }
 
-    /// Ends the workers, gathers the facts and has them checked.
+    /// Ends the workers, gathers the metadata and has them checked.
     async fn finish(mut self, kinds: &[&Kind]) -> Result<Outcome> {
         let now = Stamp::now().mono_ns;
         if self.leads_since(now).await? && !self.cluster.settings().steadfast {
@@ -266,7 +266,7 @@ impl Run<'_> {
             until("the records at the end", LEADER_WITHIN, || async { Ok(cluster.records().await.ok()) });
         let left = |record: &crate::Record| {
             let value = String::from_utf8_lossy(&record.value).into_owned();
-            Ok(Left { token: u64::try_from(record.order)?, value })
+            Ok(LeftoverRecord { token: u64::try_from(record.order)?, value })
         };
         let records = records.await?.iter().map(left).collect::<Result<_>>()?;
         try_join_all(cluster.candidates().iter().filter(|one| one.is_client()).map(Worker::end)).await?;
@@ -276,15 +276,15 @@ impl Run<'_> {
         self.recorder.record(Event::new(Op::Run, Phase::Ok))?;
         self.progress.now("checking");
         let (election, settings) = (cluster.election().to_string(), cluster.settings());
-        let facts = Facts {
+        let metadata = RunMetadata {
             records: Some(records),
             sink: Some(Sink::open(&settings.sink())?.rows()?),
             required: kinds.iter().map(|kind| kind.requirement(self.times)).collect(),
-            ..Facts::new(&election, self.bounds)
+            ..RunMetadata::new(&election, self.bounds)
         };
-        facts.save(&settings.histories())?;
+        metadata.save(&settings.histories())?;
         let history = History::read_dir(&settings.histories())?;
-        Ok(Outcome { report: check(&history, &facts), history, facts, tries: self.tries })
+        Ok(Outcome { report: check(&history, &metadata), history, metadata, tries: self.tries })
     }
 
     /// Waits for a successful check of a leader after that moment; false when there is none in a long time.
@@ -318,7 +318,7 @@ pub struct Outcome {
     /// What it is about.
     pub history: History,
     /// What the harness knows besides.
-    pub facts: Facts,
+    pub metadata: RunMetadata,
     /// How often each fault was exercised, and how often it was missed.
     tries: BTreeMap<&'static str, (usize, usize)>,
 }
@@ -331,7 +331,7 @@ impl Outcome {
     pub fn draw(&self, folder: &Path) -> Result<Vec<PathBuf>> {
         let draw = |(i, violation)| {
             let file = folder.join(format!("violation-{}.svg", i + 1));
-            fs::write(&file, render(&self.history, &self.facts.election, violation))?;
+            fs::write(&file, render(&self.history, &self.metadata.election, violation))?;
             Ok(file)
         };
         self.report.violations.iter().take(DRAWN).enumerate().map(draw).collect()

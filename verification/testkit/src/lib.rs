@@ -29,6 +29,7 @@ pub mod chaos;
 pub mod cluster;
 #[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
 pub mod comparison;
+pub mod config_strategies;
 #[cfg(any(feature = "etcd", feature = "zk", feature = "raft"))]
 pub mod conformance;
 pub mod etcd;
@@ -36,7 +37,6 @@ pub mod etcd;
 pub mod faults;
 pub mod interop;
 pub mod log;
-pub mod config_strategies;
 pub mod need;
 pub mod net;
 pub mod ports;

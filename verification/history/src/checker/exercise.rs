@@ -1,16 +1,16 @@
 //! Whether the run did to the system what it is about. A run that did not proves nothing, and is rejected.
 
 use super::claim::Claim;
-use super::facts::{Exercise, Facts, Requirement};
+use super::metadata::{Exercise, Requirement, RunMetadata};
 use super::run::{Run, Trouble};
 
 /// One line for each requirement that is not met, and for a run in which nothing happened.
-pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<String> {
+pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<String> {
     let mut missing = Vec::new();
     if run.claims.is_empty() {
         missing.push("nobody ever led: no check succeeded".to_owned());
     }
-    missing.extend(facts.required.iter().filter_map(|required| unmet(run, required)));
+    missing.extend(metadata.required.iter().filter_map(|required| unmet(run, required)));
     missing
 }
 

@@ -1,12 +1,12 @@
 //! L1: with a quorum and a live candidate, a claim exists within the bound after the last fault ends.
 
 use super::claim::Claim;
-use super::facts::Facts;
+use super::metadata::RunMetadata;
 use super::run::{Outcome, Run};
 use super::violation::{Law, Violation};
 
-pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
-    let bound = facts.bounds.takeover.as_nanos() as u64;
+pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
+    let bound = metadata.bounds.takeover.as_nanos() as u64;
     let contending = contending(run);
     let mut violations = Vec::new();
     for (from, until) in leaderless(run).into_iter().flat_map(|gap| undisturbed(run, gap)) {
@@ -15,16 +15,16 @@ pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
             .find(|(_, began, ended)| until.min(*ended).saturating_sub(from.max(*began)) > bound);
         if let Some((process, began, ended)) = candidate {
             let (from, until) = (from.max(*began), until.min(*ended));
-            let says = format!(
+            let message = format!(
                 "nobody led from {} to {}, for {:.3} s, though {} was a live candidate and no fault was active: \
                  the bound is {:?}",
                 run.at(from),
                 run.at(until),
                 (until - from) as f64 / 1e9,
                 run.name(*process),
-                facts.bounds.takeover,
+                metadata.bounds.takeover,
             );
-            violations.push(Violation { law: Law::L1, says, from_ns: from, until_ns: until });
+            violations.push(Violation { law: Law::L1, message, from_ns: from, until_ns: until });
         }
     }
     violations

@@ -2,14 +2,14 @@
 //!
 //! (After a leader that was killed or stopped, L1 holds the takeover to its own bound.)
 
-use super::facts::Facts;
+use super::metadata::RunMetadata;
 use super::run::{Campaign, Outcome, Run};
 use super::violation::{Law, Violation};
 
 /// `None` if nobody resigned while somebody had waited for long and no fault was near.
-pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Option<Vec<Violation>> {
-    let bound = facts.bounds.handover.as_nanos() as u64;
-    let recovery = facts.bounds.takeover.as_nanos() as u64;
+pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Option<Vec<Violation>> {
+    let bound = metadata.bounds.handover.as_nanos() as u64;
+    let recovery = metadata.bounds.takeover.as_nanos() as u64;
     let (mut judged, mut violations) = (false, Vec::new());
     for (campaign, token) in run.campaigns.iter().filter_map(won) {
         let Some(gone) = campaign.gone.filter(|gone| *gone >= campaign.ended) else { continue };
@@ -30,15 +30,15 @@ pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Option<Vec<Violation>> {
                 Some((next, _)) => format!("the next win was at {}", run.at(next.ended)),
                 None => "nobody won after that".to_owned(),
             };
-            let says = format!(
+            let message = format!(
                 "{} resigned token {token} by {}, and {}, who had waited since {}, was not woken within {:?}: {after}",
                 run.name(campaign.process),
                 run.at(gone),
                 run.name(waiter.process),
                 run.at(waiter.began),
-                facts.bounds.handover,
+                metadata.bounds.handover,
             );
-            violations.push(Violation { law: Law::L2, says, from_ns: gone, until_ns: due });
+            violations.push(Violation { law: Law::L2, message, from_ns: gone, until_ns: due });
         }
     }
     judged.then_some(violations)

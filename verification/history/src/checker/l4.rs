@@ -2,14 +2,14 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::facts::Facts;
+use super::metadata::RunMetadata;
 use super::run::Run;
 use super::violation::{Law, Violation};
 use crate::{Op, Phase};
 
-pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
+pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let mut violations = ended(run);
-    violations.extend(harmed(run, facts));
+    violations.extend(harmed(run, metadata));
     violations
 }
 
@@ -66,16 +66,16 @@ fn ended(run: &Run<'_>) -> Vec<Violation> {
             _ => continue,
         };
         let token = event.token.unwrap_or_default();
-        let says =
+        let message =
             format!("{} with token {token}, at {}: {complaint}", run.name(process), run.at(event.mono_ns));
-        violations.push(Violation { law: Law::L4, says, from_ns, until_ns: event.mono_ns });
+        violations.push(Violation { law: Law::L4, message, from_ns, until_ns: event.mono_ns });
     }
     violations
 }
 
 /// Records that vanish although no administrator took them: somebody removed what was not his.
-fn harmed(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
-    let recent = facts.bounds.takeover.as_nanos() as u64;
+fn harmed(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
+    let recent = metadata.bounds.takeover.as_nanos() as u64;
     let mut violations = Vec::new();
     let mut told = HashSet::new();
     for (event, &process) in run.events.iter().zip(&run.writer) {
@@ -95,7 +95,7 @@ fn harmed(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
             })
             .map(|other| format!("{} gave up token {}", run.name(other.process), other.token))
             .collect();
-        let says = format!(
+        let message = format!(
             "the record of {} with token {} was deleted by {}, and no administrator did it; shortly before: {}",
             run.name(process),
             claim.token,
@@ -103,7 +103,7 @@ fn harmed(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
             if suspects.is_empty() { "nothing that is known".to_owned() } else { suspects.join(", ") },
         );
         let from_ns = claim.last_check.earliest;
-        violations.push(Violation { law: Law::L4, says, from_ns, until_ns: event.mono_ns });
+        violations.push(Violation { law: Law::L4, message, from_ns, until_ns: event.mono_ns });
     }
     violations
 }

@@ -29,7 +29,7 @@ pub struct Report {
     pub safety_broken: bool,
     /// What the run did not exercise.
     pub not_exercised: Vec<String>,
-    /// The laws of which these facts and histories tell nothing.
+    /// The laws of which these metadata and histories tell nothing.
     pub undecided: Vec<Law>,
     /// What happened.
     pub counts: Counts,

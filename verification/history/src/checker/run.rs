@@ -2,7 +2,7 @@
 
 use super::claim::{Builder, Claim};
 use super::clocks::Clocks;
-use super::facts::Bounds;
+use super::metadata::Bounds;
 use super::parse;
 use crate::{Effect, Event, Fault, History, Op, View};
 

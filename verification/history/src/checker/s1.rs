@@ -1,11 +1,11 @@
 //! S1: claims never overlap in real time, and nobody leads before a deadline that his predecessor was promised.
 
 use super::claim::Claim;
-use super::facts::Facts;
+use super::metadata::RunMetadata;
 use super::run::Run;
 use super::violation::{Law, Violation};
 
-pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
+pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let mut claims: Vec<&Claim> = run.claims.iter().collect();
     claims.sort_by_key(|claim| claim.start.latest);
     let mut violations = Vec::new();
@@ -14,7 +14,7 @@ pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
         for second in claims[index + 1..].iter().take_while(|second| second.start.latest <= end) {
             let (old, new) = if first.token <= second.token { (first, second) } else { (second, first) };
             if let Some((from, until)) = first.overlap(second)
-                && !excused(run, facts, old, new)
+                && !excused(run, metadata, old, new)
             {
                 violations.push(violation(run, old, new, from, until));
             }
@@ -35,7 +35,7 @@ fn too_soon(run: &Run<'_>, old: &Claim, new: &Claim) -> Option<Violation> {
     {
         return None;
     }
-    let says = format!(
+    let message = format!(
         "{} led from {} on, though {} had been promised {}, and no administrator had a hand in it. {}.",
         run.name(new.process),
         run.at(new.start.latest),
@@ -43,21 +43,21 @@ fn too_soon(run: &Run<'_>, old: &Claim, new: &Claim) -> Option<Violation> {
         run.at(old.promised),
         describe(run, old),
     );
-    Some(Violation { law: Law::S1, says, from_ns: new.start.latest, until_ns: old.promised })
+    Some(Violation { law: Law::S1, message, from_ns: new.start.latest, until_ns: old.promised })
 }
 
 /// An administrator took the record of the old leader away, and the word was on its way to him, who may even have heard
 /// only then that he led.
-pub(super) fn excused(run: &Run<'_>, facts: &Facts, old: &Claim, new: &Claim) -> bool {
+pub(super) fn excused(run: &Run<'_>, metadata: &RunMetadata, old: &Claim, new: &Claim) -> bool {
     run.depositions(old).any(|trouble| {
-        let told = run.told_by(trouble, &facts.bounds);
+        let told = run.told_by(trouble, &metadata.bounds);
         new.start.latest >= trouble.began && old.last_check.earliest <= told
     })
 }
 
 fn violation(run: &Run<'_>, old: &Claim, new: &Claim, from: u64, until: u64) -> Violation {
     let lasted = (until - from) as f64 / 1e6;
-    let says = format!(
+    let message = format!(
         "{} and {} led at the same time for at least {lasted:.3} ms, from {} to {}. {}. {}.",
         run.name(old.process),
         run.name(new.process),
@@ -66,7 +66,7 @@ fn violation(run: &Run<'_>, old: &Claim, new: &Claim, from: u64, until: u64) -> 
         describe(run, old),
         describe(run, new),
     );
-    Violation { law: Law::S1, says, from_ns: from, until_ns: until }
+    Violation { law: Law::S1, message, from_ns: from, until_ns: until }
 }
 
 /// One claim in words.

@@ -3,19 +3,19 @@
 use std::collections::HashMap;
 
 use super::claim::Claim;
-use super::facts::Facts;
+use super::metadata::RunMetadata;
 use super::run::{Outcome, Run};
 use super::s1::excused;
 use super::violation::{Law, Violation};
 
-pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
-    let mut violations = decreasing(run, facts);
+pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
+    let mut violations = decreasing(run, metadata);
     violations.extend(reused(run));
     violations
 }
 
 /// Who began surely later has the larger token.
-fn decreasing(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
+fn decreasing(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let mut begun: Vec<&Claim> = run.claims.iter().collect();
     begun.sort_by_key(|claim| claim.start.latest);
     let highest: Vec<u64> = begun
@@ -34,11 +34,11 @@ fn decreasing(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
         // One higher token may be excused and another not.
         let higher = begun[..before].iter().filter(|before| before.token > claim.token);
         if let Some(before) =
-            higher.filter(|before| !excused(run, facts, claim, before)).max_by_key(|before| before.token)
+            higher.filter(|before| !excused(run, metadata, claim, before)).max_by_key(|before| before.token)
         {
             violations.push(Violation {
                 law: Law::S2,
-                says: format!(
+                message: format!(
                     "{} first claimed with token {} at {}, before {} with token {} at {}: the later one is lower",
                     run.name(before.process),
                     before.token,
@@ -65,7 +65,7 @@ fn reused(run: &Run<'_>) -> Vec<Violation> {
             let first = &run.campaigns[first];
             violations.push(Violation {
                 law: Law::S2,
-                says: format!(
+                message: format!(
                     "{} won token {token} at {}, and {} won it again at {}",
                     run.name(first.process),
                     run.at(first.ended),

@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 
-use super::facts::Facts;
+use super::metadata::RunMetadata;
 use super::run::{Run, Trouble};
 use super::violation::{Law, Violation};
 use crate::{Effect, Event, Op, Phase};
 
-pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
-    let pauses = long_pauses(run, facts);
+pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
+    let pauses = long_pauses(run, metadata);
     let won: HashMap<(usize, Option<u64>), u64> = run
         .campaigns
         .iter()
@@ -28,14 +28,14 @@ pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
             .or_else(|| after_failure(run, event, failed.get(&key).copied()))
             .or_else(|| after_pause(event, process, *won.get(&key)?, &pauses));
         if let Some((complaint, from_ns)) = complaint {
-            let says = format!(
+            let message = format!(
                 "a check of {} under token {} succeeded between {} and {}, {complaint}",
                 run.name(process),
                 event.token.unwrap_or_default(),
                 run.at(event.earliest()),
                 run.at(event.mono_ns),
             );
-            violations.push(Violation { law: Law::S4, says, from_ns, until_ns: event.mono_ns });
+            violations.push(Violation { law: Law::S4, message, from_ns, until_ns: event.mono_ns });
         }
     }
     violations
@@ -53,8 +53,8 @@ fn after_failure(run: &Run<'_>, event: &Event, failed: Option<u64>) -> Option<(S
 }
 
 /// The pauses of processes that were longer than the TTL.
-fn long_pauses(run: &Run<'_>, facts: &Facts) -> Vec<(usize, (u64, u64))> {
-    let ttl = facts.bounds.ttl.as_nanos() as u64;
+fn long_pauses(run: &Run<'_>, metadata: &RunMetadata) -> Vec<(usize, (u64, u64))> {
+    let ttl = metadata.bounds.ttl.as_nanos() as u64;
     let long = |trouble: &Trouble| {
         let (from, until) = trouble.active.filter(|(from, until)| until - from > ttl)?;
         let process = trouble.process(&run.processes)?;
@@ -75,7 +75,7 @@ fn after_pause(
         .find(|(paused, (from, _))| *paused == process && won <= *from && event.earliest() > *from)?;
     let seconds = |nanos: u64| nanos as f64 / 1e9;
     let (lasted, since) = (seconds(until - from), seconds(event.earliest() - from));
-    let says =
+    let message =
         format!("{since:.6} s after the begin of a pause of {lasted:.3} s, which is longer than the TTL");
-    Some((says, *from))
+    Some((message, *from))
 }

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use super::{
     claim::Claim,
-    facts::Facts,
+    metadata::RunMetadata,
     run::{Campaign, Outcome, Run, Stream},
     s1::describe,
     violation::{Law, Violation},
@@ -19,9 +19,9 @@ pub(super) fn lied(run: &Run<'_>) -> bool {
     !misreported(run).is_empty()
 }
 
-pub(super) fn check(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
+pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let mut violations = misreported(run);
-    violations.extend(undelivered(run, facts));
+    violations.extend(undelivered(run, metadata));
     violations
 }
 
@@ -59,8 +59,13 @@ fn misreported(run: &Run<'_>) -> Vec<Violation> {
 
 fn violation(run: &Run<'_>, stream: &Stream, at: u64, complaint: &str) -> Violation {
     let who = run.name(stream.process);
-    let says = format!("the observer {who} saw at {} {complaint}", run.at(at));
-    Violation { law: Law::S5, says, from_ns: stream.began.max(at.saturating_sub(100_000_000)), until_ns: at }
+    let message = format!("the observer {who} saw at {} {complaint}", run.at(at));
+    Violation {
+        law: Law::S5,
+        message,
+        from_ns: stream.began.max(at.saturating_sub(100_000_000)),
+        until_ns: at,
+    }
 }
 
 /// Who campaigned with what, and who led.
@@ -127,9 +132,9 @@ impl<'r> Truth<'r> {
 }
 
 /// The newest state is always delivered, within the bound, when no fault is in the way.
-fn undelivered(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
-    let observe = facts.bounds.observe.as_nanos() as u64;
-    let recovery = facts.bounds.takeover.as_nanos() as u64;
+fn undelivered(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
+    let observe = metadata.bounds.observe.as_nanos() as u64;
+    let recovery = metadata.bounds.takeover.as_nanos() as u64;
     let mut violations = Vec::new();
     for stream in &run.streams {
         for claim in &run.claims {
@@ -144,7 +149,7 @@ fn undelivered(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
                 continue;
             }
             if let Some((at, saw)) = other_than(stream, claim.token, due, until) {
-                let says = format!(
+                let message = format!(
                     "the observer {} saw {saw} at {}, and not token {}, which led from {} to {}: \
                      the newest state is delivered within {:?}",
                     run.name(stream.process),
@@ -152,13 +157,13 @@ fn undelivered(run: &Run<'_>, facts: &Facts) -> Vec<Violation> {
                     claim.token,
                     run.at(claim.start.latest),
                     run.at(claim.sure_end()),
-                    facts.bounds.observe,
+                    metadata.bounds.observe,
                 );
                 let from_ns = claim.start.latest;
-                violations.push(Violation { law: Law::S5, says, from_ns, until_ns: at });
+                violations.push(Violation { law: Law::S5, message, from_ns, until_ns: at });
             }
         }
-        violations.extend(no_end(run, facts, stream));
+        violations.extend(no_end(run, metadata, stream));
     }
     violations
 }
@@ -185,12 +190,12 @@ fn word(view: &View) -> String {
 }
 
 /// When all campaigns had surely gone some time before the end of the stream, it ends with a vacancy.
-fn no_end(run: &Run<'_>, facts: &Facts, stream: &Stream) -> Option<Violation> {
-    let recovery = facts.bounds.takeover.as_nanos() as u64;
+fn no_end(run: &Run<'_>, metadata: &RunMetadata, stream: &Stream) -> Option<Violation> {
+    let recovery = metadata.bounds.takeover.as_nanos() as u64;
     let gone = run.campaigns.iter().filter(|campaign| campaign.began <= stream.ended);
     let gone = gone.map(|campaign| run.gone_by(campaign, recovery)).max()?;
     let settled = run.settled(stream.ended, recovery)?;
-    let due = gone.max(stream.began).max(settled) + facts.bounds.observe.as_nanos() as u64;
+    let due = gone.max(stream.began).max(settled) + metadata.bounds.observe.as_nanos() as u64;
     if due > stream.ended {
         return None;
     }
@@ -198,12 +203,12 @@ fn no_end(run: &Run<'_>, facts: &Facts, stream: &Stream) -> Option<Violation> {
     if matches!(last, Some(View::Vacant)) {
         return None;
     }
-    let says = format!(
+    let message = format!(
         "the observer {} ended at {} with {}, though all campaigns had ended by {}: it never saw the vacancy",
         run.name(stream.process),
         run.at(stream.ended),
         last.map_or("nothing".to_owned(), word),
         run.at(gone),
     );
-    Some(Violation { law: Law::S5, says, from_ns: gone, until_ns: stream.ended })
+    Some(Violation { law: Law::S5, message, from_ns: gone, until_ns: stream.ended })
 }

@@ -18,7 +18,7 @@ pub(super) fn check(run: &Run<'_>) -> Vec<Violation> {
                 View::Vacant if still_leads(run, newest, *at) => "a vacancy".to_owned(),
                 View::Vacant | View::Disconnected { .. } => continue,
             };
-            let says = format!(
+            let message = format!(
                 "the observation of {} that began at {} reported {saw} as present at {}, though {}",
                 run.name(stream.process),
                 run.at(stream.began),
@@ -26,7 +26,7 @@ pub(super) fn check(run: &Run<'_>) -> Vec<Violation> {
                 describe(run, newest),
             );
             let from_ns = newest.start.latest.min(stream.began);
-            violations.push(Violation { law: Law::S6, says, from_ns, until_ns: *at });
+            violations.push(Violation { law: Law::S6, message, from_ns, until_ns: *at });
         }
     }
     violations

@@ -84,7 +84,7 @@ pub struct Violation {
     /// The law.
     pub law: Law,
     /// Who did what when, in the words of the contract.
-    pub says: String,
+    pub message: String,
     /// `CLOCK_MONOTONIC` where it begins.
     pub from_ns: u64,
     /// And where it ends.
@@ -93,6 +93,6 @@ pub struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.law, self.says)
+        write!(f, "{}: {}", self.law, self.message)
     }
 }

@@ -58,7 +58,7 @@ pub struct Args {
     /// Only this fault; may be given more than once
     #[arg(long = "fault", value_name = "NAME")]
     pub faults: Vec<String>,
-    /// Keep the histories, logs and facts in this folder, which must be new or empty
+    /// Keep the histories, logs and metadata in this folder, which must be new or empty
     ///
     /// Without it they are removed if the run passed, and are under target/chaos otherwise.
     #[arg(long, value_name = "DIR")]

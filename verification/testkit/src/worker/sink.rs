@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use election_core::fencing::{Fence, SqlFence};
 use election_core::{ElectionName, FencingToken};
-use history::checker::Row;
+use history::checker::SinkRow;
 use rusqlite::{Connection, TransactionBehavior};
 
 /// How long a writer waits for another one. Short: a process that is paused in a transaction locks out all others.
@@ -83,11 +83,11 @@ impl Sink {
     ///
     /// # Errors
     /// When SQLite cannot read it.
-    pub fn rows(&self) -> Result<Vec<Row>> {
+    pub fn rows(&self) -> Result<Vec<SinkRow>> {
         let mut select =
             self.database.prepare("SELECT place, unit, token, writer FROM units ORDER BY place")?;
         let rows = select.query_map([], |row| {
-            Ok(Row {
+            Ok(SinkRow {
                 place: row.get::<_, i64>(0)?.unsigned_abs(),
                 unit: row.get::<_, i64>(1)?.unsigned_abs(),
                 token: row.get::<_, i64>(2)?.unsigned_abs(),

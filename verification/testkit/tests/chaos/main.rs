@@ -118,8 +118,8 @@ async fn three_faults_at_once(backend: Backend) -> anyhow::Result<()> {
     let faults = ["pause-leader", "prohibit", "kill-server"];
     let ipv6 = |settings| Settings { family: Family::V6, ..settings };
     if let Some(outcome) = support::run(backend, &faults, 1, Some(3), ipv6).await? {
-        mutations::all_are_found(&outcome.history, &outcome.facts);
-        mutations::a_short_pause_is_rejected(&outcome.history, &outcome.facts);
+        mutations::all_are_found(&outcome.history, &outcome.metadata);
+        mutations::a_short_pause_is_rejected(&outcome.history, &outcome.metadata);
     }
     Ok(())
 }

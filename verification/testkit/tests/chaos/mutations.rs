@@ -2,10 +2,10 @@
 
 use std::collections::HashSet;
 
-use history::checker::{self, Facts, Law, Left, Run, Verdict};
+use history::checker::{self, Law, LeftoverRecord, Run, RunMetadata, Verdict};
 use history::{Event, History, Op, Phase, View};
 
-type Mutation = (&'static str, Law, fn(&mut History, &mut Facts, &Marks));
+type Mutation = (&'static str, Law, fn(&mut History, &mut RunMetadata, &Marks));
 
 /// Where to put them.
 pub(crate) struct Marks {
@@ -45,14 +45,14 @@ const ALL: [Mutation; 10] = [
         let win = history.events.iter_mut().find(|event| is_win(event) && event.token == Some(new));
         win.unwrap().token = Some(old);
     }),
-    ("a row written by a leader of the past", Law::S3, |_, facts, _| {
-        let rows = facts.sink.as_mut().unwrap();
+    ("a row written by a leader of the past", Law::S3, |_, metadata, _| {
+        let rows = metadata.sink.as_mut().unwrap();
         let first = rows[0].token;
         let later = rows.iter_mut().rfind(|row| row.token > first).unwrap();
         later.token = first;
     }),
-    ("a unit done twice", Law::S3, |_, facts, _| {
-        let rows = facts.sink.as_mut().unwrap();
+    ("a unit done twice", Law::S3, |_, metadata, _| {
+        let rows = metadata.sink.as_mut().unwrap();
         let again = rows.last().unwrap().clone();
         rows.push(again);
     }),
@@ -92,8 +92,8 @@ const ALL: [Mutation; 10] = [
             .find(|event| event.view.is_some() && begun.contains(&(event.id.clone(), event.number)));
         item.unwrap().view = seen;
     }),
-    ("a record that is left", Law::L3, |_, facts, marks| {
-        facts.records = Some(vec![Left { token: marks.old, value: "lead-0/1/1".into() }]);
+    ("a record that is left", Law::L3, |_, metadata, marks| {
+        metadata.records = Some(vec![LeftoverRecord { token: marks.old, value: "lead-0/1/1".into() }]);
     }),
     ("a check after the resign", Law::L4, |history, _, marks| {
         let resigned = last(history, |event| {
@@ -115,16 +115,16 @@ const ALL: [Mutation; 10] = [
 ];
 
 /// Applies each of them to a copy, and fails if the checker overlooks it.
-pub(crate) fn all_are_found(history: &History, facts: &Facts) {
-    let marks = Marks::find(history, &facts.election).expect("the run went on until there were two");
+pub(crate) fn all_are_found(history: &History, metadata: &RunMetadata) {
+    let marks = Marks::find(history, &metadata.election).expect("the run went on until there were two");
     for (name, law, mutate) in ALL {
-        let (mut history, mut facts) = (history.clone(), facts.clone());
-        mutate(&mut history, &mut facts, &marks);
+        let (mut history, mut metadata) = (history.clone(), metadata.clone());
+        mutate(&mut history, &mut metadata, &marks);
         history.events.sort_by_key(|event| (event.mono_ns, event.pid, event.seq));
-        let report = checker::check(&history, &facts);
+        let report = checker::check(&history, &metadata);
         let found = report.violations.iter().find(|found| found.law == law);
         let found = found.unwrap_or_else(|| panic!("{name} was overlooked:\n{report}"));
-        let picture = checker::render(&history, &facts.election, found);
+        let picture = checker::render(&history, &metadata.election, found);
         if let Some(folder) = std::env::var_os("TESTKIT_PICTURES") {
             let file = format!("{law:?}-{}.svg", name.replace(' ', "-"));
             std::fs::write(std::path::Path::new(&folder).join(file), &picture).unwrap();
@@ -136,12 +136,12 @@ pub(crate) fn all_are_found(history: &History, facts: &Facts) {
 }
 
 /// The same run is worth nothing if its pause was over at once: the leader did not lose what it had by it.
-pub(crate) fn a_short_pause_is_rejected(history: &History, facts: &Facts) {
+pub(crate) fn a_short_pause_is_rejected(history: &History, metadata: &RunMetadata) {
     let mut history = history.clone();
     let is_pause = |event: &Event| event.fault.as_ref().is_some_and(|fault| fault.kind == "pause-leader");
     let last = history.events.iter().rposition(|event| is_pause(event) && event.phase == Phase::Info);
     history.events.remove(last.expect("a pause"));
-    let report = checker::check(&history, facts);
+    let report = checker::check(&history, metadata);
     assert_eq!(report.verdict(), Verdict::NotExercised, "{report}");
 }
 

@@ -2,11 +2,11 @@
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
 
-mod ends_with_us;
 mod etcd;
-mod kept;
 mod net;
 mod postgres;
+mod process_cleanup;
 mod raft;
+mod recorded_histories;
 mod worker;
 mod zk;

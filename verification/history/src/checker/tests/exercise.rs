@@ -9,7 +9,7 @@ const B: Of = Of("b", 1, 9);
 
 fn verdict(story: &Story, kind: &str, times: usize, exercise: Exercise) -> Verdict {
     let required = vec![Requirement { kind: kind.into(), times, exercise }];
-    check(&story.history(), &Facts { required, ..story.facts() }).verdict()
+    check(&story.history(), &RunMetadata { required, ..story.metadata() }).verdict()
 }
 
 /// `a` leads from 1 to 2 s; `whom` is paused from 2.001 s to `until`; then `b` leads.
@@ -31,7 +31,7 @@ fn paused(whom: &str, until: u64) -> Story {
 fn a_run_in_which_nobody_led_proves_nothing() {
     let mut story = Story::default();
     story.campaigns(A, 900).cancels(A, 1000).ends("a", 1001);
-    assert_eq!(check(&story.history(), &story.facts()).verdict(), Verdict::NotExercised);
+    assert_eq!(check(&story.history(), &story.metadata()).verdict(), Verdict::NotExercised);
 }
 
 #[test]
@@ -69,7 +69,10 @@ fn what_a_session_survives_does_not_count_whatever_the_harness_says() {
         }
         let exercise = Exercise::OutlastedDeadline;
         let required = vec![Requirement { kind: "pause-leader".into(), times: 1, exercise }];
-        assert_eq!(check(&story.history(), &Facts { required, ..story.facts() }).verdict(), expected);
+        assert_eq!(
+            check(&story.history(), &RunMetadata { required, ..story.metadata() }).verdict(),
+            expected
+        );
     }
 }
 

@@ -67,12 +67,12 @@ fn l2_a_waiter_is_woken_by_a_resign() {
 #[test]
 fn l3_nothing_is_left_behind() {
     let story = takeover(3500);
-    let with = |records: Vec<Left>| Facts { records: Some(records), ..story.facts() };
+    let with = |records: Vec<LeftoverRecord>| RunMetadata { records: Some(records), ..story.metadata() };
     assert_eq!(broken_with(&story, &with(vec![])), []);
-    let facts = with(vec![Left { token: 5, value: "a/1/1".into() }]);
-    let report = check(&story.history(), &facts);
+    let metadata = with(vec![LeftoverRecord { token: 5, value: "a/1/1".into() }]);
+    let report = check(&story.history(), &metadata);
     assert_eq!(report.violations[0].law, Law::L3);
-    assert!(report.violations[0].says.contains("was won"), "{}", report.violations[0]);
+    assert!(report.violations[0].message.contains("was won"), "{}", report.violations[0]);
 
     // Looked at in between: gone within the takeover bound after the kill, which is itself a fault to recover from.
     for (at, law) in [(3900, vec![]), (6200, vec![Law::L3])] {
@@ -136,9 +136,9 @@ fn deposed() -> Story {
 
 #[test]
 fn l4_only_an_administrator_takes_a_leaders_record() {
-    let report = check(&deposed().history(), &deposed().facts());
+    let report = check(&deposed().history(), &deposed().metadata());
     assert_eq!(report.violations[0].law, Law::L4);
-    assert!(report.violations[0].says.contains("a/1 gave up token 5"), "{}", report.violations[0]);
+    assert!(report.violations[0].message.contains("a/1 gave up token 5"), "{}", report.violations[0]);
 
     let mut unheard = deposed();
     unheard.events.retain(|event| event.op != Op::Lost);

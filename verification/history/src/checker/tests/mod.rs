@@ -14,11 +14,11 @@ use story::Story;
 
 /// The laws that the story breaks.
 fn broken(story: &Story) -> Vec<Law> {
-    broken_with(story, &story.facts())
+    broken_with(story, &story.metadata())
 }
 
-fn broken_with(story: &Story, facts: &Facts) -> Vec<Law> {
-    let report = check(&story.history(), facts);
+fn broken_with(story: &Story, metadata: &RunMetadata) -> Vec<Law> {
+    let report = check(&story.history(), metadata);
     let mut laws: Vec<Law> = report.violations.iter().map(|violation| violation.law).collect();
     laws.dedup();
     laws

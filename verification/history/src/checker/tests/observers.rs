@@ -30,7 +30,7 @@ fn the_truth_is_the_truth_also_with_states_left_out_and_outages() {
 
 /// What is said of the one law that the story breaks.
 fn complaint(story: &Story) -> String {
-    let report = check(&story.history(), &story.facts());
+    let report = check(&story.history(), &story.metadata());
     let complaints: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
     assert!(!complaints.is_empty(), "nothing was found");
     complaints.join("\n")
@@ -51,7 +51,7 @@ fn s5_nothing_is_seen_in_another_order() {
 #[test]
 fn s5_nothing_is_seen_that_is_not() {
     let early = Of("c", 1, 5);
-    for (at, who, says) in [
+    for (at, who, message) in [
         (1100, Of("stranger", 1, 5), "nobody campaigned with"),
         (1100, Of("a", 2, 5), "nobody campaigned with"),
         (1100, Of("a", 1, 4), "who won with token 5"),
@@ -61,7 +61,7 @@ fn s5_nothing_is_seen_that_is_not() {
         let mut story = truth();
         story.campaigns(early, 1200).cancels(early, 1201);
         story.observes("o", 1, 800).sees("o", 1, at, who).looks_away("o", 1, at + 1);
-        assert!(complaint(&story).contains(says), "{who:?}: {}", complaint(&story));
+        assert!(complaint(&story).contains(message), "{who:?}: {}", complaint(&story));
     }
     let mut story = truth();
     story
@@ -119,7 +119,7 @@ fn s6_an_observation_begun_after_a_claim_reports_nothing_older() {
 
 #[test]
 fn late_news_breaks_no_safety_and_false_news_does() {
-    let report = |story: &Story| check(&story.history(), &story.facts());
+    let report = |story: &Story| check(&story.history(), &story.metadata());
     let mut late = truth();
     late.observes("o", 1, 800).looks_away("o", 1, 9000);
     let mut lied = truth();

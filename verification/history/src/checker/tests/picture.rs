@@ -38,7 +38,7 @@ fn titles(picture: &str, class: &str) -> Vec<String> {
 
 #[test]
 fn a_violation_is_drawn_with_the_claims_the_fault_and_the_views() {
-    let report = check(&story().history(), &story().facts());
+    let report = check(&story().history(), &story().metadata());
     let violation = report.violations.iter().find(|violation| violation.law == Law::S1).unwrap();
     let picture = render(&story().history(), "e", violation);
     let claims = titles(&picture, "claim");
@@ -56,7 +56,7 @@ fn a_whole_run_is_drawn_and_what_is_outside_of_a_window_is_not() {
     assert_eq!(titles(&whole, "view").len(), 2);
     assert!(titles(&whole, "violation").is_empty());
     let origin = story().history().events[0].mono_ns;
-    let early = Violation { law: Law::S5, says: "x".into(), from_ns: origin, until_ns: origin + 1 };
+    let early = Violation { law: Law::S5, message: "x".into(), from_ns: origin, until_ns: origin + 1 };
     let begin = render(&story().history(), "e", &early);
     assert_eq!(titles(&begin, "claim").len(), 1, "b did not lead then");
 }

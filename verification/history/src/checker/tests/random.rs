@@ -30,7 +30,7 @@ struct Turn {
 /// A true history, and the leaderships in it, with the moment up to which each one surely held.
 struct Truth {
     story: Story,
-    facts: Facts,
+    metadata: RunMetadata,
     led: Vec<(Of, u64)>,
 }
 
@@ -58,7 +58,12 @@ fn truth(turns: &[Turn]) -> Truth {
         token += turn.gap;
         let of = Of(IDS[who], campaigns[who], token);
         story.campaigns(of, at - 1).leads(of, at, at + turn.lasts);
-        rows.push(Row { place: rows.len() as u64, unit: rows.len() as u64, token, writer: String::new() });
+        rows.push(SinkRow {
+            place: rows.len() as u64,
+            unit: rows.len() as u64,
+            token,
+            writer: String::new(),
+        });
         // Nothing is seen before it is true, nor after what came later.
         seen_at = (at + turn.lag).max(seen_at + 1);
         story.sees("o", 1, seen_at, of);
@@ -92,8 +97,8 @@ fn truth(turns: &[Turn]) -> Truth {
         story.ends(id, at + who as u64);
     }
     story.looks_away("o", 1, seen_at + 9000);
-    let facts = Facts { records: Some(Vec::new()), sink: Some(rows), ..story.facts() };
-    Truth { story, facts, led }
+    let metadata = RunMetadata { records: Some(Vec::new()), sink: Some(rows), ..story.metadata() };
+    Truth { story, metadata, led }
 }
 
 /// The lies.
@@ -148,7 +153,7 @@ fn tell(lie: Lie, truth: &mut Truth, first: usize) {
             check.valid_until = check.clock_ns.map(|clock| clock - 1);
             check.phase = crate::Phase::Ok;
         }
-        Lie::OldRow => truth.facts.sink.as_mut().unwrap()[first + 1].token = old.2 - 1,
+        Lie::OldRow => truth.metadata.sink.as_mut().unwrap()[first + 1].token = old.2 - 1,
         Lie::NoVacancy => {
             let last = story.events.iter().rposition(|event| event.view == Some(View::Vacant)).unwrap();
             story.events.remove(last);
@@ -177,7 +182,7 @@ proptest! {
     #[test]
     fn a_true_history_breaks_no_law(turns in turns()) {
         let truth = truth(&turns);
-        let report = check(&truth.story.history(), &truth.facts);
+        let report = check(&truth.story.history(), &truth.metadata);
         prop_assert_eq!(report.verdict(), Verdict::Passed, "{}", report);
         prop_assert_eq!(report.counts.leaderships, truth.led.len());
         prop_assert!(report.margin.is_none_or(|margin| margin.nanos > 0), "{}", report);
@@ -190,7 +195,7 @@ proptest! {
         let (lie, law) = LIES[lie];
         let first = at.index(truth.led.len() - 1);
         tell(lie, &mut truth, first);
-        let report = check(&truth.story.history(), &truth.facts);
+        let report = check(&truth.story.history(), &truth.metadata);
         prop_assert!(report.violations.iter().any(|found| found.law == law), "{:?} at {}: {}", lie, first, report);
         for violation in &report.violations {
             prop_assert!(roxmltree::Document::parse(&render(&truth.story.history(), "e", violation)).is_ok());
@@ -227,7 +232,7 @@ fn a_long_run_is_checked_too() {
     }
     let history = truth.story.history();
     assert!(history.events.len() > 300_000);
-    let report = check(&history, &truth.facts);
+    let report = check(&history, &truth.metadata);
     assert_eq!(report.verdict(), Verdict::Passed, "{report}");
     assert!(roxmltree::Document::parse(&render_all(&history, "e")).is_ok());
 }

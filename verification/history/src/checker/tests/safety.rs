@@ -18,7 +18,7 @@ fn handover() -> Story {
 #[test]
 fn a_handover_breaks_no_law_and_its_margin_is_known() {
     let story = handover();
-    let report = check(&story.history(), &story.facts());
+    let report = check(&story.history(), &story.metadata());
     assert_eq!(report.verdict(), Verdict::Passed, "{report}");
     assert_eq!(report.counts.leaderships, 2);
     assert_eq!(report.counts.takeovers, 1);
@@ -33,12 +33,12 @@ fn s1_two_who_check_with_success_at_the_same_time() {
     let mut story = Story::default();
     story.campaigns(A, 900).campaigns(B, 950).leads(A, 1000, 2000).leads(B, 1990, 2500).resigns(A, 2001);
     story.ends("a", 3500).ends("b", 3500);
-    let report = check(&story.history(), &story.facts());
+    let report = check(&story.history(), &story.metadata());
     let violation = &report.violations[0];
     assert_eq!(violation.law, Law::S1);
     assert_eq!((violation.from_ns, violation.until_ns), (1990 * MS, 2001 * MS));
     for part in ["a/1 and b/1", "11.000 ms", "token 5", "token 9", "gave up at 1.101000 s"] {
-        assert!(violation.says.contains(part), "{part:?} is not in {:?}", violation.says);
+        assert!(violation.message.contains(part), "{part:?} is not in {:?}", violation.message);
     }
 }
 
@@ -107,7 +107,7 @@ fn s1_a_check_that_was_written_down_late_was_made_before_its_deadline() {
     check.began_ns = Some(1000 * MS);
     check.clock_ns = Some(1000 * MS + 100);
     story.leads(B, 1500, 2500).resigns(B, 2501).ends("b", 3500);
-    let report = super::check(&story.history(), &story.facts());
+    let report = super::check(&story.history(), &story.metadata());
     let found =
         report.violations.iter().find(|found| found.law == Law::S1).expect("they led at the same time");
     assert_eq!((found.from_ns, found.until_ns), (1900 * MS, 1900 * MS));
@@ -125,8 +125,8 @@ fn s1_what_cannot_be_told_apart_is_no_violation() {
     }
     story.ends("a", 3500).ends("b", 3500);
     assert!(!broken(&story).contains(&Law::S1));
-    let report = check(&story.history(), &story.facts());
-    assert!(report.not_exercised.iter().any(|says| says.contains("cannot be told")), "{report}");
+    let report = check(&story.history(), &story.metadata());
+    assert!(report.not_exercised.iter().any(|message| message.contains("cannot be told")), "{report}");
 }
 
 #[test]
@@ -252,19 +252,19 @@ fn s2_an_excused_higher_token_hides_no_other() {
     story.leads(B, 2110, 3000).resigns(B, 3001);
     story.leads(A, 2200, 2300).fails(A, 2301, "Deposed").drops(A, 2302);
     story.ends("a", 3500).ends("b", 3500).ends("c", 3500);
-    let report = check(&story.history(), &story.facts());
+    let report = check(&story.history(), &story.metadata());
     let violation = report.violations.iter().find(|violation| violation.law == Law::S2).unwrap();
-    assert!(violation.says.contains("token 7"), "{}", violation.says);
+    assert!(violation.message.contains("token 7"), "{}", violation.message);
 }
 
-fn row(place: u64, unit: u64, token: u64) -> Row {
-    Row { place, unit, token, writer: "a/1".into() }
+fn row(place: u64, unit: u64, token: u64) -> SinkRow {
+    SinkRow { place, unit, token, writer: "a/1".into() }
 }
 
 #[test]
 fn s3_the_sink_is_compared_with_itself_and_with_what_the_writers_were_told() {
     let story = handover();
-    let with = |rows: Vec<Row>| Facts { sink: Some(rows), ..story.facts() };
+    let with = |rows: Vec<SinkRow>| RunMetadata { sink: Some(rows), ..story.metadata() };
     assert!(broken_with(&story, &with(vec![row(1, 1, 5), row(2, 2, 5), row(3, 3, 9)])).is_empty());
     assert_eq!(broken_with(&story, &with(vec![row(1, 1, 9), row(2, 2, 5)])), [Law::S3]);
     assert_eq!(broken_with(&story, &with(vec![row(1, 1, 5), row(2, 1, 9)])), [Law::S3]);
@@ -280,8 +280,8 @@ fn s3_the_sink_is_compared_with_itself_and_with_what_the_writers_were_told() {
     ] {
         let mut story = handover();
         story.add("a", 1500, Event { unit: Some(1), token: Some(5), ..Event::new(Op::Unit, phase) });
-        let facts = Facts { sink: Some(rows), ..story.facts() };
-        assert_eq!(broken_with(&story, &facts), law, "{phase:?}");
+        let metadata = RunMetadata { sink: Some(rows), ..story.metadata() };
+        assert_eq!(broken_with(&story, &metadata), law, "{phase:?}");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::checker::{Bounds, Facts};
+use crate::checker::{Bounds, RunMetadata};
 use crate::{Effect, Event, Fault, History, Op, Phase, View};
 
 pub(super) const MS: u64 = 1_000_000;
@@ -32,11 +32,11 @@ impl Story {
     }
 
     /// TTL one second; takeover within two, everything else within half of one.
-    pub(super) fn facts(&self) -> Facts {
+    pub(super) fn metadata(&self) -> RunMetadata {
         let half = Duration::from_millis(500);
         let ttl = Duration::from_millis(TTL);
         let bounds = Bounds { ttl, takeover: ttl * 2, handover: half, depose: half, observe: half };
-        Facts::new("e", bounds)
+        RunMetadata::new("e", bounds)
     }
 
     pub(super) fn add(&mut self, id: &str, at: u64, event: Event) -> &mut Self {

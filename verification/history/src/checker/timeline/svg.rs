@@ -80,14 +80,14 @@ pub(super) struct Canvas {
     lanes: usize,
     body: String,
     /// The text below.
-    says: String,
+    message: String,
     /// Where the label of the last fault ends, so that labels do not lie on each other.
     labels: [f64; 4],
 }
 
 impl Canvas {
     pub(super) fn new(scale: Scale, lanes: usize) -> Self {
-        Self { scale, lanes, body: String::new(), says: String::new(), labels: [0.0; 4] }
+        Self { scale, lanes, body: String::new(), message: String::new(), labels: [0.0; 4] }
     }
 
     fn bottom(&self) -> f64 {
@@ -152,12 +152,12 @@ impl Canvas {
     }
 
     /// A frame across all lanes, explained below.
-    pub(super) fn frame(&mut self, from: u64, until: u64, says: &str) {
+    pub(super) fn frame(&mut self, from: u64, until: u64, message: &str) {
         if let Some((x, width)) = self.scale.span(from, until) {
             let height = self.bottom() - TOP + 8.0;
-            self.rect("violation", (x - 3.0, TOP - 4.0), (width + 6.0, height), says);
+            self.rect("violation", (x - 3.0, TOP - 4.0), (width + 6.0, height), message);
         }
-        says.clone_into(&mut self.says);
+        message.clone_into(&mut self.message);
     }
 
     pub(super) fn finish(mut self) -> String {
@@ -173,9 +173,9 @@ impl Canvas {
             ));
             self.text("tick", (x, bottom + 18.0), "middle", &label);
         }
-        let lines = wrap(&self.says);
+        let lines = wrap(&self.message);
         for (index, line) in lines.iter().enumerate() {
-            self.text("says", (10.0, bottom + 44.0 + 16.0 * index as f64), "start", line);
+            self.text("message", (10.0, bottom + 44.0 + 16.0 * index as f64), "start", line);
         }
         let height = bottom + 40.0 + 16.0 * lines.len() as f64;
         let (width, body) = (WIDTH + 30.0, self.body);

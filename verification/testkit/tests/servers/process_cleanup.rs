@@ -46,7 +46,7 @@ fn victim() {
 #[tokio::test]
 async fn a_killed_test_process_leaves_nothing() {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "ends_with_us::victim", "--nocapture"]).env(VICTIM, "1");
+    command.args(["--exact", "process_cleanup::victim", "--nocapture"]).env(VICTIM, "1");
     let victim = Process::start(&command, |command| {
         command.stdout(Stdio::piped());
     })

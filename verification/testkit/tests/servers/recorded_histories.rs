@@ -7,12 +7,12 @@ use std::path::Path;
 
 use anyhow::Result;
 use history::History;
-use history::checker::{Facts, Law, Report, check};
+use history::checker::{Law, Report, RunMetadata, check};
 
-fn kept(name: &str) -> Result<Report> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kept").join(name);
-    let facts = Facts::load(&folder)?;
-    Ok(check(&History::read_dir(&folder)?, &facts))
+fn check_recorded(name: &str) -> Result<Report> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/recorded_histories").join(name);
+    let metadata = RunMetadata::load(&folder)?;
+    Ok(check(&History::read_dir(&folder)?, &metadata))
 }
 
 fn broken(report: &Report, law: Law) -> Vec<&str> {
@@ -20,7 +20,7 @@ fn broken(report: &Report, law: Law) -> Vec<&str> {
         .violations
         .iter()
         .filter(|violation| violation.law == law)
-        .map(|found| found.says.as_str())
+        .map(|found| found.message.as_str())
         .collect()
 }
 
@@ -28,7 +28,7 @@ fn broken(report: &Report, law: Law) -> Vec<&str> {
 /// session has ended and the next one leads.
 #[test]
 fn a_leader_that_trusts_pings_leads_beside_its_successor() -> Result<()> {
-    let report = kept("zk-pings-trusted")?;
+    let report = check_recorded("zk-pings-trusted")?;
     let two_leaders = broken(&report, Law::S1);
     assert_eq!(two_leaders.len(), 1, "{report}");
     assert!(two_leaders[0].contains("led at the same time for at least 958"), "{}", two_leaders[0]);
@@ -42,7 +42,7 @@ fn a_leader_that_trusts_pings_leads_beside_its_successor() -> Result<()> {
 /// takes its answers for proof finds its record gone and knows no reason.
 #[test]
 fn a_leader_that_trusts_keep_alives_loses_its_record_unawares() -> Result<()> {
-    let report = kept("etcd-keep-alive-trusted")?;
+    let report = check_recorded("etcd-keep-alive-trusted")?;
     let lost = broken(&report, Law::L4);
     assert_eq!(lost.len(), 2, "{report}");
     assert!(
@@ -55,7 +55,7 @@ fn a_leader_that_trusts_keep_alives_loses_its_record_unawares() -> Result<()> {
 /// begins to observe. See "A ZooKeeper that forgets" in `docs/safety.md`.
 #[test]
 fn a_zookeeper_that_forgets_shows_a_leader_of_the_past() -> Result<()> {
-    let report = kept("zk-3.8.0-forgets")?;
+    let report = check_recorded("zk-3.8.0-forgets")?;
     let older = broken(&report, Law::S6);
     // The part of the history that is kept says nothing about that leader's own time.
     assert_eq!(older.len(), 4, "{report}");
@@ -68,7 +68,7 @@ fn a_zookeeper_that_forgets_shows_a_leader_of_the_past() -> Result<()> {
 /// renewal replaces the lease.
 #[test]
 fn a_lease_that_is_kept_alive_is_revoked_by_a_leader_of_the_past() -> Result<()> {
-    let report = kept("etcd-3.5.16-revokes")?;
+    let report = check_recorded("etcd-3.5.16-revokes")?;
     assert_eq!(broken(&report, Law::L4).len(), 2, "{report}");
     let too_soon = broken(&report, Law::S1);
     assert_eq!(too_soon.len(), 2, "{report}");

@@ -1,4 +1,4 @@
-//! [`Facts`]: what no history tells.
+//! [`RunMetadata`]: what no history tells.
 
 use std::fs;
 use std::path::Path;
@@ -8,20 +8,20 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 /// Lies beside the histories.
-const FILE: &str = "facts.json";
+const FILE: &str = "metadata.json";
 
 /// What the harness knows besides the histories.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Facts {
+pub struct RunMetadata {
     /// The election that is checked.
     pub election: String,
     /// What the backend and the machine are held to.
     pub bounds: Bounds,
     /// The election's records in the service after all contenders had ended and a takeover bound had passed; `None` if
     /// nobody looked.
-    pub records: Option<Vec<Left>>,
+    pub records: Option<Vec<LeftoverRecord>>,
     /// All that the sink accepted, in its order; `None` if there was none.
-    pub sink: Option<Vec<Row>>,
+    pub sink: Option<Vec<SinkRow>>,
     /// What the run must have exercised to count.
     pub required: Vec<Requirement>,
 }
@@ -43,7 +43,7 @@ pub struct Bounds {
 
 /// A record that was found at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Left {
+pub struct LeftoverRecord {
     /// Its token.
     pub token: u64,
     /// The candidate's value.
@@ -52,7 +52,7 @@ pub struct Left {
 
 /// A unit that the sink accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Row {
+pub struct SinkRow {
     /// The order in which the sink accepted them.
     pub place: u64,
     /// The unit.
@@ -84,8 +84,8 @@ pub enum Exercise {
     Confirmed,
 }
 
-impl Facts {
-    /// Facts about an election of which only the bounds are known.
+impl RunMetadata {
+    /// RunMetadata about an election of which only the bounds are known.
     #[must_use]
     pub fn new(election: impl Into<String>, bounds: Bounds) -> Self {
         Self { election: election.into(), bounds, records: None, sink: None, required: Vec::new() }
@@ -108,7 +108,7 @@ impl Facts {
     pub fn load(folder: &Path) -> Result<Self> {
         let file = folder.join(FILE);
         let text = fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        serde_json::from_slice(&text).with_context(|| format!("{} holds no facts", file.display()))
+        serde_json::from_slice(&text).with_context(|| format!("{} holds no metadata", file.display()))
     }
 }
 
