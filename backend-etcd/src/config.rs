@@ -144,7 +144,7 @@ impl Address {
             "etcds" => true,
             _ => return Err(invalid("the scheme of the URL is unknown: give etcd:// or etcds://")),
         };
-        let (rest, query) = url::divide(rest)?;
+        let (rest, query) = url::split_query(rest)?;
         // The last '@': what lies before it is never printed.
         let (user, rest) = match rest.rsplit_once('@') {
             Some((user, rest)) => (Some(credentials(user)?), rest),
@@ -182,7 +182,7 @@ impl Parameters {
             "ttl" => self.config.ttl = url::duration(name, &value)?,
             "margin" => self.config.margin = Some(url::duration(name, &value)?),
             "timeout" => self.config.timeout = url::duration(name, &value)?,
-            "drift" => self.config.drift = url::part(name, &value)?,
+            "drift" => self.config.drift = url::fraction(name, &value)?,
             "ca" => self.ca = Some(value.into()),
             "cert" => self.cert = Some(value.into()),
             "key" => self.key = Some(value.into()),

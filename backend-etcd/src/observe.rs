@@ -97,10 +97,10 @@ impl<'a> Follower<'a> {
             let notice = tokio::select! {
                 biased;
                 error = servers.cluster.lost(cluster, Operation::Observe) => return Err(error),
-                () = feed.asked() => {
-                    let question = feed.question();
+                () = feed.read_requested() => {
+                    let question = feed.begin_read();
                     let read = self.read(feed, 0, None, false).await?;
-                    feed.answer(question, read.leader)?;
+                    feed.publish_read(question, read.leader)?;
                     continue;
                 }
                 () = sleep_until(tell.unwrap_or_else(tokio::time::Instant::now)), if tell.is_some() => {
@@ -137,7 +137,7 @@ impl<'a> Follower<'a> {
                         // Else what was shown is newer.
                         Ok(leader) if seen >= self.shown => {
                             self.shown = seen;
-                            feed.show(leader)?;
+                            feed.publish(leader)?;
                         }
                         Ok(_) => {}
                         Err(error) => {
@@ -165,9 +165,9 @@ impl<'a> Follower<'a> {
         since: i64,
         interrupted: Option<Instant>,
     ) -> Result<(i64, QueueView)> {
-        let question = feed.question();
+        let question = feed.begin_read();
         let read = self.read(feed, since, interrupted, true).await?;
-        feed.answer(question, read.leader)?;
+        feed.publish_read(question, read.leader)?;
         Ok((read.revision, read.queue))
     }
 

@@ -48,7 +48,7 @@ impl Follower<'_> {
         // The newest view that was shown, and that of the stream.
         let (mut shown, mut streamed) = (View { at: 0, leader: None }, 0);
         loop {
-            if feed.asked().now_or_never().is_some() {
+            if feed.read_requested().now_or_never().is_some() {
                 self.answer(feed, &mut shown).await?;
             }
             let request = Request::Observe { election: self.election.into() };
@@ -60,7 +60,7 @@ impl Follower<'_> {
                             item = items.next() => item,
                             // The stream may hang on a member that was stopped or cut off.
                             _ = leader.changed() => None,
-                            () = feed.asked() => {
+                            () = feed.read_requested() => {
                                 if self.answer(feed, &mut shown).await? {
                                     continue;
                                 }
@@ -79,7 +79,7 @@ impl Follower<'_> {
                         backoff.reset();
                         self.group.heard(view.at);
                         replace_if_newer(&mut shown, view);
-                        feed.show(to_leader(&shown))?;
+                        feed.publish(to_leader(&shown))?;
                     }
                 }
                 Err(error) if error.is_limit() => return Err(error::group(&error, Operation::Observe)),
@@ -92,12 +92,12 @@ impl Follower<'_> {
     /// Reads the present state for the observers that have begun: the stream may lag behind a claim that was made before.
     /// False if the group is out of reach.
     async fn answer(&self, feed: &mut LeaderFeed, shown: &mut View) -> Result<bool> {
-        let (question, asked) = (feed.question(), Instant::now());
+        let (question, asked) = (feed.begin_read(), Instant::now());
         match self.group.call(Request::Read { election: self.election.into() }, self.patience).await {
             Ok(Response::View(view)) => {
                 self.group.heard(view.at);
                 replace_if_newer(shown, view);
-                feed.answer(question, to_leader(shown)).map(|()| true)
+                feed.publish_read(question, to_leader(shown)).map(|()| true)
             }
             Ok(other) => Err(error::unexpected(Operation::Observe, other)),
             Err(error) => self.failed(feed, asked, &error).map(|()| false),

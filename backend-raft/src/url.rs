@@ -66,7 +66,7 @@ impl RaftConfig {
                 "cluster" => config.cluster = value,
                 "profile" => config = config.with_profile(profile(&value)?),
                 "ttl" => ttl = Some(url::duration(key, &value)?),
-                "drift" => config.session = config.session.with_drift(url::part(key, &value)?),
+                "drift" => config.session = config.session.with_drift(url::fraction(key, &value)?),
                 "margin" => margin = Some(url::duration(key, &value)?),
                 "timeout" => config.timeout = url::duration(key, &value)?,
                 other => return invalid(format!("{text:?} has the parameter {other:?}: known are {KNOWN}")),

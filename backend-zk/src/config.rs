@@ -189,7 +189,7 @@ fn parse_url(text: &str) -> Result<Config> {
         }
         _ => return Err(invalid("the URL does not begin with zk://")),
     };
-    let (authority, query) = url::divide(rest)?;
+    let (authority, query) = url::split_query(rest)?;
     // The last '@': an unencoded one in a password is thus forgiven.
     let (userinfo, hosts) = match authority.rsplit_once('@') {
         Some((userinfo, hosts)) => (Some(userinfo), hosts),
@@ -214,7 +214,7 @@ fn set(config: &mut Config, name: &str, value: String) -> Result<()> {
         "timeout" => config.timeout = url::duration(name, &value)?,
         "margin" => config.margin = Some(url::duration(name, &value)?),
         "root" => config.root = value,
-        "drift" => config.drift = url::part(name, &value)?,
+        "drift" => config.drift = url::fraction(name, &value)?,
         _ => {
             return Err(invalid(format!(
                 "unknown parameter {name:?} in the URL: known are ttl, root, timeout, drift, margin"

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
-use election_core::backend::{LeaderFeed, Observe, Observers, Question, RequestLimiter, runtime};
+use election_core::backend::{LeaderFeed, Observe, Observers, ReadTicket, RequestLimiter, runtime};
 use election_core::{
     Backoff, CandidateStatus, ElectionName, Error, FencingToken, Leader, Loss, Operation, Result,
 };
@@ -54,7 +54,7 @@ impl Observe for Shared {
                     return Err(error);
                 },
                 // Told as well, instead of waiting.
-                () = feed.asked() => {}
+                () = feed.read_requested() => {}
             }
         }
     }
@@ -168,7 +168,7 @@ impl View<'_> {
                 tokio::select! {
                     _ = session.state.ended() => return Err(Stop::Broken),
                     _ = states.changed() => {}
-                    () = feed.asked() => feed.disconnected(self.shared.clock.now()),
+                    () = feed.read_requested() => feed.disconnected(self.shared.clock.now()),
                 }
             }
         }
@@ -185,7 +185,7 @@ impl View<'_> {
         let permit = session.observing.acquire(self.shared.config.timeout).await;
         let permit = permit.map_err(|_| Stop::Broken)?;
         session.renewed().await;
-        let question = feed.question();
+        let question = feed.begin_read();
         // The watch first, so that no change falls between it and the list; the write makes the list no older
         // than any claim that was made before (a `sync` is answered by a deposed leader, too).
         let (watching, path) = (client.clone(), election.to_owned());
@@ -209,8 +209,8 @@ impl View<'_> {
                     continue;
                 }
                 event = watcher.changed() => queue.apply(election, &event)?,
-                () = feed.asked() => {
-                    question = Some(feed.question());
+                () = feed.read_requested() => {
+                    question = Some(feed.begin_read());
                     // The events of all that was committed before come before its answer.
                     session.write_mark().await?;
                 }
@@ -234,12 +234,12 @@ impl View<'_> {
         &mut self,
         queue: &mut Queue,
         feed: &mut LeaderFeed,
-        question: Option<Question>,
+        question: Option<ReadTicket>,
     ) -> Result<(), Stop> {
         let leader = self.leader(queue).await?;
         match question {
-            Some(question) => feed.answer(question, leader)?,
-            None => feed.show(leader)?,
+            Some(question) => feed.publish_read(question, leader)?,
+            None => feed.publish(leader)?,
         }
         Ok(())
     }

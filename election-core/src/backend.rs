@@ -15,14 +15,14 @@ mod candidacy;
 mod limiter;
 mod observe;
 mod record_name;
-mod sessions;
+mod session;
 pub mod url;
 
+pub use crate::deadline::SessionState;
 pub use crate::logging::{log_due, log_waiting};
 pub use crate::runtime::{BusyWarning, runtime};
-pub use crate::session::SessionState;
 pub use candidacy::{Candidacy, CandidateRecord};
 pub use limiter::{RequestLimiter, RequestPermit};
-pub use observe::{LeaderFeed, Observe, Observers, Question, observe};
+pub use observe::{LeaderFeed, Observe, Observers, ReadTicket, observe};
 pub use record_name::{check_record_format, record_id};
-pub use sessions::{SessionService, Sessions};
+pub use session::{SessionService, Sessions};

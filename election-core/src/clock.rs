@@ -192,7 +192,7 @@ mod tests {
     /// A suspend cannot be had in a test, but a time namespace whose boot clock is an hour ahead can: what differs
     /// there is what differs after an hour of suspend. Run by the test below in such a namespace.
     #[test]
-    #[ignore = "run by a_clock_that_stood_still_in_suspend_would_be_noticed"]
+    #[ignore = "run by the_boot_clock_counts_time_in_suspend"]
     fn in_a_namespace_that_has_slept_for_an_hour() {
         let monotonic = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
         let slept = Instant::now().as_nanos() / 1_000_000_000 - monotonic.unsigned_abs();
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_stood_still_in_suspend_would_be_noticed() {
+    fn the_boot_clock_counts_time_in_suspend() {
         let namespace = |program: &std::path::Path, arguments: &[&str]| {
             let mut unshare = std::process::Command::new("unshare");
             unshare

@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
+use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::session::{Loss, SessionState};
 use crate::token::FencingToken;
 
 /// A leader's record in the coordination service: [`Candidacy`](crate::backend::Candidacy), whatever the backend.

@@ -18,9 +18,9 @@ pub mod backend;
 mod backoff;
 mod candidate;
 pub mod clock;
-mod config;
 #[cfg(feature = "conformance")]
 pub mod conformance;
+mod deadline;
 mod elector;
 mod error;
 mod event;
@@ -30,21 +30,21 @@ mod leadership;
 mod logging;
 pub mod memory;
 mod runtime;
-mod session;
 #[cfg(feature = "sim")]
 #[doc(hidden)]
 pub mod sim;
+mod timing;
 mod token;
 #[cfg(zoo)]
 pub mod zoo;
 
 pub use backoff::Backoff;
 pub use candidate::{Candidate, CandidateId, ElectionName, MAX_NAME_BYTES, MAX_VALUE_BYTES};
-pub use config::Timing;
+pub use deadline::Loss;
 pub use elector::{Coordinator, Elector};
 pub use error::{Error, Kind, Operation, Result};
 pub use event::{CandidateStatus, Leader, LeaderEvent, LeaderEvents};
 pub use lead::{ElectorExt, LeadUntil, LeaderStatus, LeadershipGuard};
 pub use leadership::{Leadership, LeadershipHandle};
-pub use session::Loss;
+pub use timing::Timing;
 pub use token::FencingToken;

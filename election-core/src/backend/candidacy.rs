@@ -13,9 +13,9 @@ use tokio::time::sleep;
 use super::RequestLimiter;
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
+use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::leadership::{LeaderRecord, Leadership, Removed};
-use crate::session::{Loss, SessionState};
 use crate::token::FencingToken;
 
 /// The record of a candidate in the coordination service: the requests that concern it after it was asked for.
@@ -196,7 +196,7 @@ mod tests {
 
     use super::*;
     use crate::clock::{Clock, TokioClock};
-    use crate::config::Timing;
+    use crate::timing::Timing;
 
     const TTL: Duration = Duration::from_secs(10);
     const PATIENCE: Duration = Duration::from_secs(3);

@@ -157,7 +157,7 @@ pub struct LeaderFeed {
 
 /// The observers that had begun at a certain moment.
 #[derive(Debug, Clone, Copy)]
-pub struct Question(u64);
+pub struct ReadTicket(u64);
 
 impl LeaderFeed {
     fn new() -> (Self, Arc<Followed>) {
@@ -182,7 +182,7 @@ impl LeaderFeed {
     ///
     /// # Cancel safety
     /// Cancel safe.
-    pub async fn asked(&mut self) {
+    pub async fn read_requested(&mut self) {
         let answered = self.answered;
         let is_asked = self.questions.wait_for(|asked| *asked > answered).await.is_ok();
         if !is_asked {
@@ -193,17 +193,17 @@ impl LeaderFeed {
 
     /// The observers that have begun until now. Call it before the state is read that [answers](Self::answer) them.
     #[must_use]
-    pub fn question(&self) -> Question {
-        Question(*self.questions.borrow())
+    pub fn begin_read(&self) -> ReadTicket {
+        ReadTicket(*self.questions.borrow())
     }
 
     /// Shows who leads, according to a state that was read after the question was taken.
     ///
     /// # Errors
     /// As [`show`](Self::show).
-    pub fn answer(&mut self, question: Question, leader: Option<Leader>) -> Result<()> {
+    pub fn publish_read(&mut self, question: ReadTicket, leader: Option<Leader>) -> Result<()> {
         self.answered = self.answered.max(question.0);
-        self.show(leader)
+        self.publish(leader)
     }
 
     /// Shows who leads.
@@ -211,7 +211,7 @@ impl LeaderFeed {
     /// # Errors
     /// The service has lost data: the token is below one that was shown before. Observers would wait for a higher one, so let
     /// them begin anew.
-    pub fn show(&mut self, leader: Option<Leader>) -> Result<()> {
+    pub fn publish(&mut self, leader: Option<Leader>) -> Result<()> {
         if let Some(Leader { token, .. }) = leader {
             if let Some(highest) = self.highest.filter(|highest| token < *highest) {
                 return Err(Error::new(Kind::Unavailable, Operation::Observe).message(format!(
@@ -222,7 +222,7 @@ impl LeaderFeed {
             self.highest = Some(token);
         }
         self.down_since = None;
-        self.publish(leader.map_or(LeaderEvent::Vacant, LeaderEvent::Elected));
+        self.send(leader.map_or(LeaderEvent::Vacant, LeaderEvent::Elected));
         Ok(())
     }
 
@@ -230,10 +230,10 @@ impl LeaderFeed {
     pub fn disconnected(&mut self, since: Instant) {
         let since = *self.down_since.get_or_insert(since);
         self.answered = *self.questions.borrow();
-        self.publish(LeaderEvent::Disconnected { since, last: None });
+        self.send(LeaderEvent::Disconnected { since, last: None });
     }
 
-    fn publish(&self, event: LeaderEvent) {
+    fn send(&self, event: LeaderEvent) {
         self.seen.send_if_modified(|seen| {
             let news = seen.answers != self.answered || seen.event.as_ref() != Some(&event);
             *seen = Seen { event: Some(event), answers: self.answered, ended: None };
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_never_decrease_and_nothing_is_said_twice() {
+    fn tokens_never_decrease_and_no_event_repeats() {
         let mut filter = EventFilter::default();
         assert!(filter.filter(LeaderEvent::Vacant).is_some());
         assert!(filter.filter(LeaderEvent::Vacant).is_none());
@@ -357,18 +357,18 @@ mod tests {
     #[tokio::test]
     async fn an_observer_waits_for_a_state_that_was_read_since_it_began() {
         let (mut feed, mut events) = LeaderFeed::for_test();
-        feed.show(Some(leader(1))).unwrap();
+        feed.publish(Some(leader(1))).unwrap();
         assert!(
             events.next().now_or_never().is_none(),
             "it may be older than a claim before the observation"
         );
-        feed.asked().await;
-        feed.answer(feed.question(), Some(leader(2))).unwrap();
+        feed.read_requested().await;
+        feed.publish_read(feed.begin_read(), Some(leader(2))).unwrap();
         assert_eq!(events.next().await.unwrap().unwrap(), elected(2));
-        assert!(feed.asked().now_or_never().is_none());
-        feed.show(None).unwrap();
+        assert!(feed.read_requested().now_or_never().is_none());
+        feed.publish(None).unwrap();
         assert_eq!(events.next().await.unwrap().unwrap(), LeaderEvent::Vacant);
-        let error = feed.show(Some(leader(1))).unwrap_err();
+        let error = feed.publish(Some(leader(1))).unwrap_err();
         assert!(error.is_retryable() && error.to_string().contains("restored from a backup"), "{error}");
     }
 

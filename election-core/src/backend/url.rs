@@ -19,7 +19,7 @@ const RESERVED: &AsciiSet =
 /// # Errors
 /// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig) if there is an `@` after it. The question mark is a password's then,
 /// and a part of that would be taken for a host, and be shown.
-pub fn divide(text: &str) -> Result<(&str, &str)> {
+pub fn split_query(text: &str) -> Result<(&str, &str)> {
     let (authority, query) = text.split_once('?').unwrap_or((text, ""));
     if query.contains('@') {
         let why = "there is an '@' after the '?': write %3F for a question mark in a password, and %40 for an '@' in a parameter";
@@ -83,7 +83,7 @@ pub fn number<T: FromStr>(name: &str, text: &str, hint: &str) -> Result<T> {
 ///
 /// # Errors
 /// As [`number`].
-pub fn part(name: &str, text: &str) -> Result<f64> {
+pub fn fraction(name: &str, text: &str) -> Result<f64> {
     number(name, text, "give a part of one, as in 0.01 for one percent")
 }
 
@@ -120,8 +120,10 @@ mod tests {
             let error = duration("ttl", text).unwrap_err().to_string();
             assert!(error.contains(&format!("ttl is {text:?}: give a number and its unit")), "{error}");
         }
-        assert_eq!(part("drift", "0.05").unwrap(), 0.05);
-        assert!(part("drift", "fast").unwrap_err().to_string().contains("drift is \"fast\": give a part"));
+        assert_eq!(fraction("drift", "0.05").unwrap(), 0.05);
+        assert!(
+            fraction("drift", "fast").unwrap_err().to_string().contains("drift is \"fast\": give a part")
+        );
         assert!(
             number::<u64>("node", "one", "give a whole number").unwrap_err().to_string().contains("node is")
         );

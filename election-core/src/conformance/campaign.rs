@@ -1,7 +1,7 @@
 //! Being elected: alone, one after the other, in the order of arrival.
 
 use super::fixture::Fixture;
-use super::support::{
+use super::helpers::{
     Campaign, PATIENCE, candidate, elector, lead, name, on_a_passing_runtime, records, renewed, setup, within,
 };
 use crate::clock::Instant;
@@ -38,7 +38,7 @@ pub async fn a_leadership_outlives_many_ttls(fixture: &dyn Fixture) {
 }
 
 /// A second candidate waits as long as the first leads, and is elected after a resign.
-pub async fn a_second_waits_until_the_first_resigns(fixture: &dyn Fixture) {
+pub async fn a_second_candidate_waits_until_the_first_resigns(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let mut waiting = Campaign::queued(fixture, &*second, &election, 2).await;
@@ -88,7 +88,7 @@ pub async fn candidates_lead_in_the_order_of_arrival(fixture: &dyn Fixture) {
 }
 
 /// Many candidacies of one process, on one session, queue up like those of many processes.
-pub async fn one_process_may_stand_many_times(fixture: &dyn Fixture) {
+pub async fn one_process_may_run_many_campaigns(fixture: &dyn Fixture) {
     const TIMES: usize = 20;
     let ([process], election) = setup(fixture).await;
     let mut leader = lead(&*process, &election).await;
@@ -123,7 +123,7 @@ pub async fn a_leadership_outlives_the_runtime_that_it_was_won_on(fixture: &dyn 
 }
 
 /// Names out of bounds are refused before anything is sent.
-pub async fn a_name_out_of_bounds_is_refused(fixture: &dyn Fixture) {
+pub async fn an_invalid_name_is_rejected(fixture: &dyn Fixture) {
     let process = fixture.process().await;
     for bad in ["", "a/b", ".hidden", "a b", "ä", &"x".repeat(129)] {
         let error = process.coordinator().elector(bad).expect_err("a bad name");

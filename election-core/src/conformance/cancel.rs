@@ -1,7 +1,7 @@
 //! A dropped campaign leaves nothing behind, wherever it was dropped.
 
 use super::fixture::Fixture;
-use super::support::{
+use super::helpers::{
     Campaign, MANY, PATIENCE, QUIET, Stage, candidate, cycle, drop_at_poll, elector, lead, records, setup,
 };
 
@@ -110,7 +110,7 @@ pub async fn a_campaign_dropped_while_it_wins_leaves_nothing(fixture: &dyn Fixtu
 }
 
 /// A waiter that goes from the middle of the queue takes neither its neighbours' turn nor their wake-up.
-pub async fn a_waiter_that_leaves_the_queue_harms_nobody(fixture: &dyn Fixture) {
+pub async fn a_waiter_that_leaves_does_not_disturb_the_queue(fixture: &dyn Fixture) {
     let election = fixture.election("e");
     let (first, second) = (fixture.process().await, fixture.process().await);
     let (third, fourth) = (fixture.process().await, fixture.process().await);
@@ -130,7 +130,7 @@ pub async fn a_waiter_that_leaves_the_queue_harms_nobody(fixture: &dyn Fixture) 
 }
 
 /// Dropped while the link is severed, a candidacy goes with the TTL, and nobody waits for longer.
-pub async fn a_campaign_dropped_behind_a_severed_link_goes_in_time(fixture: &dyn Fixture) {
+pub async fn a_campaign_dropped_in_a_partition_is_removed_within_the_ttl(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let dropped = Campaign::queued(fixture, &*second, &election, 2).await;

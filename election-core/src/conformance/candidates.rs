@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::fixture::{Fixture, Process};
-use super::support::{
+use super::helpers::{
     Campaign, MANY, PATIENCE, Stage, candidate, cycle, drop_at_poll, eventually, lead, records, setup, within,
 };
 use crate::{Candidate, CandidateStatus, ElectionName, FencingToken, Kind, MAX_VALUE_BYTES};
@@ -108,7 +108,7 @@ pub async fn a_list_dropped_anywhere_changes_nothing(fixture: &dyn Fixture) {
 }
 
 /// What keeps a list from being read is told in time.
-pub async fn a_list_that_cannot_be_read_is_an_error_in_time(fixture: &dyn Fixture) {
+pub async fn listing_fails_in_bounded_time(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let coordinator = process.coordinator();
     let read = || coordinator.candidates(election.as_str());

@@ -1,7 +1,7 @@
 //! Closing a coordinator ends everything of its process.
 
 use super::fixture::Fixture;
-use super::support::{Campaign, LastClaim, PATIENCE, candidate, elector, lead, records, setup, within};
+use super::helpers::{Campaign, LastClaim, PATIENCE, candidate, elector, lead, records, setup, within};
 use crate::clock::Instant;
 use crate::{Kind, Loss};
 
@@ -33,7 +33,7 @@ pub async fn close_ends_everything(fixture: &dyn Fixture) {
 }
 
 /// Close behind a severed link ends the claims at once and itself in a bounded time.
-pub async fn close_behind_a_severed_link_ends_in_time(fixture: &dyn Fixture) {
+pub async fn close_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
@@ -50,18 +50,18 @@ pub async fn close_behind_a_severed_link_ends_in_time(fixture: &dyn Fixture) {
 }
 
 /// A close whose future is dropped closes all the same.
-pub async fn a_close_that_is_dropped_closes(fixture: &dyn Fixture) {
+pub async fn a_dropped_close_still_closes(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     let coordinator = process.coordinator().clone();
-    let _ = super::support::drop_at_poll(async move { coordinator.close().await }, 1, super::support::QUIET)
+    let _ = super::helpers::drop_at_poll(async move { coordinator.close().await }, 1, super::helpers::QUIET)
         .await;
     assert_eq!(leader.check(), Err(Loss::Closed));
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
 /// Whoever shuts down in another arm of a `select!` holds his campaign, and polls it no more: it keeps nothing alive.
-pub async fn a_campaign_that_nobody_polls_ends_with_its_coordinator(fixture: &dyn Fixture) {
+pub async fn an_unpolled_campaign_ends_with_its_coordinator(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*second, &election).await;
     let elector = elector(&*first, &election);

@@ -1,8 +1,8 @@
 //! Two elections never interfere.
 
 use super::fixture::Fixture;
+use super::helpers::{Campaign, lead, within};
 use super::observe::Observer;
-use super::support::{Campaign, lead, within};
 use crate::LeaderEvent;
 
 /// Names that are prefixes of each other, or differ in what a path or a range could mistake.

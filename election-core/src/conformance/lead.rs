@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use super::fixture::Fixture;
-use super::support::{
+use super::helpers::{
     Campaign, MANY, PATIENCE, QUIET, Stage, candidate, cycle, drop_at_poll, elector, eventually, records,
     setup,
 };
@@ -85,7 +85,7 @@ pub async fn a_lead_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
 }
 
 /// The work ends with the leadership, not at the old deadline. Dropped at every await point after the loss.
-pub async fn a_lead_that_was_lost_ends_at_once_and_leaves_nothing(fixture: &dyn Fixture) {
+pub async fn lead_drops_the_work_on_loss_and_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
     let elector = elector(&*process, &election);
     for polls in 1..MANY {

@@ -1,12 +1,12 @@
 //! Losing a seat: how it is told, and that it is final.
 
 use super::fixture::Fixture;
-use super::support::{Campaign, LastClaim, PATIENCE, lead, lead_again, records, renewed, setup, within};
+use super::helpers::{Campaign, LastClaim, PATIENCE, lead, lead_again, records, renewed, setup, within};
 use crate::Loss;
 use crate::clock::Instant;
 
 /// `lost()` fires when the session expires, answers at once when asked late, and loss is final.
-pub async fn an_expired_session_ends_its_leaderships_for_good(fixture: &dyn Fixture) {
+pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn Fixture) {
     let (process, election, other) =
         (fixture.process().await, fixture.election("e"), fixture.election("other"));
     let (leader, second) = (lead(&*process, &election).await, lead(&*process, &other).await);
@@ -29,7 +29,7 @@ pub async fn an_expired_session_ends_its_leaderships_for_good(fixture: &dyn Fixt
 }
 
 /// A process that is cut off is over by its own clock: within the TTL, for no renewal is proven any more.
-pub async fn a_severed_leader_is_over_by_its_own_clock(fixture: &dyn Fixture) {
+pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     renewed(&leader).await;
@@ -72,7 +72,7 @@ pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
 }
 
 /// A leader whose record is deleted while it is cut off is over by its deadline.
-pub async fn a_deposed_leader_that_is_cut_off_ends_with_its_deadline(fixture: &dyn Fixture) {
+pub async fn a_deposed_leader_in_a_partition_stops_at_its_deadline(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     let claim = LastClaim::watch(leader.handle());

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
 
 use super::fixture::{Fixture, Process};
-use super::support::{
+use super::helpers::{
     Campaign, PATIENCE, QUIET, Stage, cycle, drop_at_poll, elector, lead, on_a_passing_runtime, setup, within,
 };
 use crate::{ElectionName, FencingToken, Kind, Leader, LeaderEvent, LeaderEvents};
@@ -79,7 +79,7 @@ impl Observer {
 }
 
 /// The first item is the present state, without waiting for a change.
-pub async fn the_present_state_comes_first(fixture: &dyn Fixture) {
+pub async fn the_current_state_comes_first(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     assert_eq!(Observer::new(&*watching, &election).next().await, LeaderEvent::Vacant);
     let leader = lead(&*process, &election).await;
@@ -177,7 +177,7 @@ pub async fn a_hundred_observers_see_a_change(fixture: &dyn Fixture) {
 }
 
 /// Observers that begin at the same moment, on two threads, are both told the present state.
-pub async fn observers_that_begin_at_once_are_all_told(fixture: &dyn Fixture) {
+pub async fn concurrent_observers_all_get_the_current_state(fixture: &dyn Fixture) {
     let ([watching], election) = setup(fixture).await;
     // It stays, so that the others may share what it began.
     let mut first = Observer::new(&*watching, &election);
@@ -209,7 +209,7 @@ pub async fn observers_that_begin_at_once_are_all_told(fixture: &dyn Fixture) {
 }
 
 /// An observer that is cut off says so, with what it knew, and goes on by itself with the newest state.
-pub async fn a_severed_observer_says_so_and_goes_on(fixture: &dyn Fixture) {
+pub async fn a_partitioned_observer_reports_disconnected_and_recovers(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     let mut observer = Observer::new(&*watching, &election);
@@ -241,7 +241,7 @@ pub async fn an_observer_outlives_its_process_session(fixture: &dyn Fixture) {
 }
 
 /// Whoever gives up waiting for the next item, after whatever number of polls, is given it the next time.
-pub async fn a_next_dropped_anywhere_loses_nothing(fixture: &dyn Fixture) {
+pub async fn next_is_cancel_safe(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     for polls in 1..=4 {
         let leader = lead(&*process, &election).await;

@@ -1,10 +1,10 @@
 //! When the service itself stops and starts again. These laws need a service of their own.
 
 use super::fixture::Fixture;
-use super::observe::Observer;
-use super::support::{
+use super::helpers::{
     Campaign, LastClaim, PATIENCE, candidate, elector, lead, lead_again, records, setup, within,
 };
+use super::observe::Observer;
 use crate::clock::Instant;
 use crate::{ElectorExt, LeaderEvent};
 
@@ -37,7 +37,7 @@ pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
 }
 
 /// A campaign fails in time while the service is down; `lead` waits for it and goes on by itself.
-pub async fn lead_goes_on_when_the_service_comes_back(fixture: &dyn Fixture) {
+pub async fn lead_resumes_when_the_service_restarts(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     fixture.stop_service().await;
     let error = Campaign::start(&*process, &election).fails(fixture.unreachable_bound()).await;
@@ -71,7 +71,7 @@ pub async fn claims_end_and_tokens_increase_over_a_restart(fixture: &dyn Fixture
 }
 
 /// After an outage of whatever length the work goes on: everybody who wants to lead gets a turn.
-pub async fn everybody_gets_a_turn_after_a_restart(fixture: &dyn Fixture) {
+pub async fn every_candidate_leads_after_a_restart(fixture: &dyn Fixture) {
     let ([first], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let mut processes = Vec::new();

@@ -1,13 +1,13 @@
 //! Giving a seat up: by resign, by drop, in vain, too late.
 
 use super::fixture::Fixture;
-use super::support::{
+use super::helpers::{
     Campaign, PATIENCE, Stage, drop_at_poll, elector, eventually, lead, records, setup, within,
 };
 use crate::{Kind, Loss};
 
 /// A resigned leadership is over from the call on, its record is gone when it is confirmed.
-pub async fn a_resigned_leadership_is_over(fixture: &dyn Fixture) {
+pub async fn resign_ends_the_leadership_and_removes_the_record(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     let handle = leader.handle();
@@ -39,7 +39,7 @@ pub async fn a_resign_dropped_anywhere_resigns(fixture: &dyn Fixture) {
 }
 
 /// A dropped leadership frees the seat, also when it is dropped outside of any runtime.
-pub async fn a_dropped_leadership_frees_the_seat(fixture: &dyn Fixture) {
+pub async fn dropping_a_leadership_resigns(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let handle = leader.handle();
@@ -52,7 +52,7 @@ pub async fn a_dropped_leadership_frees_the_seat(fixture: &dyn Fixture) {
 }
 
 /// A resign of a leadership that has ended is `NotLeader` and harms nobody.
-pub async fn a_late_resign_harms_nobody(fixture: &dyn Fixture) {
+pub async fn a_late_resign_does_not_affect_the_successor(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
@@ -85,7 +85,7 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
 }
 
 /// A resign that cannot be confirmed ends within the TTL with an error, and the seat is free by then or soon.
-pub async fn a_resign_behind_a_severed_link_ends_in_time(fixture: &dyn Fixture) {
+pub async fn resign_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let handle = leader.handle();
@@ -106,7 +106,7 @@ pub async fn a_resign_behind_a_severed_link_ends_in_time(fixture: &dyn Fixture) 
 }
 
 /// A resign that is cut off and then finds its link mended is carried out, once.
-pub async fn a_resign_goes_through_once_the_link_is_mended(fixture: &dyn Fixture) {
+pub async fn resign_completes_when_the_partition_heals(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::fixture::Fixture;
-use super::support::{
+use super::helpers::{
     Campaign, PATIENCE, candidate, elector, eventually, lead, lead_again, records, setup, within,
 };
 use crate::clock::Instant;
@@ -42,7 +42,7 @@ pub async fn a_candidate_whose_session_has_gone_never_wins(fixture: &dyn Fixture
 }
 
 /// A waiting candidate that is cut off for longer than the TTL fails, even though nobody tells it.
-pub async fn a_severed_waiter_fails_by_its_own_clock(fixture: &dyn Fixture) {
+pub async fn a_partitioned_waiter_fails_at_its_deadline(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
@@ -74,7 +74,7 @@ pub async fn a_waiter_whose_record_is_deleted_fails(fixture: &dyn Fixture) {
 }
 
 /// A waiter whose record and whose leader's record go at once does not become a phantom.
-pub async fn a_waiter_without_a_record_is_no_phantom(fixture: &dyn Fixture) {
+pub async fn a_waiter_without_a_record_never_wins(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
@@ -88,7 +88,7 @@ pub async fn a_waiter_without_a_record_is_no_phantom(fixture: &dyn Fixture) {
 }
 
 /// After an expiry the same coordinator campaigns again, on a new session.
-pub async fn a_new_session_takes_the_place_of_an_expired_one(fixture: &dyn Fixture) {
+pub async fn a_new_session_replaces_an_expired_one(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let mut token = None;
     for _ in 0..3 {
@@ -103,7 +103,7 @@ pub async fn a_new_session_takes_the_place_of_an_expired_one(fixture: &dyn Fixtu
 
 /// Sessions that end again and again, whatever is under way: every leadership has a higher token than the one before it in
 /// its process, and when the storm is over everybody leads again and nothing of it is left.
-pub async fn a_storm_of_expiries_leaves_nothing(fixture: &dyn Fixture) {
+pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     const EXPIRIES: usize = 16;
     let ([first, second], election) = setup(fixture).await;
     // By process: the other one may lead before this one has heard that somebody has ended its session.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::fixture::Fixture;
-use super::support::{
+use super::helpers::{
     Campaign, LastClaim, assert_no_overlap, first_claim, lead, lead_again, records, renewed, setup,
 };
 use crate::Loss;
@@ -24,7 +24,7 @@ pub async fn a_successor_leads_in_time_after_a_crash(fixture: &dyn Fixture) {
 }
 
 /// A leader that is cut off is over no later than its successor's first claim.
-pub async fn a_severed_leader_is_over_before_its_successor_claims(fixture: &dyn Fixture) {
+pub async fn a_partitioned_leader_stops_before_its_successor_starts(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     for round in 0..3 {
         let leader = lead_again(&*first, &election).await;
@@ -49,7 +49,7 @@ pub async fn a_severed_leader_is_over_before_its_successor_claims(fixture: &dyn 
 }
 
 /// An outage of a small part of the TTL costs nobody the seat.
-pub async fn a_short_outage_costs_nobody_the_seat(fixture: &dyn Fixture) {
+pub async fn a_leadership_survives_a_short_partition(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let mut waiting = Campaign::queued(fixture, &*second, &election, 2).await;
@@ -87,7 +87,7 @@ pub async fn a_handover_is_far_faster_than_a_takeover(fixture: &dyn Fixture) {
 }
 
 /// A crashed waiter keeps the queue up for no longer than a takeover takes.
-pub async fn a_crashed_waiter_is_passed_over(fixture: &dyn Fixture) {
+pub async fn a_crashed_waiter_is_skipped(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let _crashed = Campaign::queued(fixture, &*second, &election, 2).await;

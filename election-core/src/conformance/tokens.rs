@@ -1,7 +1,7 @@
 //! Tokens strictly increase, whatever happens between two leaderships.
 
 use super::fixture::{Fixture, Process};
-use super::support::{Campaign, PATIENCE, lead, lead_again, records, setup, within};
+use super::helpers::{Campaign, PATIENCE, lead, lead_again, records, setup, within};
 use crate::{ElectionName, FencingToken};
 
 /// Wins, notes the token, resigns.
@@ -53,7 +53,7 @@ pub async fn tokens_increase_over_the_removal_of_an_election(fixture: &dyn Fixtu
 }
 
 /// Removing an election deposes who leads it, and campaigns go on in it.
-pub async fn an_election_that_is_removed_begins_anew(fixture: &dyn Fixture) {
+pub async fn a_removed_election_can_be_used_again(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     fixture.remove_election(&election).await;

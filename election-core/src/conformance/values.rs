@@ -4,10 +4,10 @@ use tokio::time::timeout;
 
 use super::candidates::list;
 use super::fixture::{Fixture, Process};
-use super::observe::Observer;
-use super::support::{
+use super::helpers::{
     Campaign, MANY, PATIENCE, Stage, candidate, drop_at_poll, elector, lead, records, renewed, setup, within,
 };
+use super::observe::Observer;
 use crate::{Candidate, ElectionName, Kind, Leadership, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 
 /// Empty, text, every byte, what looks like a separator, the largest: each comes back as it was.
@@ -44,7 +44,7 @@ pub async fn ids_round_trip(fixture: &dyn Fixture) {
 }
 
 /// One byte more than the largest value is refused before anything is sent.
-pub async fn one_byte_more_is_refused(fixture: &dyn Fixture) {
+pub async fn an_oversized_value_is_rejected(fixture: &dyn Fixture) {
     let largest = Candidate::new("c").unwrap().with_value(vec![7; MAX_VALUE_BYTES]);
     let error = Candidate::new("c").unwrap().with_value(vec![7; MAX_VALUE_BYTES + 1]).unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig);
@@ -154,7 +154,7 @@ pub async fn a_deposed_leader_changes_no_value(fixture: &dyn Fixture) {
 }
 
 /// Whoever cannot reach the service is told by the end of the leadership.
-pub async fn a_change_behind_a_severed_link_ends_with_the_leadership(fixture: &dyn Fixture) {
+pub async fn set_value_in_a_partition_fails_with_the_leadership(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     process.sever();

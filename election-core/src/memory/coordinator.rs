@@ -20,11 +20,11 @@ use crate::backend::{
 };
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
+use crate::deadline::Loss;
 use crate::elector::{Coordinator, Elector};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::event::{CandidateStatus, LeaderEvents};
 use crate::leadership::{Leadership, LeadershipHandle};
-use crate::session::Loss;
 use crate::token::FencingToken;
 
 const BACKEND: &str = "memory";
@@ -333,13 +333,13 @@ impl Observe for MemoryCoordinator {
         let mut changes = link.service().look(|state| state.subscribe(election));
         loop {
             changes.mark_unchanged();
-            let question = feed.question();
+            let question = feed.begin_read();
             if let Ok(leader) = link.call(Operation::Observe, |state, _| state.leader(election)).await {
-                feed.answer(question, leader)?;
+                feed.publish_read(question, leader)?;
                 tokio::select! {
                     // Not an error: the election is not forgotten while it has observers.
                     _ = changes.changed() => continue,
-                    () = feed.asked() => continue,
+                    () = feed.read_requested() => continue,
                     () = link.broken() => {}
                 }
             }
@@ -347,7 +347,7 @@ impl Observe for MemoryCoordinator {
             loop {
                 tokio::select! {
                     () = link.restored() => break,
-                    () = feed.asked() => feed.disconnected(clock.now()),
+                    () = feed.read_requested() => feed.disconnected(clock.now()),
                 }
             }
         }

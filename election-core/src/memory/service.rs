@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 use super::state::State;
 use crate::candidate::ElectionName;
 use crate::clock::{BootClock, Clock, Instant};
-use crate::config::Timing;
 use crate::error::Result;
+use crate::timing::Timing;
 use crate::token::FencingToken;
 
 /// A coordination service in memory. Clones are the same service.

@@ -1,4 +1,4 @@
-//! The deadline of a session: `election-core/src/session.rs`, `config.rs` (`Timing::validity`), `leadership.rs`.
+//! The deadline of a session: `election-core/src/deadline.rs`, `timing.rs` (`Timing::validity`), `leadership.rs`.
 //!
 //! Three candidates and a service with one seat. The service keeps a holder for a TTL after the last renewal that it
 //! handled, by its own clock. The candidates' clocks are slower, equal and faster, by the drift bound. In real time

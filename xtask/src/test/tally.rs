@@ -224,7 +224,7 @@ test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fin
     fn two_leaders_are_not_taken_back() {
         let report = include_str!("../../../verification/history/src/checker/report.rs");
         assert!(report.contains(SAFETY_BROKEN), "the checker has another word for it");
-        let laws = include_str!("../../../election-core/src/conformance/support.rs");
+        let laws = include_str!("../../../election-core/src/conformance/helpers.rs");
         assert!(laws.contains(LEFT_BEHIND), "the laws have another word for it");
         let failed = format!(
             "test late ... FAILED

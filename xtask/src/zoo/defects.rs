@@ -40,9 +40,9 @@ pub(crate) const ZOO: &[Defect] = zoo! {
         "election-core" "lib"
         "leadership::tests::the_first_check_after_a_pause_past_the_deadline_fails_and_so_does_every_later_one";
     ByName "deadline-from-receipt": "the deadline counts from when the answer came, not from before it was asked for",
-        "election-core" "lib" "session::tests::a_proof_counts_from_before_it_was_asked_for_however_late_it_comes";
+        "election-core" "lib" "deadline::tests::the_deadline_counts_from_when_the_renewal_was_sent";
     ByName "monotonic-clock": "the clock stands still in suspend",
-        "election-core" "lib" "clock::tests::a_clock_that_stood_still_in_suspend_would_be_noticed";
+        "election-core" "lib" "clock::tests::the_boot_clock_counts_time_in_suspend";
     ByName "monotonic-clock": "the same, in a process that leads, and is suspended",
         "testkit" "hard_cases" "leader_suspended::etcd";
     ByName "wall-clock": "the clock can be set",
@@ -52,9 +52,9 @@ pub(crate) const ZOO: &[Defect] = zoo! {
     ByName "claim-outlives-resign": "the claim ends only when the service has confirmed the resignation",
         "election-core" "lib" "leadership::tests::a_resign_ends_the_claim_before_the_record_is_touched";
     ByName "late-watch-event-applied": "an observer is shown a leader older than the one it has seen",
-        "election-core" "lib" "backend::observe::tests::tokens_never_decrease_and_nothing_is_said_twice";
+        "election-core" "lib" "backend::observe::tests::tokens_never_decrease_and_no_event_repeats";
     ByName "fence-compares-for-equality": "the fence refuses every token but the first, instead of lower ones",
-        "election-core" "lib" "fencing::tests::the_fence_in_memory_keeps_the_laws";
+        "election-core" "lib" "fencing::tests::the_memory_fence_passes_the_scenario";
 
     ByName "etcd-keep-alive-trusted": "an answered keep-alive counts as proof",
         "testkit" "hard_cases" "deposed_server::a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing";
@@ -95,7 +95,7 @@ pub(crate) const ZOO: &[Defect] = zoo! {
         "testkit" "conformance" "zk::cancel::a_campaign_dropped_anywhere_leaves_nothing";
 
     ByName "raft-observation-left-behind": "the stream of an election goes on when its last observer has gone",
-        "testkit" "conformance" "raft::leftovers::an_observation_dropped_anywhere_leaves_nothing";
+        "testkit" "conformance" "raft::leaks::an_observation_dropped_anywhere_leaves_nothing";
     ByName "raft-term-as-token": "the token is a term, which outlives a grant",
         "election-raft" "lib" "state_machine::tests::no_sequence_of_commands_breaks_an_election";
     ByName "raft-renewal-without-quorum": "a Raft leader renews sessions without asking anybody",

@@ -49,7 +49,7 @@ fn deviation(fence: &mut dyn Fence) -> Option<usize> {
 }
 
 #[test]
-fn the_fence_in_memory_keeps_the_laws() {
+fn the_memory_fence_passes_the_scenario() {
     assert_eq!(deviation(&mut MemoryFence::default()), None);
 }
 

@@ -26,11 +26,11 @@ conformance_tests! { @themes (group)
     }
     takeover Shared {
         a_successor_leads_in_time_after_a_crash
-        a_severed_leader_is_over_before_its_successor_claims
+        a_partitioned_leader_stops_before_its_successor_starts
         a_handover_is_far_faster_than_a_takeover
     }
     loss Shared {
-        an_expired_session_ends_its_leaderships_for_good
+        an_expired_session_ends_its_leaderships_permanently
         a_deleted_record_deposes_its_leader
     }
     tokens Shared {
@@ -39,7 +39,7 @@ conformance_tests! { @themes (group)
     }
     outage Own {
         claims_end_and_tokens_increase_over_a_restart
-        everybody_gets_a_turn_after_a_restart
+        every_candidate_leads_after_a_restart
     }
 }
 

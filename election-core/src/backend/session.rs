@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::backoff::Backoff;
 use crate::clock::rounded;
+use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::logging::log_due;
-use crate::session::{Loss, SessionState};
 
 /// The requests by which a backend opens, renews and ends its sessions. [`Sessions`] decides when.
 pub trait SessionService: Send + Sync + 'static {
@@ -452,7 +452,7 @@ mod tests {
 
     use super::*;
     use crate::clock::{Clock, TokioClock};
-    use crate::config::Timing;
+    use crate::timing::Timing;
 
     const TTL: Duration = Duration::from_secs(12);
     const MARGIN: Duration = Duration::from_millis(250);

@@ -19,78 +19,78 @@ macro_rules! conformance_tests {
             campaign Shared {
                 a_sole_candidate_is_elected
                 a_leadership_outlives_many_ttls
-                a_second_waits_until_the_first_resigns
+                a_second_candidate_waits_until_the_first_resigns
                 candidates_lead_in_the_order_of_arrival
-                one_process_may_stand_many_times
+                one_process_may_run_many_campaigns
                 a_leadership_outlives_the_runtime_that_it_was_won_on
-                a_name_out_of_bounds_is_refused
+                an_invalid_name_is_rejected
             }
             cancel Shared {
                 a_campaign_dropped_anywhere_leaves_nothing
                 a_first_campaign_dropped_anywhere_leaves_nothing
                 a_waiting_campaign_dropped_anywhere_leaves_nothing
                 a_campaign_dropped_while_it_wins_leaves_nothing
-                a_waiter_that_leaves_the_queue_harms_nobody
-                a_campaign_dropped_behind_a_severed_link_goes_in_time
+                a_waiter_that_leaves_does_not_disturb_the_queue
+                a_campaign_dropped_in_a_partition_is_removed_within_the_ttl
             }
             lead Shared {
                 a_lead_dropped_anywhere_leaves_nothing
-                a_lead_that_was_lost_ends_at_once_and_leaves_nothing
+                lead_drops_the_work_on_loss_and_leaves_nothing
             }
-            leftovers Own {
+            leaks Own {
                 an_observation_dropped_anywhere_leaves_nothing
             }
             takeover Shared {
                 a_successor_leads_in_time_after_a_crash
-                a_severed_leader_is_over_before_its_successor_claims
-                a_short_outage_costs_nobody_the_seat
+                a_partitioned_leader_stops_before_its_successor_starts
+                a_leadership_survives_a_short_partition
                 a_handover_is_far_faster_than_a_takeover
-                a_crashed_waiter_is_passed_over
+                a_crashed_waiter_is_skipped
             }
             resign Shared {
-                a_resigned_leadership_is_over
+                resign_ends_the_leadership_and_removes_the_record
                 a_resign_dropped_anywhere_resigns
-                a_dropped_leadership_frees_the_seat
-                a_late_resign_harms_nobody
+                dropping_a_leadership_resigns
+                a_late_resign_does_not_affect_the_successor
                 a_stale_resign_spares_the_next_leadership_of_its_process
-                a_resign_behind_a_severed_link_ends_in_time
-                a_resign_goes_through_once_the_link_is_mended
+                resign_in_a_partition_fails_in_bounded_time
+                resign_completes_when_the_partition_heals
             }
             loss Shared {
-                an_expired_session_ends_its_leaderships_for_good
-                a_severed_leader_is_over_by_its_own_clock
+                an_expired_session_ends_its_leaderships_permanently
+                a_partitioned_leader_stops_at_its_deadline
                 a_deleted_record_deposes_its_leader
-                a_deposed_leader_that_is_cut_off_ends_with_its_deadline
+                a_deposed_leader_in_a_partition_stops_at_its_deadline
                 a_leader_whose_work_hangs_is_replaced
             }
             session Shared {
                 an_expired_session_fails_its_waiting_campaign
                 a_candidate_whose_session_has_gone_never_wins
-                a_severed_waiter_fails_by_its_own_clock
+                a_partitioned_waiter_fails_at_its_deadline
                 a_waiter_whose_record_is_deleted_fails
-                a_waiter_without_a_record_is_no_phantom
-                a_new_session_takes_the_place_of_an_expired_one
-                a_storm_of_expiries_leaves_nothing
+                a_waiter_without_a_record_never_wins
+                a_new_session_replaces_an_expired_one
+                repeated_expiries_leave_nothing
                 a_thousand_elections_share_one_session
             }
             tokens Shared {
                 tokens_increase_from_leadership_to_leadership
                 tokens_increase_over_a_loss
                 tokens_increase_over_the_removal_of_an_election
-                an_election_that_is_removed_begins_anew
+                a_removed_election_can_be_used_again
                 tokens_are_unique_under_contention
             }
             observe Shared {
-                the_present_state_comes_first
+                the_current_state_comes_first
                 an_observation_is_never_older_than_a_claim_before_it
                 a_vacancy_is_seen
                 a_takeover_is_seen
                 the_final_state_is_never_lost
                 a_hundred_observers_see_a_change
-                observers_that_begin_at_once_are_all_told
-                a_severed_observer_says_so_and_goes_on
+                concurrent_observers_all_get_the_current_state
+                a_partitioned_observer_reports_disconnected_and_recovers
                 an_observer_outlives_its_process_session
-                a_next_dropped_anywhere_loses_nothing
+                next_is_cancel_safe
                 an_observation_outlives_the_runtime_that_it_began_on
                 an_observation_ends_with_its_coordinator
             }
@@ -102,35 +102,35 @@ macro_rules! conformance_tests {
             values Shared {
                 values_round_trip
                 ids_round_trip
-                one_byte_more_is_refused
+                an_oversized_value_is_rejected
                 a_changed_value_is_seen_under_the_same_token
                 a_dropped_change_never_undoes_a_later_one
                 a_deposed_leader_changes_no_value
-                a_change_behind_a_severed_link_ends_with_the_leadership
+                set_value_in_a_partition_fails_with_the_leadership
             }
             candidates Shared {
                 candidates_are_listed_in_the_order_of_the_queue
                 a_list_is_never_older_than_a_claim_before_it
                 many_large_values_are_listed
                 a_list_dropped_anywhere_changes_nothing
-                a_list_that_cannot_be_read_is_an_error_in_time
+                listing_fails_in_bounded_time
             }
             close Shared {
                 close_ends_everything
-                close_behind_a_severed_link_ends_in_time
-                a_close_that_is_dropped_closes
-                a_campaign_that_nobody_polls_ends_with_its_coordinator
+                close_in_a_partition_fails_in_bounded_time
+                a_dropped_close_still_closes
+                an_unpolled_campaign_ends_with_its_coordinator
             }
-            reach Shared {
-                an_unreachable_service_is_a_retryable_error_in_time
-                lead_goes_on_when_the_link_is_mended
+            partition Shared {
+                a_campaign_in_a_partition_fails_retryably_in_bounded_time
+                lead_resumes_when_the_partition_heals
                 a_waiter_keeps_its_place_through_a_short_outage
             }
             outage Own {
                 observers_survive_a_restart
-                lead_goes_on_when_the_service_comes_back
+                lead_resumes_when_the_service_restarts
                 claims_end_and_tokens_increase_over_a_restart
-                everybody_gets_a_turn_after_a_restart
+                every_candidate_leads_after_a_restart
             }
         }
     };
@@ -179,14 +179,14 @@ mod tests {
     #[test]
     fn every_law_is_listed() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/conformance");
-        let list = fs::read_to_string(folder.join("laws.rs")).unwrap();
+        let list = fs::read_to_string(folder.join("suite.rs")).unwrap();
         let listed = |law: &str| list.lines().any(|line| line.trim() == law);
         let mut laws = 0;
         for file in fs::read_dir(folder).unwrap() {
             for line in fs::read_to_string(file.unwrap().path()).unwrap().lines() {
                 let law = line.strip_prefix("pub async fn ").and_then(|rest| rest.split_once('('));
                 if let Some((law, _)) = law {
-                    assert!(listed(law), "the law {law} is not listed in laws.rs");
+                    assert!(listed(law), "the law {law} is not listed in suite.rs");
                     laws += 1;
                 }
             }

@@ -8,9 +8,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
 use crate::clock::{Clock, Instant};
-use crate::config::Timing;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::runtime::runtime;
+use crate::timing::Timing;
 
 /// Deadlines below this are not deadlines but the reason of the end: one atomic word holds both, so that
 /// "extend" and "end" cannot cross each other.
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_counts_from_before_it_was_asked_for_however_late_it_comes() {
+    fn the_deadline_counts_from_when_the_renewal_was_sent() {
         let (clock, session) = session();
         clock.advance(SECOND * 9 / 10);
         assert_eq!(session.prove(START + SECOND / 10), Ok(START + SECOND * 11 / 10));

@@ -3,7 +3,7 @@
 use futures::StreamExt;
 
 use super::fixture::Fixture;
-use super::support::{MANY, PATIENCE, QUIET, Stage, cycle, drop_at_poll, elector, eventually, setup};
+use super::helpers::{MANY, PATIENCE, QUIET, Stage, cycle, drop_at_poll, elector, eventually, setup};
 
 /// An observation that is dropped, at every await point up to its first item and while it waits for the second,
 /// leaves no watch at the service.

@@ -1,12 +1,12 @@
 //! When one process cannot reach the service.
 
 use super::fixture::Fixture;
-use super::support::{Campaign, candidate, cycle, elector, lead, lead_again, records, setup, within};
+use super::helpers::{Campaign, candidate, cycle, elector, lead, lead_again, records, setup, within};
 use crate::ElectorExt;
 
 /// A campaign that cannot reach the service fails in a bounded time, with a retryable error, and leaves
 /// nothing behind.
-pub async fn an_unreachable_service_is_a_retryable_error_in_time(fixture: &dyn Fixture) {
+pub async fn a_campaign_in_a_partition_fails_retryably_in_bounded_time(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
     // Once with a session that is still proven, once without.
     cycle(&*process, &election).await;
@@ -24,7 +24,7 @@ pub async fn an_unreachable_service_is_a_retryable_error_in_time(fixture: &dyn F
 }
 
 /// `lead` goes on by itself once the service can be reached.
-pub async fn lead_goes_on_when_the_link_is_mended(fixture: &dyn Fixture) {
+pub async fn lead_resumes_when_the_partition_heals(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     process.sever();
     let elector = elector(&*process, &election);
