@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::RaftConfig;
 use crate::error::NodeError;
 use crate::network::{Group, Security};
-use crate::node::Resident;
+use crate::node::supervisor::Supervisor;
 use crate::session::RaftSessions;
 
 /// How many waiting candidates log at once who leads.
@@ -68,7 +68,7 @@ impl RaftCoordinator {
         let security = config.security()?;
         tracing::info!(members = config.members.len(), "{}", config.outlook());
         let member = match &config.node {
-            Some(own) => Some(Resident::start(config.clone(), own.clone(), security.clone()).await?),
+            Some(own) => Some(Supervisor::start(config.clone(), own.clone(), security.clone()).await?),
             None => None,
         };
         let (is_member, busy) = (member.is_some(), BusyWarning::start());
@@ -83,8 +83,8 @@ impl RaftCoordinator {
         Ok(coordinator)
     }
 
-    fn build(config: RaftConfig, member: Option<Resident>, security: &Security, busy: BusyWarning) -> Self {
-        let own = member.as_ref().map(Resident::local);
+    fn build(config: RaftConfig, member: Option<Supervisor>, security: &Security, busy: BusyWarning) -> Self {
+        let own = member.as_ref().map(Supervisor::local);
         // Long enough for a slow disk: a request that is given up is sent again, and makes it slower still. A
         // member that hangs is noticed earlier, by the renewals.
         let attempt = config.session.attempt_timeout.max(config.raft.election_max * 2);
@@ -97,7 +97,7 @@ impl RaftCoordinator {
         let sessions = RaftSessions::new(group.clone(), config.session, config.timeout);
         let sessions = Sessions::start(sessions, config.timeout);
         let (no_member, never) = watch::channel(None);
-        let member_failed = member.as_ref().map_or(never, Resident::failure);
+        let member_failed = member.as_ref().map_or(never, Supervisor::failure);
         let (stopping, stopped) = watch::channel(false);
         // The session goes first: closing it needs the group, and so may the own member.
         let closed = sessions.finished();

@@ -30,28 +30,24 @@ mod campaign;
 mod candidacies;
 mod config;
 mod coordinator;
-#[cfg(test)]
-mod corruption_tests;
 mod error;
-#[cfg(test)]
-mod format_tests;
 mod member;
 mod membership;
-mod metering;
+mod metrics;
 mod node;
 mod observe;
 mod raft_adapter;
 mod raft_messages;
 mod raft_network;
-mod runtime;
-#[cfg(test)]
-mod samples;
+mod raft_runtime;
 mod session;
 #[cfg(feature = "sim")]
 #[doc(hidden)]
 pub mod sim;
 mod status;
 mod store;
+#[cfg(test)]
+mod tests;
 mod timing;
 mod transport;
 mod types;
@@ -68,7 +64,7 @@ pub use config::{Join, NodeConfig, Profile, RaftConfig, RaftTiming};
 pub use coordinator::RaftCoordinator;
 pub use election_embedded::network::TlsFiles;
 pub use member::RaftMember;
-pub use metering::serve_metrics;
+pub use metrics::serve_metrics;
 pub use status::{ElectionStatus, GroupStatus, MemberStatus, Progress, Role};
 pub use transport::Transport;
 

@@ -1,4 +1,4 @@
-//! [`Machine`]: openraft's view of the replicated state.
+//! [`StateMachineAdapter`]: openraft's view of the replicated state.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use election_embedded::blocking;
 ///
 /// The state lives in memory. After a restart it is the last snapshot plus the log, so a snapshot is on disk before the log entries
 /// that it replaces are purged.
-pub(crate) struct Machine {
+pub(crate) struct StateMachineAdapter {
     replica: Replica,
     file: Arc<SnapshotFile>,
     /// The last entry applied, and the members by then.
@@ -26,7 +26,7 @@ pub(crate) struct Machine {
     membership: Membership,
 }
 
-impl Machine {
+impl StateMachineAdapter {
     pub(crate) fn new(replica: Replica, file: Arc<SnapshotFile>) -> Self {
         Self { replica, file, applied: None, membership: Membership::default() }
     }
@@ -45,7 +45,7 @@ fn members(membership: &Membership) -> Vec<Member> {
     membership.nodes().map(member).collect()
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     type SnapshotData = Bytes;
     type SnapshotBuilder = SnapshotBuilder;
 
@@ -143,7 +143,7 @@ mod tests {
             let members = members(&Membership::new(None, membership));
             members.iter().filter(|member| member.votes).map(|member| member.id).collect()
         };
-        let half = crate::samples::membership();
+        let half = crate::tests::samples::membership();
         assert_eq!(half.get_joint_config().len(), 2);
         assert_eq!(voters(half), [1, 2]);
         let whole = openraft::Membership::new_with_defaults(vec![[1, 2, 3].into()], [4]);

@@ -1,6 +1,7 @@
 //! openraft's network: how a member reaches the others.
 
-mod merged;
+mod append_coalescing;
+pub(crate) mod snapshot_receiver;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,7 +18,7 @@ use openraft::raft::{
 use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use tokio::runtime::Handle;
 
-use self::merged::merged;
+use self::append_coalescing::merged;
 use crate::network::{
     Boots, CallError, Hello, Link, LinkConfig, Recognise, Request, Response, Security, Sender, limits,
 };
@@ -343,7 +344,7 @@ pub(crate) mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::samples::vote;
+    use crate::tests::samples::vote;
     use election_embedded::testing::members::answering_at;
 
     /// How member 1 reaches the others: whoever answers is the right one.

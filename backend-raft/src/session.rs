@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 
 use crate::candidacies::Candidacies;
 use crate::error;
-use crate::metering;
+use crate::metrics;
 use crate::network::{Group, GroupError, Item, Request, Response, SessionKey};
 use crate::state_machine::{Command, Outcome, SessionId};
 
@@ -111,7 +111,7 @@ impl SessionService for RaftSessions {
             };
             let failure = match answered {
                 (sent, Ok(Response::Renewed(true))) => {
-                    metering::proof(Instant::now().saturating_duration_since(sent));
+                    metrics::proof(Instant::now().saturating_duration_since(sent));
                     return session.state.prove(sent).map(drop).map_err(|loss| loss.during(Operation::Renew));
                 }
                 (_, Ok(Response::Renewed(false))) => {
@@ -171,7 +171,7 @@ impl SessionService for RaftSessions {
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {
         if session.state.valid() != Err(Loss::Closed) {
-            metering::count(metering::LOST);
+            metrics::count(metrics::LOST);
         }
         let command = Command::CloseSession { session: session.id };
         let request = Request::Write { key: session.key, command };

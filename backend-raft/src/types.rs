@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 
-use crate::raft_adapter::Machine;
-use crate::runtime::BootRuntime;
+use crate::raft_adapter::StateMachineAdapter;
+use crate::raft_runtime::BootRuntime;
 use crate::state_machine::{Command, Outcome};
 
 openraft::declare_raft_types!(
@@ -30,4 +30,4 @@ pub(crate) type Membership = openraft::type_config::alias::StoredMembershipOf<Ty
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, bytes::Bytes>;
 pub(crate) type CommittedLeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachineAdapter>;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::clock::Instant;
+use election_embedded::{Engine, spawn};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::ReadPolicy;
@@ -13,13 +14,14 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::mpsc;
 
-use super::service::fatal;
 use crate::network::Failure;
 use crate::network::limits::TURNS;
 use crate::state_machine::{Command, Outcome};
 use crate::types::{NodeId, Raft, TypeConfig};
-use election_embedded::Engine;
-use election_embedded::spawn;
+
+pub(super) fn fatal(error: impl std::fmt::Display) -> Failure {
+    Failure::Stopped { why: error.to_string() }
+}
 
 type Proposal = (Arc<Command>, ProgressResponder<TypeConfig, ClientWriteResult<TypeConfig>>);
 

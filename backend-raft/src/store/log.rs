@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::directory::Directory;
 use super::wal::{self, Change, Contents, Wal};
-use crate::metering;
+use crate::metrics;
 use crate::state_machine::Incarnation;
 use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote};
 
@@ -299,7 +299,7 @@ impl Writer {
         let begun = Instant::now();
         self.memory().writes_since = Some(begun);
         let committed = self.wal.commit(changes);
-        metering::fsync(Instant::now().saturating_duration_since(begun), jobs);
+        metrics::fsync(Instant::now().saturating_duration_since(begun), jobs);
         if let Err(error) = committed {
             tracing::error!(%error, "cannot write the Raft log: this node stops");
             return Err(self.failure.get_or_init(|| (error.kind(), error.to_string())).clone());

@@ -17,17 +17,17 @@ use tempfile::TempDir;
 
 use super::testing::Disk;
 use super::{Change, LogStore, Store, StoreError};
-use crate::raft_adapter::Machine;
+use crate::raft_adapter::StateMachineAdapter;
 use crate::state_machine::{Command, Replica, State};
 use crate::types::{CommittedLeaderId, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachineAdapter), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), "test", 1).unwrap();
-        Ok((dir, store.log, Machine::new(Replica::default(), store.snapshot)))
+        Ok((dir, store.log, StateMachineAdapter::new(Replica::default(), store.snapshot)))
     }
 }
 
@@ -118,7 +118,7 @@ async fn vote_log_snapshot_and_peers_survive_a_restart() {
         store.log.truncate_after(Some(log_id(18))).await.unwrap();
         store.log.purge(log_id(5)).await.unwrap();
         assert!(store.log.recognise(2, 77).await.unwrap());
-        let mut machine = Machine::new(Replica::default(), store.snapshot.clone());
+        let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone());
         let meta = crate::types::SnapshotMeta { last_log_id: Some(log_id(5)), ..Default::default() };
         let state = State::default().encode().unwrap();
         machine.install_snapshot(&meta, state.into()).await.unwrap();
@@ -303,7 +303,7 @@ async fn appends_that_meet_share_an_fsync() {
 async fn an_unreadable_snapshot_from_a_peer_replaces_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), "test", 1).unwrap();
-    let mut machine = Machine::new(Replica::default(), store.snapshot.clone());
+    let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone());
     let meta = crate::types::SnapshotMeta { last_log_id: Some(log_id(5)), ..Default::default() };
     assert!(machine.install_snapshot(&meta, Bytes::from_static(&[255; 40])).await.is_err());
     assert!(store.snapshot.load().unwrap().is_none());

@@ -94,7 +94,7 @@ impl Format {
     pub fn compare(&self, folder: &str, what: &str, version: u32, constant: &str) {
         let file = Path::new(folder).join(format!("tests/fixtures/formats/{what}-{version}.txt"));
         let again = format!(
-            "write {} with\n  WRITE_FORMATS=1 cargo test --lib format_tests\nin that crate, and commit it",
+            "write {} with\n  WRITE_FORMATS=1 cargo test --lib format\nin that crate, and commit it",
             file.display()
         );
         if std::env::var_os("WRITE_FORMATS").is_some() && !file.exists() {

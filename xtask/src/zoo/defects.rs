@@ -119,7 +119,7 @@ pub(crate) const ZOO: &[Defect] = zoo! {
     ByName "raft-any-disk-will-do": "a member that lost its disk goes on under its old id",
         "election-raft" "raft" "ids::a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice";
     ByName "raft-change-left-half-done": "a leader does not finish the change of members that the one before it began",
-        "election-raft" "lib" "node::changing::a_change_that_was_left_half_done_is_finished";
+        "election-raft" "lib" "node::tests::membership::a_change_that_was_left_half_done_is_finished";
     ByName "raft-removed-member-not-told": "a member that was removed is still listened to, and not told",
         "election-raft" "raft" "members::a_member_is_added_replaced_and_removed_and_no_leadership_is_lost";
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use election_core::clock::Instant;
+use election_embedded::client_service::ClientService;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
@@ -12,93 +13,48 @@ use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::acquaintance;
-use super::arriving::Arriving;
-use super::changes::Changes;
-use super::engine::RaftEngine;
+use super::context::{NodeContext, Reply, recognise};
+use super::engine::fatal;
+use super::membership::Changes;
 use super::status;
-use crate::config::RaftTiming;
 use crate::network::{
-    Answer, Boot, Caller, Failure, Handler, Hello, Identity, Local, Origin, Refused, Request, Response,
-    Sender,
+    Answer, Boot, Boots, Caller, Failure, Handler, Hello, Identity, Local, Origin, Recognise, Refused,
+    Request, Response, Sender,
 };
 use crate::raft_messages::{self, RaftRequest, RaftResponse, SnapshotPart, Transfer};
-use crate::raft_network::Peers;
+use crate::raft_network::snapshot_receiver::SnapshotReceiver;
 use crate::state_machine::{Incarnation, MemberState, Replica};
-use crate::store::{Identity as Own, LogStore};
-use crate::types::{NodeId, Raft, Snapshot};
-use election_embedded::client_service::ClientService;
-use election_embedded::read_index::ReadIndex;
-
-pub(super) type Reply = Result<Response, Failure>;
-
-/// What a service is made of.
-pub(crate) struct Parts {
-    pub(crate) identity: Own,
-    /// This process, as it introduces itself to the others.
-    pub(crate) boot: Boot,
-    /// Whether it was started to join a group.
-    pub(crate) joins: bool,
-    /// Whether nothing was ever voted or logged in its data directory when it was started.
-    pub(crate) pristine: bool,
-    pub(crate) raft: Raft,
-    pub(crate) engine: Arc<RaftEngine>,
-    pub(crate) peers: Peers,
-    pub(crate) replica: Replica,
-    pub(crate) log: LogStore,
-    pub(crate) reads: ReadIndex,
-    /// Changes of the members, while it is the Raft leader.
-    pub(crate) changes: Changes,
-    pub(crate) timing: RaftTiming,
-    /// No vote is given before this moment: see [`Service::may_vote`].
-    pub(crate) votes_from: Instant,
-    /// When another member, as Raft leader, has spoken to this node last.
-    pub(crate) heard_leader: Mutex<Option<Instant>>,
-    /// How long a write or a quorum round may take.
-    pub(crate) patience: Duration,
-    /// As whom this process asks its own member. The same as it asks the others: its session is one.
-    pub(crate) own: Caller,
-}
-
-impl Parts {
-    /// Whether another member has spoken to this node as Raft leader so lately.
-    pub(super) fn heard_leader_within(&self, period: Duration) -> bool {
-        let heard = *self.heard_leader.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.is_some_and(|heard| Instant::now().saturating_duration_since(heard) < period)
-    }
-}
+use crate::store::LogStore;
+use crate::types::{NodeId, Snapshot};
 
 /// The service of one node.
-pub(crate) struct Service {
-    parts: Arc<Parts>,
+pub(crate) struct RaftService {
+    ctx: Arc<NodeContext>,
     clients: ClientService,
-    arriving: Mutex<Arriving>,
+    changes: Arc<Changes>,
+    arriving: Mutex<SnapshotReceiver>,
     /// The member's own.
     runtime: Handle,
 }
 
-pub(super) fn fatal(error: impl std::fmt::Display) -> Failure {
-    Failure::Stopped { why: error.to_string() }
-}
-
-impl Service {
+impl RaftService {
     /// Lets Raft end by itself.
     #[cfg(test)]
     pub(super) async fn end_raft(&self) {
-        self.parts.raft.shutdown().await.unwrap();
+        self.ctx.raft.shutdown().await.unwrap();
     }
 
     /// How many commits the data directory has.
     pub(super) fn commits(&self) -> u64 {
-        self.parts.log.commits()
+        self.ctx.log.commits()
     }
 
     /// A service made of these parts, on the runtime that it is made on.
-    pub(crate) fn new(parts: Arc<Parts>) -> Self {
+    pub(crate) fn new(ctx: Arc<NodeContext>, changes: Arc<Changes>) -> Self {
         let runtime = Handle::current();
-        let (engine, replica, reads) = (parts.engine.clone(), parts.replica.clone(), parts.reads.clone());
-        let clients = ClientService::new(engine, replica, reads, parts.patience);
-        Self { clients, parts, arriving: Mutex::default(), runtime }
+        let (engine, replica, reads) = (ctx.engine.clone(), ctx.replica.clone(), ctx.reads.clone());
+        let clients = ClientService::new(engine, replica, reads, ctx.patience);
+        Self { clients, changes, ctx, arriving: Mutex::default(), runtime }
     }
 
     /// A node that has just restarted has forgotten when it last heard from the leader. By voting at once it
@@ -108,14 +64,14 @@ impl Service {
         if election_core::zoo::planted("raft-votes-right-after-a-restart") {
             return Ok(());
         }
-        if Instant::now() < self.parts.votes_from { Err(Failure::Embargo) } else { Ok(()) }
+        if Instant::now() < self.ctx.votes_from { Err(Failure::Embargo) } else { Ok(()) }
     }
 
     /// Why a process that was admitted as a member is one no longer.
     fn is_out(&self, id: NodeId, boot: &Boot) -> Option<Refused> {
-        let replaced = self.parts.peers.boots().is(id, boot.nonce) == Some(false);
+        let replaced = self.ctx.peers.boots().is(id, boot.nonce) == Some(false);
         self.was_removed(id, boot.incarnation).or_else(|| {
-            let address = || acquaintance::address(&self.parts, id).unwrap_or_default();
+            let address = || address(&self.ctx, id).unwrap_or_default();
             replaced.then(|| Refused::Copy { id, address: address() })
         })
     }
@@ -127,7 +83,7 @@ impl Service {
         if election_core::zoo::planted("raft-removed-member-not-told") {
             return None;
         }
-        let replica = &self.parts.replica;
+        let replica = &self.ctx.replica;
         let out = replica.member_state(id) == Some(MemberState::Removed);
         out.then(|| match replica.incarnation(id) == Some(incarnation) {
             true => Refused::Removed { id, free: replica.used_ids().0 },
@@ -143,12 +99,12 @@ impl Service {
             tracing::error!(why, "a message between members is refused");
             return Err(Failure::Forbidden { why });
         }
-        let raft = &self.parts.raft;
+        let raft = &self.ctx.raft;
         match request {
             RaftRequest::Append(rpc) => {
                 let response = raft.append_entries(rpc).await.map_err(fatal)?;
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    let mut heard = self.parts.heard_leader.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut heard = self.ctx.heard_leader.lock().unwrap_or_else(PoisonError::into_inner);
                     *heard = Some(Instant::now());
                 }
                 Ok(RaftResponse::Append(response, self.commits()))
@@ -163,7 +119,7 @@ impl Service {
                 let begun = Instant::now();
                 let vote = raft.vote(rpc).await.map_err(fatal)?;
                 let (took, waited) =
-                    (Instant::now().saturating_duration_since(begun), self.parts.timing.election_min);
+                    (Instant::now().saturating_duration_since(begun), self.ctx.timing.election_min);
                 if took > waited {
                     tracing::warn!(
                         "to put a vote on disk took {took:?}, and the candidate waits for {waited:?}: if this goes on, nobody \
@@ -191,17 +147,17 @@ impl Service {
         let taken = self.arriving.lock().unwrap_or_else(PoisonError::into_inner).take(sender, &part)?;
         let Some(whole) = taken else { return Ok(RaftResponse::Done) };
         let snapshot = Snapshot { meta: part.meta, snapshot: whole };
-        let installed = self.parts.raft.install_full_snapshot(part.vote, snapshot).await;
+        let installed = self.ctx.raft.install_full_snapshot(part.vote, snapshot).await;
         installed.map(|response| RaftResponse::Snapshot(response.vote)).map_err(fatal)
     }
 
     /// A request of a client: what it asks about this node or its group, and not about sessions and elections.
     async fn client(&self, caller: &Caller, request: Request) -> Answer {
         let answer = match request {
-            Request::Status => Ok(Response::Status(self.clients.look(|| status::of(&self.parts)).await)),
-            Request::Confirm => status::confirm(&self.parts).await,
+            Request::Status => Ok(Response::Status(self.clients.look(|| status::of(&self.ctx)).await)),
+            Request::Confirm => status::confirm(&self.ctx).await,
             Request::Change(change) => match self.clients.is_admin(caller) {
-                Ok(()) => Changes::make(&self.parts, change).await,
+                Ok(()) => self.changes.make(&self.ctx, change).await,
                 Err(failure) => Err(failure),
             },
             request => return self.clients.serve(caller, request).await,
@@ -216,9 +172,9 @@ impl Service {
     }
 }
 
-impl Handler for Service {
+impl Handler for RaftService {
     async fn greet(&self, hello: &Hello, origin: &Result<Origin, String>) -> Result<Origin, Refused> {
-        let own = &self.parts.identity;
+        let own = &self.ctx.identity;
         if hello.cluster != own.cluster {
             return Err(Refused::Cluster { theirs: own.cluster.clone(), ours: hello.cluster.clone() });
         }
@@ -241,11 +197,11 @@ impl Handler for Service {
         if let Some(refused) = self.was_removed(id, boot.incarnation) {
             return Err(refused);
         }
-        acquaintance::admit(&self.parts, id, &boot).await.map(|()| origin)
+        admit(&self.ctx, id, &boot).await.map(|()| origin)
     }
 
     fn boot(&self) -> Boot {
-        self.parts.boot
+        self.ctx.boot
     }
 
     async fn handle(&self, caller: Arc<Caller>, request: Request) -> Answer {
@@ -257,10 +213,10 @@ impl Handler for Service {
         match (caller.sender, request) {
             // What else a member wants of the group, it asks as a client. This does not wait behind what clients ask.
             (Sender::Member { .. }, Request::Status) => {
-                Answer::Once(Ok(Response::Status(status::of(&self.parts))))
+                Answer::Once(Ok(Response::Status(status::of(&self.ctx))))
             }
             (Sender::Member { .. }, Request::Confirm) => {
-                Answer::Once(status::confirm_leader(&self.parts).await)
+                Answer::Once(status::confirm_leader(&self.ctx).await)
             }
             (Sender::Member { id, .. }, Request::Peer(message)) => {
                 Answer::Once(self.peer(id, &message).await)
@@ -273,13 +229,13 @@ impl Handler for Service {
     }
 }
 
-impl Local for Service {
+impl Local for RaftService {
     fn serves(&self) -> bool {
-        self.parts.replica.serving().is_some()
+        self.ctx.replica.serving().is_some()
     }
 
     fn leaders(&self) -> BoxStream<'static, NodeId> {
-        let metrics = self.parts.raft.server_metrics();
+        let metrics = self.ctx.raft.server_metrics();
         let known = metrics.borrow_watched().current_leader;
         let news = stream::unfold((metrics, known), |(mut metrics, known)| async move {
             loop {
@@ -295,9 +251,64 @@ impl Local for Service {
 
     fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer> {
         let runtime = self.runtime.clone();
-        let served = runtime.spawn(async move { self.client(&self.parts.own, request).await });
+        let served = runtime.spawn(async move { self.client(&self.ctx.own, request).await });
         AbortOnDropHandle::new(served)
             .map(|answer| answer.unwrap_or_else(|error| Answer::Once(Err(fatal(error)))))
             .boxed()
     }
+}
+
+/// How long a member may take to answer at its address. The process that waits for that gives up after two seconds.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+async fn has_its_directory(
+    replica: &Replica,
+    log: &LogStore,
+    id: NodeId,
+    incarnation: Incarnation,
+) -> Result<(), Refused> {
+    match recognise(replica, log, id, incarnation).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Refused::Incarnation { id }),
+        // Not known is not recognised: a vote of another process would count.
+        Err(error) => Err(Refused::Unable { why: error.to_string() }),
+    }
+}
+
+/// Tells it of those whom this node calls. What answers at a member's address is the member.
+pub(super) fn recogniser(replica: Replica, log: LogStore, boots: Arc<Boots>) -> Recognise {
+    Arc::new(move |id, boot| {
+        let (replica, log, boots) = (replica.clone(), log.clone(), boots.clone());
+        async move {
+            has_its_directory(&replica, &log, id, boot.incarnation).await?;
+            boots.answers(id, &boot)
+        }
+        .boxed()
+    })
+}
+
+/// Tells it of a process that calls this node. One that is not known yet is called back: a second one, on a copy of the
+/// member's data directory, cannot answer at the same address.
+pub(super) async fn admit(ctx: &NodeContext, id: NodeId, boot: &Boot) -> Result<(), Refused> {
+    has_its_directory(&ctx.replica, &ctx.log, id, boot.incarnation).await?;
+    let boots = ctx.peers.boots();
+    if boots.is(id, boot.nonce) == Some(true) {
+        return Ok(());
+    }
+    // The others may have let it in meanwhile, and it may lead by now: to turn it away would be to stay behind for good.
+    let Some(address) = address(ctx, id) else { return Ok(()) };
+    match ctx.peers.introduction(id, &address).call(Request::Status, PATIENCE).await {
+        Ok(Response::Status(status)) if status.nonce == boot.nonce => boots.answers(id, boot),
+        Ok(Response::Status(_)) => Err(Refused::Copy { id, address }),
+        Ok(other) => Err(Refused::Unreachable { id, address, why: format!("unexpected answer {other:?}") }),
+        Err(error) => Err(Refused::Unreachable { id, address, why: error.to_string() }),
+    }
+}
+
+/// Where this node reaches a member, if it has heard of it.
+pub(super) fn address(ctx: &NodeContext, id: NodeId) -> Option<String> {
+    let listed = ctx.peers.list().get(&id).cloned();
+    let metrics = ctx.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    listed.or_else(|| Some(metrics.membership_config.membership().get_node(&id)?.addr.clone()))
 }

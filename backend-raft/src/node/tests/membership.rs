@@ -10,13 +10,13 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers, EntryPayload, Membership};
 use testkit::ports::Port;
 
-use super::Node;
-use super::tests::{PATIENCE, alone, ask};
+use super::{PATIENCE, alone, ask};
 use crate::config::{Join, NodeConfig, RaftConfig};
 use crate::network::{
     Answer, Change, Failure, Handler, Hello, Item, Local, Origin, Refused, Request, Response, Security,
     Sender, SessionKey, testing,
 };
+use crate::node::Node;
 use crate::state_machine::{Command, SessionEvent};
 use crate::store::testing::Disk;
 

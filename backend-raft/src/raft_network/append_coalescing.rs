@@ -57,7 +57,7 @@ mod tests {
     use super::*;
     use crate::network::{Request, Response};
     use crate::raft_messages::{RaftRequest, RaftResponse, decode, encode};
-    use crate::samples::{log_id, vote};
+    use crate::tests::samples::{log_id, vote};
     use crate::types::Entry;
 
     const PATIENCE: Duration = Duration::from_millis(50);

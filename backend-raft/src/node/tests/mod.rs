@@ -1,5 +1,8 @@
 //! Members on disks that fail.
 
+mod authorization;
+mod membership;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

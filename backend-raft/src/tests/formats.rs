@@ -5,8 +5,8 @@ use election_embedded::testing::formats::Format;
 use election_embedded::testing::{commands, frames};
 use serde::Serialize;
 
-use crate::samples;
 use crate::store::{self, record};
+use crate::tests::samples;
 
 #[test]
 fn what_members_send_is_what_the_version_of_the_protocol_says() {

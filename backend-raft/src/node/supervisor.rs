@@ -1,4 +1,4 @@
-//! [`Resident`]: the member inside a process that has other things to do. When it cannot go on it is started again.
+//! [`Supervisor`]: the member inside a process that has other things to do. When it cannot go on it is started again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::boot::Node;
-use super::service::Service;
+use super::Node;
+use super::raft_service::RaftService;
 use crate::config::{NodeConfig, RaftConfig};
 use crate::error::NodeError;
 use crate::network::{Answer, Failure, Local, Request, Security};
@@ -22,10 +22,10 @@ use crate::types::NodeId;
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// A member that comes back: after a disk that was full, say, it is one again without its process being started anew.
-pub(crate) struct Resident {
+pub(crate) struct Supervisor {
     id: NodeId,
     /// What answers; nothing while it is down.
-    service: watch::Receiver<Option<Arc<Service>>>,
+    service: watch::Receiver<Option<Arc<RaftService>>>,
     /// Why it is not started any more.
     failure: watch::Receiver<Option<NodeError>>,
     /// The member ends with it.
@@ -33,7 +33,7 @@ pub(crate) struct Resident {
     keeper: JoinHandle<()>,
 }
 
-impl Resident {
+impl Supervisor {
     /// As [`Node::start`], but what may pass by itself is waited for in the background, if need be.
     pub(crate) async fn start(
         config: RaftConfig,
@@ -89,7 +89,7 @@ impl Resident {
 async fn keep(
     mut starting: BoxFuture<'static, Result<Node, NodeError>>,
     mut start: impl FnMut(Option<u64>) -> BoxFuture<'static, Result<Node, NodeError>>,
-    service: watch::Sender<Option<Arc<Service>>>,
+    service: watch::Sender<Option<Arc<RaftService>>>,
     failed: watch::Sender<Option<NodeError>>,
     stop: CancellationToken,
 ) {
@@ -134,7 +134,7 @@ async fn keep(
 }
 
 /// The member as its own process asks it, whichever it is at the time.
-struct Home(watch::Receiver<Option<Arc<Service>>>);
+struct Home(watch::Receiver<Option<Arc<RaftService>>>);
 
 impl Local for Home {
     fn serves(&self) -> bool {
@@ -142,7 +142,7 @@ impl Local for Home {
     }
 
     fn leaders(&self) -> BoxStream<'static, NodeId> {
-        let heard_by = |members: &mut watch::Receiver<Option<Arc<Service>>>| {
+        let heard_by = |members: &mut watch::Receiver<Option<Arc<RaftService>>>| {
             let member = members.borrow_and_update();
             member.as_ref().map_or_else(|| stream::pending().boxed(), |member| member.leaders())
         };
@@ -195,16 +195,16 @@ mod tests {
     }
 
     /// Waits until there is a member, or none.
-    async fn serves(resident: &Resident, wanted: bool) {
-        let mut service = resident.service.clone();
+    async fn serves(supervisor: &Supervisor, wanted: bool) {
+        let mut service = supervisor.service.clone();
         again(service.wait_for(|service| service.is_some() == wanted)).await.unwrap();
     }
 
-    async fn end(resident: &Resident) {
-        let service = resident.service.borrow().clone().unwrap();
+    async fn end(supervisor: &Supervisor) {
+        let service = supervisor.service.borrow().clone().unwrap();
         service.end_raft().await;
         drop(service);
-        serves(resident, false).await;
+        serves(supervisor, false).await;
     }
 
     fn config<const MEMBERS: usize>(ports: [&Port; MEMBERS], cluster: &str) -> RaftConfig {
@@ -226,31 +226,31 @@ mod tests {
         let (dir, port) = (tempfile::tempdir().unwrap(), Port::lease().unwrap());
         let [data, away, older] = ["data", "away", "older"].map(|name| dir.path().join(name));
         let own = NodeConfig::new(1, &data);
-        let resident = Resident::start(config([&port], "test"), own, Security::Plaintext).await.unwrap();
-        let (_, member) = resident.local();
+        let supervisor = Supervisor::start(config([&port], "test"), own, Security::Plaintext).await.unwrap();
+        let (_, member) = supervisor.local();
         let votes = async || {
             while !member.serves() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         again(votes()).await;
-        end(&resident).await;
+        end(&supervisor).await;
         // Its volume is gone for a while. That makes this process no new member.
         std::fs::rename(&data, &away).unwrap();
         copy(&away, &older);
         tokio::time::sleep(AGAIN_AFTER * 3 / 2).await;
-        assert!(!data.exists() && resident.service.borrow().is_none());
+        assert!(!data.exists() && supervisor.service.borrow().is_none());
         std::fs::rename(&away, &data).unwrap();
-        serves(&resident, true).await;
+        serves(&supervisor, true).await;
         // The copy does not know of that vote.
         again(votes()).await;
-        end(&resident).await;
+        end(&supervisor).await;
         std::fs::rename(&data, &away).unwrap();
         std::fs::rename(&older, &data).unwrap();
-        let mut failure = resident.failure();
+        let mut failure = supervisor.failure();
         let error = again(failure.wait_for(Option::is_some)).await.unwrap().clone().unwrap();
         assert!(error.to_string().contains("an older copy"), "{error}");
-        resident.shutdown().await;
+        supervisor.shutdown().await;
     }
 
     /// While a group forms, and while it is upgraded, the others may have it wrong.
@@ -262,17 +262,17 @@ mod tests {
             (config([&ports[0], &ports[1]], cluster), own, Security::Plaintext)
         };
         let (group, own, security) = start("test", 1, Join::Form, "1");
-        let resident = Resident::start(group, own, security).await.unwrap();
+        let supervisor = Supervisor::start(group, own, security).await.unwrap();
         let (group, own, security) = start("tset", 2, Join::Wait, "wrong");
         let wrong = Node::start(group, own, security).await.unwrap();
-        serves(&resident, false).await;
+        serves(&supervisor, false).await;
         wrong.shutdown().await;
         let (group, own, security) = start("test", 2, Join::Form, "2");
         let right = Node::start(group, own, security).await.unwrap();
-        serves(&resident, true).await;
+        serves(&supervisor, true).await;
         again(right.ready()).await;
-        assert!(resident.failure().borrow().is_none());
-        resident.shutdown().await;
+        assert!(supervisor.failure().borrow().is_none());
+        supervisor.shutdown().await;
         right.shutdown().await;
     }
 
@@ -292,8 +292,8 @@ mod tests {
             }
             .boxed()
         };
-        let resident = Resident::started_by(1, PATIENCE, start).await.unwrap();
-        let (_, member) = resident.local();
+        let supervisor = Supervisor::started_by(1, PATIENCE, start).await.unwrap();
+        let (_, member) = supervisor.local();
         let mut leaders = member.leaders();
         let key = SessionKey::of(1);
         let opened = ask(&member, Request::Open { key, ttl_ms: 60_000 }).await.unwrap();
@@ -319,8 +319,8 @@ mod tests {
         };
         let places = tokio::time::timeout(PATIENCE, queue).await.unwrap();
         assert_eq!(places[0].candidacy, CandidacyId { session, number: 0 });
-        assert!(resident.failure().borrow().is_none());
-        resident.shutdown().await;
+        assert!(supervisor.failure().borrow().is_none());
+        supervisor.shutdown().await;
         assert!(!member.serves());
     }
 }

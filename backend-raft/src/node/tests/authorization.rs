@@ -8,11 +8,11 @@ use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{BasicNode, ChangeMembers};
 
-use super::Node;
-use super::tests::{PATIENCE, alone, ask, campaign, open, write, written};
+use super::{PATIENCE, alone, ask, campaign, open, write, written};
 use crate::network::{
     Answer, Caller, Change, Failure, Handler, Identity, Local, Origin, Request, Response, Sender, SessionKey,
 };
+use crate::node::Node;
 use crate::raft_messages::{self, RaftRequest, SnapshotPart, Transfer};
 use crate::state_machine::{CandidacyId, Command, Outcome, Refusal};
 use crate::store::testing::Disk;

@@ -1,4 +1,4 @@
-//! [`Arriving`]: the snapshot that a Raft leader is sending, part by part.
+//! [`SnapshotReceiver`]: the snapshot that a Raft leader is sending, part by part.
 
 use bytes::{Bytes, BytesMut};
 
@@ -12,15 +12,15 @@ const MAX_SNAPSHOT: usize = 1024 * 1024 * 1024;
 /// The parts so far. There is one Raft leader, so there is one snapshot: whoever begins to send one takes the place of
 /// another sender, who has been deposed, or died in the middle of it.
 #[derive(Default)]
-pub(super) struct Arriving {
+pub(crate) struct SnapshotReceiver {
     /// Whose it is, and of which snapshot: one that was given up may still have a part on its way.
     of: Option<(NodeId, Vote, SnapshotMeta)>,
     parts: BytesMut,
 }
 
-impl Arriving {
+impl SnapshotReceiver {
     /// Takes in a part; the whole, if it was the last.
-    pub(super) fn take(&mut self, from: NodeId, part: &SnapshotPart) -> Result<Option<Bytes>, Failure> {
+    pub(crate) fn take(&mut self, from: NodeId, part: &SnapshotPart) -> Result<Option<Bytes>, Failure> {
         let of = Some((from, part.vote, part.meta.clone()));
         if part.offset == 0 {
             *self = Self { of: of.clone(), parts: BytesMut::new() };
@@ -47,7 +47,7 @@ impl Arriving {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::samples::log_id;
+    use crate::tests::samples::log_id;
 
     fn part(offset: u64, bytes: &'static [u8], last: bool) -> SnapshotPart {
         SnapshotPart {
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn parts_make_a_whole_and_nothing_is_kept_of_it() {
-        let mut arriving = Arriving::default();
+        let mut arriving = SnapshotReceiver::default();
         assert_eq!(arriving.take(2, &part(0, b"ab", false)).unwrap(), None);
         assert_eq!(arriving.take(2, &part(2, b"c", true)).unwrap().unwrap().as_ref(), b"abc");
         assert!(arriving.parts.is_empty() && arriving.parts.capacity() == 0);
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_takes_the_place_of_one_that_a_former_leader_had_begun() {
-        let mut arriving = Arriving::default();
+        let mut arriving = SnapshotReceiver::default();
         arriving.take(2, &part(0, b"of a leader that dies", false)).unwrap();
         arriving.take(3, &part(0, b"ab", false)).unwrap();
         assert_eq!(arriving.parts.len(), 2);
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_late_part_of_a_snapshot_that_was_given_up_is_not_joined_to_the_next() {
-        let mut arriving = Arriving::default();
+        let mut arriving = SnapshotReceiver::default();
         let newer = |offset, bytes, last| SnapshotPart {
             meta: SnapshotMeta { last_log_id: Some(log_id(9)), ..SnapshotMeta::default() },
             ..part(offset, bytes, last)
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_part_out_of_order_is_refused_and_what_came_before_is_forgotten() {
-        let mut arriving = Arriving::default();
+        let mut arriving = SnapshotReceiver::default();
         arriving.take(2, &part(0, b"ab", false)).unwrap();
         for offset in [1, 3, 2] {
             assert!(matches!(arriving.take(2, &part(offset, b"c", true)), Err(Failure::Forbidden { .. })));

@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::config::RaftConfig;
-use crate::samples;
 use crate::store::record;
+use crate::tests::samples;
 
 fn records<T: Serialize + DeserializeOwned>(name: &'static str, samples: Vec<T>) -> Kind {
     let samples = samples.iter().map(|sample| record::encode(sample).unwrap()).collect();
@@ -33,7 +33,7 @@ fn damaged_bytes_are_errors_or_other_values() {
 
 #[test]
 fn damaged_bytes_take_no_more_memory_than_they_are() {
-    corruption::damage_with_little_memory("corruption_tests::damaged_bytes_are_errors_or_other_values");
+    corruption::damage_with_little_memory("tests::corruption::damaged_bytes_are_errors_or_other_values");
 }
 
 proptest! {

@@ -4,18 +4,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use openraft::ReadPolicy;
-use openraft::ServerState;
+use election_core::clock::Instant;
 use openraft::async_runtime::WatchReceiver;
 use openraft::impls::ProgressResponder;
+use openraft::{ReadPolicy, ServerState};
 use openraft_rt::{Instant as _, OptionalSend, OptionalSync, Watch};
 use tokio_util::sync::CancellationToken;
 
-use election_core::clock::Instant;
-
-use super::attendance;
 use crate::config::RaftTiming;
-use crate::metering;
+use crate::metrics;
 use crate::state_machine::{Command, Replica, SessionId, Term};
 use crate::types::{CommittedLeaderId, NodeId, Raft};
 
@@ -42,7 +39,7 @@ pub(crate) async fn run(raft: Raft, replica: Replica, timing: OfficeTiming, stop
             leader = elected(&raft, timing.tick) => {
                 if settle(&raft, &replica, timing.epoch).await && leadership(&raft) == Some(leader) {
                     tracing::info!(node = raft.node_id(), %leader, "this node is the Raft leader");
-                    metering::count(metering::OFFICES);
+                    metrics::count(metrics::OFFICES);
                     let term = replica.start_leading();
                     #[cfg(feature = "sim")]
                     crate::sim::took_office(&leader);
@@ -50,7 +47,7 @@ pub(crate) async fn run(raft: Raft, replica: Replica, timing: OfficeTiming, stop
                         () = stop.cancelled() => {}
                         () = deposed(&raft, leader, timing) => {}
                         () = expire(&raft, &replica, leader, term) => {}
-                        () = attendance::watch(&raft, timing.lease, &mut silent) => {}
+                        () = watch_followers(&raft, timing.lease, &mut silent) => {}
                     }
                     replica.stop_leading();
                     tracing::info!(node = raft.node_id(), %leader, "this node serves as Raft leader no longer");
@@ -214,4 +211,46 @@ fn heir(raft: &Raft, own: NodeId) -> Option<NodeId> {
     // Of those with the same log the one that was heard from last: in a quiet group the dead have all of it, too.
     let heard = |id: &NodeId| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| **at);
     others.max_by_key(|(id, matched)| (**matched, heard(id))).map(|(id, _)| *id)
+}
+
+/// A member that was not heard from for so long counts as down. A heartbeat that is late on a busy machine does not make
+/// it a dead one.
+const HEARD_WITHIN: Duration = Duration::from_secs(2);
+
+/// How often it is looked whether a member answers.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// How long a member may be silent, or not heard from yet, before it counts as down.
+pub(super) fn liveness_timeout(election_max: Duration) -> Duration {
+    HEARD_WITHIN.max(election_max * 2)
+}
+
+/// Whether this node, as Raft leader, has heard from a member lately.
+pub(super) fn is_up(raft: &Raft, id: NodeId, election_max: Duration) -> bool {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&id)?.as_ref());
+    id == metrics.id || heard.is_some_and(|heard| heard.elapsed() < liveness_timeout(election_max))
+}
+
+/// Says which members do not answer, and when they do again. Of a Raft leader that has just been elected nobody has had
+/// time to. `silent` are those of whom it was said last, maybe in an earlier term of office.
+pub(super) async fn watch_followers(raft: &Raft, election_max: Duration, silent: &mut BTreeSet<NodeId>) {
+    let mut told = BTreeSet::new();
+    tokio::time::sleep(liveness_timeout(election_max)).await;
+    loop {
+        let members = raft.metrics().borrow_watched().membership_config.membership().clone();
+        let ids = members.nodes().map(|(id, _)| *id);
+        let now: BTreeSet<NodeId> = ids.filter(|id| !is_up(raft, *id, election_max)).collect();
+        for node in now.difference(&told) {
+            tracing::warn!(node, "a member does not answer the Raft leader");
+        }
+        for node in silent.difference(&now).filter(|id| members.get_node(id).is_some()) {
+            tracing::info!(node, "a member answers the Raft leader again");
+        }
+        metrics::set(metrics::SILENT, now.len() as u64);
+        told.clone_from(&now);
+        *silent = now;
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
 }
