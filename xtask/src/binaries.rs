@@ -14,7 +14,7 @@ const LIB: &str = "lib";
 #[derive(Debug, Clone)]
 pub(crate) struct Binary {
     pub(crate) package: String,
-    /// `lib`, the name of a test, or what else it is and its name: a binary may be called as a test is.
+    /// `lib`, the name of an integration test, or a kind and a name, such as `bin chaos`.
     target: String,
     pub(crate) program: PathBuf,
     /// Where cargo runs it: the folder of its package.
@@ -26,7 +26,7 @@ impl Binary {
         self.target == LIB
     }
 
-    /// What tells cargo to run its tests alone.
+    /// Cargo's arguments that select it.
     pub(crate) fn arguments(&self) -> String {
         let target = match self.target.split_once(' ') {
             Some((kind, name)) => format!("--{kind} {name}"),
@@ -48,14 +48,14 @@ impl fmt::Display for Binary {
     }
 }
 
-/// Builds what this `cargo test` would run, doc tests apart.
+/// Builds the test programs of this `cargo test`, without running them.
 pub(crate) fn build(cargo_test: Run) -> Result<Vec<Binary>> {
     let messages = cargo_test.args(["--no-run", "--message-format=json-render-diagnostics"]).output()?;
     let messages = messages.lines().filter_map(|line| serde_json::from_str(line).ok());
     messages.filter_map(|message| binary(&message).transpose()).collect()
 }
 
-/// The one that this message of cargo tells of, if it does.
+/// The test program that a JSON message of cargo announces, if any.
 fn binary(message: &Value) -> Result<Option<Binary>> {
     let (Some(program), true) = (message["executable"].as_str(), message["profile"]["test"] == true) else {
         return Ok(None);
@@ -73,7 +73,7 @@ fn binary(message: &Value) -> Result<Option<Binary>> {
     Ok(Some(Binary { package, target, program: program.into(), folder }))
 }
 
-/// Its name, of an id like `path+file:///w/testkit#0.1.0` or, where the folder is called otherwise, `…/w#election@0.1.0`.
+/// The name in a package id like `path+file:///w/testkit#0.1.0` or, if the folder has another name, `…/w#election@0.1.0`.
 fn package(id: &str) -> &str {
     let (folder, version) = id.split_once('#').unwrap_or((id, ""));
     version.split_once('@').map_or_else(|| folder.rsplit('/').next().unwrap_or(folder), |(name, _)| name)

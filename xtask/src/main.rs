@@ -27,7 +27,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(code) => code,
         Err(error) => {
-            steps::tell(&error);
+            steps::print_error(&error);
             ExitCode::FAILURE
         }
     }

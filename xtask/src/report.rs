@@ -104,7 +104,7 @@ fn select<'a>(figures: &'a [Figure], bench: &str, case: &str, measure: Measure) 
     figures.iter().filter(fits).filter(|figure| figure.value(measure).is_some()).collect()
 }
 
-/// Three servers are what most people run; where only one was measured, that.
+/// Three servers, the usual deployment, or one if only that was measured.
 fn usual_servers(figures: &[Figure]) -> u32 {
     // A Raft group that survives a crash has three members, also where everything else ran on one.
     let others = figures.iter().filter(|figure| figure.bench != "failover");

@@ -25,7 +25,7 @@ impl Run {
         Self::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
     }
 
-    /// The same command line as the arguments of another program. The environment is not taken over.
+    /// Wraps the command line in another program. The environment is not carried over.
     pub(crate) fn under<S: AsRef<OsStr>>(self, program: &str, args: impl IntoIterator<Item = S>) -> Self {
         Self::new(program).args(args).args([self.command.get_program()]).args(self.command.get_args())
     }
@@ -37,6 +37,11 @@ impl Run {
 
     pub(crate) fn env(mut self, name: &str, value: impl AsRef<OsStr>) -> Self {
         self.command.env(name, value);
+        self
+    }
+
+    pub(crate) fn current_dir(mut self, folder: &Path) -> Self {
+        self.command.current_dir(folder);
         self
     }
 
@@ -56,7 +61,7 @@ impl Run {
         self.command.status().is_ok_and(|status| status.success())
     }
 
-    /// What it prints.
+    /// Runs it, and returns its standard output.
     pub(crate) fn output(mut self) -> Result<String> {
         let output = self.command.stderr(Stdio::inherit()).output().with_context(|| self.cannot_start())?;
         if !output.status.success() {
@@ -65,7 +70,7 @@ impl Run {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Gives the command away, after printing it.
+    /// Prints the command, and returns it unstarted.
     pub(crate) fn into_command(self) -> Command {
         self.print();
         self.command
@@ -87,7 +92,20 @@ impl Run {
     }
 }
 
-/// The full path of a program, looked up as a shell does, and in the folders of the super-user's tools.
+/// Cargo's target directory, as an absolute path.
+pub(crate) fn target_dir() -> PathBuf {
+    let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
+    env::current_dir().unwrap_or_default().join(target)
+}
+
+/// The files of the project, committed or not. A deleted file is listed until its deletion is staged.
+pub(crate) fn source_files() -> Result<Vec<String>> {
+    let list =
+        Run::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]).output()?;
+    Ok(list.split_terminator('\0').map(str::to_owned).collect())
+}
+
+/// The full path of a program on `PATH`, or in `sbin`.
 pub(crate) fn on_path(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)

@@ -10,8 +10,8 @@ use anyhow::{Error, Result, ensure};
 
 use crate::clock::Stopwatch;
 
-/// Says what went wrong.
-pub(crate) fn tell(error: &Error) {
+/// Prints the error with its causes.
+pub(crate) fn print_error(error: &Error) {
     eprintln!("\n{}: {error:#}", bold("error"));
 }
 
@@ -41,7 +41,7 @@ impl Steps {
         self.done.push(Step { name: name.to_owned(), took, failure });
     }
 
-    /// True when a step has failed: for those that are of no use after that.
+    /// Whether a step has failed, for steps that depend on earlier ones.
     pub(crate) fn any_failed(&self) -> bool {
         self.done.iter().any(|step| step.failure.is_some())
     }

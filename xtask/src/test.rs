@@ -29,10 +29,10 @@ pub(crate) use tally::SAFETY_BROKEN;
 use tally::{Counts, Tally};
 use tiers::Selection;
 
-/// Which programs' durations are told: they are most of the whole.
+/// The summary lists test programs that took at least this long.
 const LONG: Duration = Duration::from_secs(20);
 
-/// So many tests may pass only when they are repeated.
+/// With more failures than this, none is repeated and the run fails.
 const FLAKY: usize = 10;
 
 /// Runs the tests after making sure that they find what they need.
@@ -55,7 +55,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
             Ok(())
         });
     }
-    // Apart from the run, so that the two durations are known, and a test does not compete with the compiler.
+    // A step of its own, so that no test competes with the compiler.
     let mut programs = Vec::new();
     steps.run("build the tests", || {
         programs = binaries::build(cargo_test().args(&selection.programs))?;
@@ -66,7 +66,8 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     }
     let has_library = programs.iter().any(Binary::is_library);
     steps.run("run the tests", || {
-        let run = |program: Binary| watch(&program, &arguments.filter, None).map(|tally| (program, tally));
+        let run =
+            |program: Binary| run_program(&program, &arguments.filter, None).map(|tally| (program, tally));
         let mut done = programs.into_iter().map(run).collect::<Result<Vec<_>>>()?;
         repeat_failures(&mut done)?;
         report(&done)
@@ -80,27 +81,26 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     }
 }
 
-/// Runs the failed tests by themselves, one after the other; the testkit's fixtures give them twice the time. Twice, as
-/// what held the whole machine up can do so again. Broken safety is final: see `tally`. If there are more than may be flaky,
-/// the run has failed, whatever a repetition says.
+/// Repeats the failed tests up to twice, one at a time and with doubled timeouts: a stall of the machine may have failed
+/// them. A test that saw a safety violation is not repeated.
 fn repeat_failures(done: &mut [(Binary, Tally)]) -> Result<()> {
     if done.iter().map(|(_, tally)| tally.failures().len()).sum::<usize>() > FLAKY {
         return Ok(());
     }
     for _ in 0..2 {
-        for (program, tally) in done.iter_mut().filter(|(_, tally)| !tally.doubtful().is_empty()) {
+        for (program, tally) in done.iter_mut().filter(|(_, tally)| !tally.repeatable().is_empty()) {
             println!("{}", bold("once more, by themselves: the tests that failed"));
-            let only = ["--test-threads=1", "--exact"].into_iter().chain(tally.doubtful());
-            let again = watch(program, only, Some(2))?;
-            tally.forgive(&again);
+            let only = ["--test-threads=1", "--exact"].into_iter().chain(tally.repeatable());
+            let again = run_program(program, only, Some(2))?;
+            tally.merge_repetition(&again);
         }
     }
     Ok(())
 }
 
-/// Runs the tests of a binary, passes on all that they print, and counts. They are as slow as the
-/// environment says, else as they are told.
-fn watch<S: AsRef<OsStr>>(
+/// Runs a test program, forwards its output, and counts the results. `slow` multiplies its timeouts, unless
+/// `TESTKIT_SLOW` is set.
+fn run_program<S: AsRef<OsStr>>(
     binary: &Binary,
     arguments: impl IntoIterator<Item = S>,
     slow: Option<u32>,
@@ -124,7 +124,7 @@ fn watch<S: AsRef<OsStr>>(
             tests.stderr.take().map(|stream| Box::new(stream) as Box<dyn Read + Send>),
         ];
         for stream in streams.into_iter().flatten() {
-            scope.spawn(|| pass_on(stream, binary, &tally));
+            scope.spawn(|| forward(stream, binary, &tally));
         }
     });
     let status = tests.wait()?;
@@ -133,8 +133,8 @@ fn watch<S: AsRef<OsStr>>(
     Ok(tally)
 }
 
-/// Line by line, each with the name of its binary; what is not text is shown as well as it can be.
-fn pass_on(stream: impl Read, binary: &Binary, tally: &Mutex<Tally>) {
+/// Prints and counts each line, prefixed with the name of its program.
+fn forward(stream: impl Read, binary: &Binary, tally: &Mutex<Tally>) {
     for line in BufReader::new(stream).split(b'\n').map_while(io::Result::ok) {
         let line = String::from_utf8_lossy(&line);
         if let Ok(mut tally) = tally.lock() {
@@ -173,7 +173,7 @@ fn report(done: &[(Binary, Tally)]) -> Result<()> {
     Ok(())
 }
 
-/// The command that runs what failed in this program, or all of it, if it died.
+/// The command that repeats the program's failed tests, or all of its tests if it crashed.
 fn again(program: &Binary, tally: &Tally) -> String {
     let command = format!("cargo test --all-features {}", program.arguments());
     if tally.failures().is_empty() {

@@ -1,4 +1,4 @@
-//! Who may depend on whom.
+//! The allowed dependencies between packages.
 
 use anyhow::{Result, bail};
 
@@ -12,7 +12,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("election-core", &[]),
     ("election-etcd", &["election-core"]),
     ("election-zookeeper", &["election-core"]),
-    ("election-raft", &["election-core"]),
+    ("election-embedded", &["election-core"]),
+    ("election-raft", &["election-core", "election-embedded"]),
     ("election", &["election-core", "election-etcd", "election-zookeeper", "election-raft"]),
     ("history", &["election-core"]),
     (
@@ -20,7 +21,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "history"],
     ),
     ("models", &[]),
-    ("sim", &["election-core", "election-raft", "history"]),
+    ("sim", &["election-core", "election-embedded", "election-raft", "history"]),
     (
         "bench",
         &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "testkit"],
@@ -29,8 +30,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("xtask", &[]),
 ];
 
-/// The clients and engines, and who may name them. The testkit looks at the stores from outside with clients of its
-/// own, the benches measure the raw limits beside our figures; neither is published.
+/// The clients and engines, and the packages that may depend on them. The testkit inspects the services with them, and
+/// the benches measure raw limits; neither is published.
 const OWNERS: &[(&str, &[&str])] = &[
     ("etcd-client", &["election-etcd", "testkit", "bench"]),
     ("zookeeper-client", &["election-zookeeper", "testkit", "bench"]),
@@ -55,7 +56,7 @@ const TREES: &[(&str, &[&str], &str, &[&str])] = &[
         "normal",
         &["etcd-client", "zookeeper-client", "openraft", "tonic"],
     ),
-    // Whoever takes the default features needs no protoc.
+    // The default features need no protoc.
     ("election", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build"]),
     ("examples", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build"]),
     ("xtask", &[], "normal,build", &["election-core", "prost-build"]),

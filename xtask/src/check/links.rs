@@ -5,15 +5,14 @@ use std::{collections::HashSet, fs, path::Path};
 use anyhow::{Result, bail};
 use pulldown_cmark::{Event, Parser, Tag, TagEnd};
 
-use crate::run::Run;
+use crate::run;
 
-/// A function whose name has so many words is a test.
+/// A function name with at least this many words is taken for a test.
 const WORDS_OF_A_TEST: usize = 6;
 
 pub(super) fn check() -> Result<()> {
-    let files =
-        Run::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]).output()?;
-    let with = |ending: &'static str| files.split_terminator('\0').filter(move |file| file.ends_with(ending));
+    let files = run::source_files()?;
+    let with = |ending: &'static str| files.iter().filter(move |file| file.ends_with(ending));
     let mut functions = HashSet::new();
     for text in with(".rs").filter_map(|file| fs::read_to_string(file).ok()) {
         functions
@@ -46,7 +45,7 @@ fn is_test(word: &str) -> bool {
     word.split('_').count() >= WORDS_OF_A_TEST && !word.contains(char::is_uppercase)
 }
 
-/// Pages on the web are not asked for.
+/// Links to the web are not checked.
 fn leads_somewhere(from: &Path, link: &str) -> bool {
     if link.contains("://") {
         return true;

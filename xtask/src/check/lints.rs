@@ -5,20 +5,20 @@ use anyhow::{Context, Result};
 
 use crate::{machine::Provided, metadata, run::Run, steps::Steps, zoo};
 
-/// Its features are what users choose from.
+/// The package whose features users choose from.
 const FACADE: &str = "election";
 
 pub(super) fn all(steps: &mut Steps, provided: &Provided) {
     let all = ["clippy", "--workspace", "--all-targets", "--all-features", "--keep-going"];
     steps.run("clippy, all features", || deny_warnings(provided, Run::cargo().args(all)));
-    // After this one the others would only repeat what it said.
+    // The remaining steps would only repeat these errors.
     if steps.any_failed() {
         return;
     }
     steps.run("clippy, every backend alone and none", || {
         let packages = metadata::packages()?;
         let facade = packages.iter().find(|package| package.name == FACADE).context("no facade")?;
-        // Without other packages and without tests: what they depend on turns features on, which a user's build does without.
+        // As a user builds it: other packages and tests would turn more features on.
         let alone = || Run::cargo().args(["clippy", "--package", FACADE, "--no-default-features"]);
         deny_warnings(provided, alone())?;
         let mut backends = facade.features.iter().filter(|feature| *feature != "default");

@@ -1,4 +1,4 @@
-//! `cargo xtask check` and `cargo xtask deny`: what can be said without running a test.
+//! `cargo xtask check` and `cargo xtask deny`: the static checks.
 
 mod dependencies;
 mod links;
@@ -32,7 +32,7 @@ pub(crate) fn all(steps: &mut Steps) {
     lints::all(steps, &provided);
 }
 
-/// A lock file that cargo would have to change is one that nobody else has built with.
+/// Fails if `Cargo.lock` is out of date.
 fn lock_file() -> Result<()> {
     Run::cargo().args(["metadata", "--locked", "--format-version", "1"]).output().map(drop)
 }

@@ -4,13 +4,13 @@ use std::{fs, path::Path};
 
 use anyhow::{Result, bail};
 
-use crate::run::Run;
+use crate::run;
 
 /// The crates whose public signatures must not name a coordination service's types. They may not name them at all,
 /// which is simpler to check and stricter.
 const NEUTRAL: &[&str] = &["election-core/src/", "src/", "examples/src/"];
 
-/// What those are called in Rust.
+/// The client libraries, by their crate names.
 const FOREIGN: &[&str] = &["etcd_client", "zookeeper_client", "openraft", "tonic"];
 
 /// Beginnings of paths that exist on one machine only. In two parts, because this file is checked too.
@@ -18,10 +18,8 @@ const MACHINE_PATHS: &[(&str, &str)] = &[("/ho", "me/"), ("/ro", "ot/"), ("/Us",
 
 pub(super) fn check() -> Result<()> {
     let mut violations = Vec::new();
-    let files =
-        Run::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]).output()?;
-    for file in files.split_terminator('\0') {
-        // A file that is deleted but not yet committed, and what is not text, has nothing to say here.
+    for file in &run::source_files()? {
+        // Skips binary and deleted files.
         if let Ok(text) = fs::read_to_string(file) {
             violations.extend(problems(file, &text));
         }
@@ -44,7 +42,7 @@ fn problems(file: &str, text: &str) -> Vec<String> {
             rust_problems(file, line.trim_start(), found);
         }
     }
-    // The manifest's lints hold for every target of a package, tests and binaries too; an attribute for one of them.
+    // The manifest's lints cover every target of a package; an attribute would cover only one.
     if Path::new(file).ends_with("Cargo.toml") && !forbids_unsafe(text) {
         problems.push(format!("{file}: does not forbid unsafe code: `[lints] workspace = true` is missing"));
     }

@@ -64,11 +64,11 @@ pub(super) fn unpack(packages: &[&str], release: &str, folder: &Path) -> Result<
             ("Dir::Cache::pkgcache", String::new()),
             ("Dir::Cache::srcpkgcache", String::new()),
             ("Acquire::Retries", "3".to_owned()),
-            // The user that apt takes for downloads may not enter this folder.
+            // apt's sandbox user may have no access to this folder.
             ("APT::Sandbox::User", "root".to_owned()),
         ];
         let settings = settings.iter().map(|(name, value)| format!("-o{name}={value}"));
-        // A package is put where apt-get runs.
+        // apt-get downloads into its working directory.
         let at = format!("--chdir={}", folder.display());
         Run::new("env").args([&at, "apt-get"]).args(settings).args(arguments).succeed()
     };
@@ -90,12 +90,12 @@ pub(super) fn unpack(packages: &[&str], release: &str, folder: &Path) -> Result<
     Ok(versions)
 }
 
-/// The Debian archive that this machine uses, or else the one for everybody.
+/// The Debian archive that this machine uses, or else the public one.
 fn archive() -> String {
     let lists =
         Run::new("apt-get").args(["indextargets", "--format", "$(ORIGIN)/$(LABEL) $(REPO_URI)"]).output();
     let lists = lists.unwrap_or_default();
-    // Updates for security are labelled otherwise, and are in an archive of their own.
+    // Security updates have another label, and an archive of their own.
     let own = lists.lines().find_map(|line| line.strip_prefix("Debian/Debian "));
     own.unwrap_or("http://deb.debian.org/debian").to_owned()
 }
@@ -118,13 +118,13 @@ impl Apt {
 
     fn run<'a>(self, arguments: impl Iterator<Item = &'a str>) -> Result<()> {
         let no_questions = "DEBIAN_FRONTEND=noninteractive";
-        // sudo forgets the proxy, unless it is told.
+        // sudo drops the proxy variables unless asked to keep them.
         let sudo = ["--preserve-env=http_proxy,https_proxy,no_proxy", "env"];
         let program = if self.sudo { Run::new("sudo").args(sudo) } else { Run::new("env") };
         program.args([no_questions, "apt-get"]).args(arguments).succeed()
     }
 
-    /// One archive of many that cannot be reached makes this fail, and is no reason not to try.
+    /// May fail because of one unreachable archive; the installation is tried anyway.
     fn update(self) {
         if let Err(error) = self.run(["update", "-o", LOCK_TIMEOUT].into_iter()) {
             println!("going on without: {error:#}");

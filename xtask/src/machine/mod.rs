@@ -18,7 +18,7 @@ use needs::PROTOC;
 /// Variables and their values.
 type Environment = Vec<(&'static str, String)>;
 
-/// What the commands that follow must have in their environment.
+/// Environment variables that point later commands to the installed tools.
 #[derive(Debug, Default)]
 pub(crate) struct Provided {
     environment: Environment,
@@ -59,7 +59,7 @@ pub(crate) fn provide(needs: &[Need]) -> Result<Provided> {
     Ok(provided)
 }
 
-/// Installs what is missing of `needs`; where that is not possible, says so and goes on without, but not in CI.
+/// Like [`provide`], but outside CI a failed installation is only a warning.
 pub(crate) fn provide_if_possible(needs: &[Need]) -> Result<Provided> {
     match provide(needs) {
         Err(error) if !is_ci() => {
@@ -70,8 +70,7 @@ pub(crate) fn provide_if_possible(needs: &[Need]) -> Result<Provided> {
     }
 }
 
-/// What the machine has, without installing anything: only protoc is replaced when it is missing, because nothing
-/// builds without it.
+/// Installs nothing. A missing protoc is taken from a crate, because the build needs it.
 pub(crate) fn accept(needs: &[Need]) -> Result<Provided> {
     let missing = absent(needs);
     if !missing.is_empty() {

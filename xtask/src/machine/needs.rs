@@ -16,7 +16,7 @@ pub(crate) struct Need {
     otherwise: Option<fn() -> Result<Environment>>,
 }
 
-/// How to see that it is there.
+/// How to detect it.
 #[derive(Clone, Copy, Debug)]
 enum Found {
     Program(&'static str),
@@ -63,7 +63,7 @@ pub(super) const PROTOC: Need = Need {
     otherwise: Some(protoc::vendored),
 };
 
-/// Besides the machine's own, which is the oldest that we support.
+/// In addition to the machine's own ZooKeeper, which is the oldest supported version.
 const ZOOKEEPER: Need = Need {
     name: "ZooKeeper 3.9",
     packages: &[],
@@ -76,7 +76,7 @@ const COMPILER: Need = Need::program("cc", &["gcc", "libc6-dev"]);
 const FAKETIME: Need =
     Need { name: "libfaketime", packages: &["libfaketime"], found: Found::By(has_faketime), otherwise: None };
 
-/// It is measured beside our Raft, by a program in Go.
+/// The benches compare embedded Raft with it.
 const HASHICORP: Need = Need {
     name: "hashicorp/raft",
     packages: &["golang-github-hashicorp-raft-boltdb-dev"],

@@ -60,7 +60,7 @@ pub(super) fn has_pip() -> bool {
     Run::new("python3").args(["-m", "pip", "--version"]).try_quietly()
 }
 
-/// Gets them; root's rights are not needed.
+/// Downloads and unpacks them; needs no root.
 pub(super) fn unpack() -> Result<()> {
     let folder = PathBuf::from(FOLDER);
     let mut versions = apt::unpack(PACKAGES, RELEASE, &folder)?;

@@ -21,7 +21,7 @@ pub(super) fn is_here() -> bool {
     ["zookeeper.jar", "zookeeper-jute.jar"].iter().all(|jar| Path::new(FOLDER).join(jar).is_file())
 }
 
-/// Gets it; root's rights are not needed.
+/// Downloads and unpacks it; needs no root.
 pub(super) fn unpack() -> Result<()> {
     get().with_context(|| {
         format!(
@@ -34,7 +34,7 @@ pub(super) fn unpack() -> Result<()> {
 fn get() -> Result<()> {
     let unpacked = PathBuf::from(format!("{FOLDER}.part"));
     apt::unpack(&["libzookeeper-java"], RELEASE, &unpacked)?;
-    // In one step, and last: what is found there is whole.
+    // Renamed last, so that the folder is complete if it exists.
     let _ = fs::remove_dir_all(FOLDER);
     fs::rename(unpacked.join("usr/share/java"), FOLDER)?;
     fs::remove_dir_all(unpacked)?;

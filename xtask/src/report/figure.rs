@@ -93,7 +93,7 @@ pub(super) struct Machine {
     pub(super) busy: Option<f64>,
 }
 
-/// What is taken from a figure.
+/// A quantity derived from a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Measure {
@@ -143,11 +143,11 @@ impl Figure {
             }
             Measure::HeldMemory => held(|held| Some(held.bytes_each)),
         };
-        // Other readers may have moved a counter: nothing, not less.
+        // Other readers also move the counters, so a difference can be negative.
         value.map(|value| value.max(0.0))
     }
 
-    /// The fastest and the slowest sample, of what has samples.
+    /// The fastest and the slowest sample, if the measure has samples.
     pub(super) fn range(&self, measure: Measure) -> Option<(f64, f64)> {
         match measure {
             Measure::Time => Some((self.fastest, self.slowest)),

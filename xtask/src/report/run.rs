@@ -1,4 +1,4 @@
-//! Where, when and of which sources the figures are.
+//! The machine, time and commit of a bench run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ pub(super) struct Run {
     busy: String,
     /// Software, count, their settings, ours.
     servers: BTreeSet<[String; 4]>,
-    /// What a reader must know before believing a figure.
+    /// Caveats for the reader.
     warnings: Vec<String>,
 }
 

@@ -7,40 +7,38 @@ use std::{
     time::Duration,
 };
 
-/// In the output of a test that saw a promise of safety broken: the checker of histories writes it into its verdict, and
-/// some tests of the backends into their own. What two leaders did is not undone by a second run in which there was one.
+/// Printed by a test that saw a safety violation, such as two leaders. No repetition excuses that.
 pub(crate) const SAFETY_BROKEN: &str = "SAFETY BROKEN";
 
-/// So begins what an assertion says by itself when a leader's token is not above that of the one before.
+/// Part of the message of a failed assertion that tokens increase.
 const NO_GROWTH: &str = ".token() > ";
 
-/// In the output of a law that found a record in the service long after its candidate had gone.
+/// Printed by a conformance law that found a record long after its candidate had gone.
 const LEFT_BEHIND: &str = "LEFT BEHIND";
 
-/// What became of the tests of one binary.
+/// The results of one test program.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     counts: Counts,
     failures: Vec<String>,
-    /// The failed test whose output is being read, and those whose output says what no second run takes back.
-    speaker: String,
+    /// The failed test whose output is being read.
+    current_test: String,
+    /// Tests that saw a safety violation.
     broken: BTreeSet<String>,
-    /// Failures that a second run took back.
+    /// Tests that failed, and passed when repeated.
     flaky: Vec<String>,
-    /// What was missing, with its cure, and how many tests skipped themselves without it.
+    /// For each missing server or tool, the number of tests that were skipped.
     missing: BTreeMap<String, u64>,
-    /// The binary's own verdict. It also fails when it dies without a word.
+    /// The exit status, which also shows a crash.
     success: bool,
-    /// How long it ran.
     took: Duration,
 }
 
-/// Of the tests of one binary, or of all.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counts {
     pub(super) passed: u64,
     pub(super) failed: u64,
-    /// Ignored, or something that they need is missing: then libtest says that they passed.
+    /// Ignored, or skipped for a missing server or tool. libtest counts the latter as passed.
     skipped: u64,
 }
 
@@ -57,9 +55,9 @@ impl Tally {
         } else if let Some(test) =
             line.strip_prefix("---- ").and_then(|test| test.strip_suffix(" stdout ----"))
         {
-            test.clone_into(&mut self.speaker);
+            test.clone_into(&mut self.current_test);
         } else if [SAFETY_BROKEN, NO_GROWTH, LEFT_BEHIND].iter().any(|word| line.contains(word)) {
-            self.broken.insert(self.speaker.clone());
+            self.broken.insert(self.current_test.clone());
         } else if let Some((_, missing)) = line.split_once("skipped: no ") {
             *self.missing.entry(missing.to_owned()).or_default() += 1;
         }
@@ -95,19 +93,19 @@ impl Tally {
         &self.flaky
     }
 
-    /// The failed tests that a second run may take back: those that may have been late. None, if something else
-    /// failed than a test that can be asked for, or if it is not known whose safety was broken (`--nocapture`).
-    pub(super) fn doubtful(&self) -> Vec<&str> {
+    /// The failed tests that saw no safety violation. Empty if the program crashed, or if a violation cannot be
+    /// attributed to a test (`--nocapture`).
+    pub(super) fn repeatable(&self) -> Vec<&str> {
         let named = u64::try_from(self.failures.len()) == Ok(self.counts.failed) && !self.broken.contains("");
-        let doubtful = self.failures.iter().filter(|test| named && !self.broken.contains(*test));
-        doubtful.map(String::as_str).collect()
+        let repeatable = self.failures.iter().filter(|test| named && !self.broken.contains(*test));
+        repeatable.map(String::as_str).collect()
     }
 
-    /// Takes back the failures that may be, and that another run of exactly those tests did not repeat.
-    pub(super) fn forgive(&mut self, again: &Self) {
-        let asked = self.doubtful().len() as u64;
+    /// Counts the repeatable tests that passed in `again` as flaky instead of failed.
+    pub(super) fn merge_repetition(&mut self, again: &Self) {
+        let asked = self.repeatable().len() as u64;
         self.broken.extend(again.broken.iter().cloned());
-        // One that died has said nothing of the rest.
+        // A program that crashed has not run the remaining tests.
         let ended = again.success || again.counts.failed > 0;
         if ended && again.counts.passed + again.counts.failed >= asked {
             let stays = |test: &String| self.broken.contains(test) || again.failures.contains(test);
@@ -193,7 +191,7 @@ test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fin
     fn a_binary_that_died_is_a_failure_and_not_tried_again() {
         assert!(!tally("test result: ok. 1 passed; 0 failed; 0 ignored", false).is_success());
         let died = tally("test a ... FAILED\ntest b ... ok\n", false);
-        assert!(!died.is_success() && died.doubtful().is_empty());
+        assert!(!died.is_success() && died.repeatable().is_empty());
     }
 
     #[test]
@@ -203,8 +201,8 @@ test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fin
         let none = "test result: ok. 0 passed; 0 failed; 0 ignored";
         for (again, success, taken_back) in [(one, true, true), (none, true, false), (one, false, false)] {
             let mut first = tally(failed, false);
-            assert_eq!(first.doubtful(), ["x"]);
-            first.forgive(&tally(again, success));
+            assert_eq!(first.repeatable(), ["x"]);
+            first.merge_repetition(&tally(again, success));
             assert_eq!(first.is_success(), taken_back, "{first:?}");
             assert_eq!(first.flaky().len(), usize::from(taken_back));
         }
@@ -214,9 +212,12 @@ test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fin
     fn each_repetition_takes_back_what_it_can() {
         let two = "test x ... FAILED\ntest y ... FAILED\ntest result: FAILED. 0 passed; 2 failed; 0 ignored";
         let mut late = tally(two, false);
-        late.forgive(&tally("test y ... FAILED\ntest result: FAILED. 1 passed; 1 failed; 0 ignored", false));
-        assert_eq!((late.flaky(), late.doubtful()), (&["x".into()][..], vec!["y"]));
-        late.forgive(&tally("test result: ok. 1 passed; 0 failed; 0 ignored", true));
+        late.merge_repetition(&tally(
+            "test y ... FAILED\ntest result: FAILED. 1 passed; 1 failed; 0 ignored",
+            false,
+        ));
+        assert_eq!((late.flaky(), late.repeatable()), (&["x".into()][..], vec!["y"]));
+        late.merge_repetition(&tally("test result: ok. 1 passed; 0 failed; 0 ignored", true));
         assert!(late.is_success() && late.flaky().len() == 2);
     }
 
@@ -236,17 +237,17 @@ verdict        VIOLATED
 test result: FAILED. 1 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out"
         );
         let mut first = tally(&failed, false);
-        assert_eq!(first.doubtful(), ["late"]);
-        first.forgive(&tally("test result: ok. 1 passed; 0 failed; 0 ignored", true));
+        assert_eq!(first.repeatable(), ["late"]);
+        first.merge_repetition(&tally("test result: ok. 1 passed; 0 failed; 0 ignored", true));
         assert!(!first.is_success());
         assert_eq!((first.flaky(), first.failures()), (&["late".into()][..], &["two".into()][..]));
-        // Nor is what a repetition saw taken back by the next one.
+        // A violation that a repetition sees is final, too.
         let mut late =
             tally("test late ... FAILED\ntest result: FAILED. 1 passed; 1 failed; 0 ignored", false);
-        late.forgive(&tally(&failed.replace("two", "late"), false));
-        assert!(late.doubtful().is_empty() && !late.is_success());
-        // Without libtest's headers nobody knows whose words these are.
+        late.merge_repetition(&tally(&failed.replace("two", "late"), false));
+        assert!(late.repeatable().is_empty() && !late.is_success());
+        // Without libtest's headers the violation cannot be attributed to a test.
         let told_at_once = failed.replace("---- two stdout ----", "").replace("---- late stdout ----", "");
-        assert!(tally(&told_at_once, false).doubtful().is_empty());
+        assert!(tally(&told_at_once, false).repeatable().is_empty());
     }
 }
