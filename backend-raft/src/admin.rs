@@ -7,7 +7,7 @@ use election_core::{ElectionName, FencingToken, Operation, Result};
 
 use crate::config::RaftConfig;
 use crate::error;
-use crate::network::{Group, Request, Response};
+use crate::network::{ClusterClient, Request, Response};
 use crate::state_machine::{CandidacyId, Command, Outcome, QueueEntry};
 
 /// An administrator's access to a group. It has no session and campaigns for nothing.
@@ -16,7 +16,7 @@ use crate::state_machine::{CandidacyId, Command, Outcome, QueueEntry};
 /// a client's is enough. Without TLS, whoever reaches a member may do everything.
 #[derive(Clone)]
 pub struct RaftAdmin {
-    pub(crate) group: Arc<Group>,
+    pub(crate) group: Arc<ClusterClient>,
     pub(crate) patience: Duration,
 }
 
@@ -42,7 +42,7 @@ impl RaftAdmin {
         config.validate()?;
         // Time for three members, one of which hangs. Nobody's leadership waits for an administrator.
         let attempt = config.timeout / 3;
-        let group = Group::new(&config.cluster, &config.by_id(), None, attempt, &config.security()?);
+        let group = ClusterClient::new(&config.cluster, &config.by_id(), None, attempt, &config.security()?);
         Ok(Self { group: Arc::new(group), patience: config.timeout })
     }
 

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use crate::candidacies::CandidacyStatus;
 use crate::coordinator::Shared;
 use crate::error::{self, BACKEND};
-use crate::network::{Group, Request, Response};
+use crate::network::{ClusterClient, Request, Response};
 use crate::session::Session;
 use crate::state_machine::{CandidacyId, Command, Outcome};
 
@@ -90,7 +90,7 @@ async fn log_leaders(shared: &Arc<Shared>, election: &ElectionName) -> Infallibl
 
 /// A candidate's record in the replicated queue.
 pub(crate) struct Record {
-    group: Arc<Group>,
+    group: Arc<ClusterClient>,
     session: Arc<Session>,
     election: ElectionName,
     number: u64,
@@ -105,7 +105,7 @@ pub(crate) struct Record {
 impl Record {
     /// A candidacy in `election` under `session`, and its status. No request is sent yet.
     pub(crate) fn new(
-        group: Arc<Group>,
+        group: Arc<ClusterClient>,
         session: Arc<Session>,
         election: &ElectionName,
         owner: Arc<dyn Any + Send + Sync>,
@@ -221,7 +221,7 @@ impl CandidateRecord for Record {
         };
         let request = Request::Write { key: self.session.key, command };
         let mut repeated = self.withdrawn.load(Ordering::Relaxed);
-        let answer = self.group.call_counted(request, self.session.timing.ttl, &mut repeated).await;
+        let answer = self.group.call_tracking_retries(request, self.session.timing.ttl, &mut repeated).await;
         self.withdrawn.store(repeated, Ordering::Relaxed);
         let not_ours = |why: String| {
             Err(error::in_election(Kind::NotLeader, Operation::Resign, &self.election).message(why))

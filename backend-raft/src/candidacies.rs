@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use election_core::{LeadershipHandle, Loss};
 use tokio::sync::watch;
 
-use crate::state_machine::{SessionEvent, Standing};
+use crate::state_machine::{CandidacyState, SessionEvent};
 
 /// What is known of a candidacy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,7 +136,7 @@ impl Candidacies {
     /// Takes in an item of the session's watch; false if it says that the session is gone.
     pub(crate) fn learn(&self, event: SessionEvent) -> bool {
         match event {
-            SessionEvent::State { at, standings } => self.reconcile(at, &standings),
+            SessionEvent::State { at, candidacies } => self.reconcile(at, &candidacies),
             SessionEvent::Granted { number, token } => self.granted(number, token),
             SessionEvent::Deposed { number } => self.deposed(number),
             SessionEvent::Gone => return false,
@@ -145,14 +145,14 @@ impl Candidacies {
     }
 
     /// Compares what is known with the whole state as of log index `at`: what happened while the watch was interrupted.
-    fn reconcile(&self, at: u64, standings: &[Standing]) {
-        let there: BTreeSet<u64> = standings.iter().map(|standing| standing.number).collect();
+    fn reconcile(&self, at: u64, candidacies: &[CandidacyState]) {
+        let there: BTreeSet<u64> = candidacies.iter().map(|standing| standing.number).collect();
         // A candidacy that was queued after `at`, or whose place is not known yet, may well be missing.
         for (_, slot) in self.lock().slots.iter_mut().filter(|(number, _)| !there.contains(number)) {
             slot.missing_at = slot.missing_at.max(Some(at));
             slot.depose_if_gone();
         }
-        for standing in standings {
+        for standing in candidacies {
             if let Some(token) = standing.token {
                 self.granted(standing.number, token);
             }
@@ -164,8 +164,8 @@ impl Candidacies {
 mod tests {
     use super::*;
 
-    fn standing(number: u64, token: Option<u64>) -> Standing {
-        Standing { number, token }
+    fn standing(number: u64, token: Option<u64>) -> CandidacyState {
+        CandidacyState { number, token }
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
         candidacies.seated(1, 11);
         candidacies.seated(2, 30);
         // As of 20: 0 is missing, 1 was granted meanwhile, 2 was queued later, of 3 nothing is known.
-        assert!(candidacies.learn(SessionEvent::State { at: 20, standings: vec![standing(1, Some(15))] }));
+        assert!(candidacies.learn(SessionEvent::State { at: 20, candidacies: vec![standing(1, Some(15))] }));
         let read: Vec<CandidacyStatus> = status.iter().map(|status| *status.borrow()).collect();
         assert_eq!(
             read,
@@ -202,7 +202,7 @@ mod tests {
                 answered();
             }
             for at in states {
-                candidacies.learn(SessionEvent::State { at: *at, standings: vec![] });
+                candidacies.learn(SessionEvent::State { at: *at, candidacies: vec![] });
             }
             if !answer_first {
                 answered();
@@ -224,10 +224,10 @@ mod tests {
     fn a_candidacy_whose_answer_was_lost_is_judged_by_its_token() {
         let candidacies = Candidacies::default();
         let (number, status) = candidacies.enter();
-        candidacies.learn(SessionEvent::State { at: 40, standings: vec![] });
+        candidacies.learn(SessionEvent::State { at: 40, candidacies: vec![] });
         candidacies.learn(SessionEvent::Granted { number, token: 41 });
         assert_eq!(*status.borrow(), CandidacyStatus::Granted(41));
-        candidacies.learn(SessionEvent::State { at: 50, standings: vec![] });
+        candidacies.learn(SessionEvent::State { at: 50, candidacies: vec![] });
         assert_eq!(*status.borrow(), CandidacyStatus::Deposed);
     }
 

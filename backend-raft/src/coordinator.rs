@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::RaftConfig;
 use crate::error::NodeError;
-use crate::network::{Group, Security};
+use crate::network::{ClusterClient, Security};
 use crate::node::supervisor::Supervisor;
 use crate::session::RaftSessions;
 
@@ -27,7 +27,7 @@ pub struct RaftCoordinator(Arc<Shared>);
 
 pub(crate) struct Shared {
     pub(crate) config: RaftConfig,
-    pub(crate) group: Arc<Group>,
+    pub(crate) group: Arc<ClusterClient>,
     pub(crate) sessions: Sessions<RaftSessions>,
     pub(crate) observers: Observers,
     /// How long one attempt may take before observers are told that the group is out of reach.
@@ -88,11 +88,11 @@ impl RaftCoordinator {
         // Long enough for a slow disk: a request that is given up is sent again, and makes it slower still. A
         // member that hangs is noticed earlier, by the renewals.
         let attempt = config.session.attempt_timeout.max(config.raft.election_max * 2);
-        let group = Arc::new(Group::new(&config.cluster, &config.by_id(), own, attempt, security));
+        let group = Arc::new(ClusterClient::new(&config.cluster, &config.by_id(), own, attempt, security));
         let following = group.clone();
         let stop = CancellationToken::new();
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-            tokio::join!(following.compare_members(), following.follow_members());
+            tokio::join!(following.verify_single_cluster(), following.follow_members());
         }));
         let sessions = RaftSessions::new(group.clone(), config.session, config.timeout);
         let sessions = Sessions::start(sessions, config.timeout);

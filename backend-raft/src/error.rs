@@ -6,7 +6,7 @@ use std::sync::Arc;
 use election_core::{Error, Kind, Operation};
 use openraft::errors::Fatal;
 
-use crate::network::Refused;
+use crate::network::HandshakeError;
 use crate::store::{self, StoreError};
 use crate::types::{NodeId, TypeConfig};
 
@@ -32,7 +32,7 @@ pub(crate) enum NodeError {
         /// Who refuses.
         by: NodeId,
         /// Why.
-        refused: Refused,
+        refused: HandshakeError,
     },
     /// The member was removed.
     #[error("this node was removed from the group, as node {by} says: {refused}")]
@@ -40,7 +40,7 @@ pub(crate) enum NodeError {
         /// Who says so; itself, from what it was told in an earlier life.
         by: NodeId,
         /// What it says.
-        refused: Refused,
+        refused: HandshakeError,
     },
     /// The group has other members than the list says.
     #[error("{why}")]
@@ -95,17 +95,17 @@ impl NodeError {
     }
 
     /// Whether it would be the same if the member were started again, however much later.
-    pub(crate) fn is_lasting(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::Removed { .. } | Self::NotAdmitted { .. } => true,
             // About the data of this one. Whoever speaks another version, or has another list, may be the one who mends it.
             Self::Refused { refused, .. } => {
                 matches!(
                     refused,
-                    Refused::Incarnation { .. }
-                        | Refused::Removed { .. }
-                        | Refused::Lost { .. }
-                        | Refused::Copy { .. }
+                    HandshakeError::Incarnation { .. }
+                        | HandshakeError::Removed { .. }
+                        | HandshakeError::DataLost { .. }
+                        | HandshakeError::DuplicateProcess { .. }
                 )
             }
             Self::Store(error) => !matches!(
@@ -214,7 +214,7 @@ mod tests {
             (store(StoreError::Gone { path: path.clone() }), Kind::Unavailable, "mount their volume again"),
             (store(StoreError::Io { path, error: io(io::ErrorKind::Other) }), Kind::Unexpected, "/data"),
             (
-                NodeError::Refused { by: 2, refused: Refused::Incarnation { id: 1 } },
+                NodeError::Refused { by: 2, refused: HandshakeError::Incarnation { id: 1 } },
                 Kind::InvalidConfig,
                 "must join under a new id",
             ),

@@ -7,7 +7,7 @@ use election_core::{Operation, Result};
 use crate::admin::RaftAdmin;
 use crate::config::invalid;
 use crate::error;
-use crate::network::{Change, Request, Response};
+use crate::network::{MembershipChange, Request, Response};
 
 /// A change may take as long as copying the state to a new member does.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -36,7 +36,8 @@ impl RaftAdmin {
         if replaces == Some(node) {
             return invalid(format!("node {node} cannot replace itself: a new member has a new id"));
         }
-        self.change(Change::Add { node, address: address.into(), replaces, incarnation: None }).await
+        self.change(MembershipChange::Add { node, address: address.into(), replaces, incarnation: None })
+            .await
     }
 
     /// Removes the member `node`, whether it is up or not. It notices, stops serving, and says so; its id is never
@@ -51,15 +52,15 @@ impl RaftAdmin {
     /// # Cancel safety
     /// As [`add_member`](Self::add_member).
     pub async fn remove_member(&self, node: u64, force: bool) -> Result<Vec<(u64, String)>> {
-        self.change(Change::Remove { node, force }).await
+        self.change(MembershipChange::Remove { node, force }).await
     }
 
-    async fn change(&self, change: Change) -> Result<Vec<(u64, String)>> {
+    async fn change(&self, change: MembershipChange) -> Result<Vec<(u64, String)>> {
         let patience = self.patience.max(PATIENCE);
-        let answer = self.group.call(Request::Change(change), patience).await;
+        let answer = self.group.call(Request::ChangeMembership(change), patience).await;
         match answer.map_err(|error| error::group(&error, Operation::Configure))? {
             Response::Members(members) => {
-                self.group.learn(&members);
+                self.group.update_members(&members);
                 Ok(members.into_iter().map(|member| (member.id, member.address)).collect())
             }
             other => Err(error::unexpected(Operation::Configure, other)),

@@ -12,7 +12,7 @@ use futures::FutureExt;
 
 use crate::coordinator::Shared;
 use crate::error::{self, BACKEND};
-use crate::network::{Group, GroupError, Item, Request, Response};
+use crate::network::{ClusterClient, ClusterError, Item, Request, Response};
 use crate::state_machine::{QueueEntry, View};
 
 impl Observe for Shared {
@@ -34,7 +34,7 @@ impl Observe for Shared {
 }
 
 struct Follower<'a> {
-    group: &'a Group,
+    group: &'a ClusterClient,
     election: &'a str,
     /// How long one attempt may take before observers are told that the group is out of reach.
     patience: Duration,
@@ -77,7 +77,7 @@ impl Follower<'_> {
                         }
                         streamed = view.at;
                         backoff.reset();
-                        self.group.heard(view.at);
+                        self.group.observe_position(view.at);
                         replace_if_newer(&mut shown, view);
                         feed.publish(to_leader(&shown))?;
                     }
@@ -95,7 +95,7 @@ impl Follower<'_> {
         let (question, asked) = (feed.begin_read(), Instant::now());
         match self.group.call(Request::Read { election: self.election.into() }, self.patience).await {
             Ok(Response::View(view)) => {
-                self.group.heard(view.at);
+                self.group.observe_position(view.at);
                 replace_if_newer(shown, view);
                 feed.publish_read(question, to_leader(shown)).map(|()| true)
             }
@@ -105,7 +105,7 @@ impl Follower<'_> {
     }
 
     /// Tells the observers that the group is out of reach, unless that will not pass.
-    fn failed(&self, feed: &mut LeaderFeed, since: Instant, error: &GroupError) -> Result<()> {
+    fn failed(&self, feed: &mut LeaderFeed, since: Instant, error: &ClusterError) -> Result<()> {
         let error = error::group(error, Operation::Observe);
         if !error.is_retryable() {
             return Err(error);
@@ -153,9 +153,9 @@ mod tests {
     use futures::StreamExt;
 
     use super::*;
-    use crate::network::{Failure, Refused, Security, testing};
+    use crate::network::{Failure, HandshakeError, Security, testing};
 
-    async fn follow(group: &Group, feed: &mut LeaderFeed) -> Error {
+    async fn follow(group: &ClusterClient, feed: &mut LeaderFeed) -> Error {
         let follower = Follower { group, election: "e", patience: Duration::from_secs(1) };
         let Err(error) = follower.follow(feed).await;
         error
@@ -163,9 +163,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_observer_that_every_member_turns_away_is_told_why() {
-        let refused = Refused::Cluster { theirs: "b".into(), ours: "a".into() };
+        let refused = HandshakeError::Cluster { theirs: "b".into(), ours: "a".into() };
         let members = [(1, testing::refusing(refused).await)].into();
-        let group = Group::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
+        let group = ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
         let (mut feed, _events) = LeaderFeed::for_test();
         let error = follow(&group, &mut feed).await;
         assert!(!error.is_retryable() && error.to_string().contains("belongs to cluster \"b\""), "{error}");
@@ -179,12 +179,12 @@ mod tests {
             Request::Read { .. } => Ok(Response::View(View { at: 1, leader: None })),
             Request::Observe { .. } => {
                 counts.fetch_add(1, Ordering::Relaxed);
-                Err(Failure::Full { what: "a connection has 7 streams".into() })
+                Err(Failure::LimitExceeded { what: "a connection has 7 streams".into() })
             }
             request => unreachable!("{request:?}"),
         };
         let members = [(1, testing::answering(answers).await)].into();
-        let group = Group::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
+        let group = ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
         let (mut feed, mut events) = LeaderFeed::for_test();
         let error = follow(&group, &mut feed).await;
         assert_eq!(events.next().await.unwrap().unwrap(), LeaderEvent::Vacant);

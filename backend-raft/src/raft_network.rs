@@ -20,7 +20,8 @@ use tokio::runtime::Handle;
 
 use self::append_coalescing::merged;
 use crate::network::{
-    Boots, CallError, Hello, Link, LinkConfig, Recognise, Request, Response, Security, Sender, limits,
+    BootTracker, CallError, Hello, NodeClient, NodeClientConfig, Request, Response, Security, Sender,
+    VerifyPeer, limits,
 };
 use crate::raft_messages::{self, RaftRequest, RaftResponse, SnapshotPart, Transfer};
 use crate::types::{NodeId, Snapshot, TypeConfig, Vote};
@@ -29,7 +30,7 @@ type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
 /// How long an answer to entries may take: it includes an fsync over there, and the way over a slow link. Entries that are given up
 /// are sent again, behind themselves, and then nothing moves any more. A connection that breaks or falls silent ends the wait.
-const APPEND_PATIENCE: Duration = limits::STALLED;
+const APPEND_PATIENCE: Duration = limits::WRITE_TIMEOUT;
 /// How many bytes of a snapshot travel in one message.
 const PART_BYTES: usize = 512 * 1024;
 /// How long after a node could not be reached the next attempt to send it a snapshot begins.
@@ -55,12 +56,12 @@ pub(crate) struct Reach {
     /// and only here can it be known by which way a member is reached from here.
     pub(crate) list: BTreeMap<NodeId, String>,
     pub(crate) security: Security,
-    pub(crate) recognise: Recognise,
+    pub(crate) recognise: VerifyPeer,
     /// What is known of the other members' processes.
-    pub(crate) boots: Arc<Boots>,
+    pub(crate) boots: Arc<BootTracker>,
 }
 
-type Lanes = [Link; 3];
+type Lanes = [NodeClient; 3];
 
 #[derive(Debug, Clone, Copy)]
 enum Lane {
@@ -84,7 +85,7 @@ impl Peers {
         let Reach { cluster, sender, list, security, recognise, .. } = &self.0.reach;
         let address = list.get(&id).map_or(address, String::as_str);
         let link = || {
-            Link::new(LinkConfig {
+            NodeClient::new(NodeClientConfig {
                 address: address.into(),
                 hello: Hello::new(cluster, *sender, id),
                 security: security.clone(),
@@ -102,16 +103,16 @@ impl Peers {
     }
 
     /// The connection for short messages to a node at `address`.
-    pub(crate) fn link(&self, id: NodeId, address: &str) -> Link {
+    pub(crate) fn link(&self, id: NodeId, address: &str) -> NodeClient {
         let [control, ..] = self.lanes(id, address);
         control
     }
 
     /// A connection to a node as anybody makes one: neither end remembers the other for it. For the questions before
     /// it is known whether the two belong to one group at all.
-    pub(crate) fn introduction(&self, id: NodeId, address: &str) -> Link {
+    pub(crate) fn introduction(&self, id: NodeId, address: &str) -> NodeClient {
         let Reach { cluster, list, security, .. } = &self.0.reach;
-        Link::new(LinkConfig {
+        NodeClient::new(NodeClientConfig {
             address: list.get(&id).map_or(address, String::as_str).into(),
             hello: Hello::new(cluster, Sender::Client, id),
             security: security.clone(),
@@ -122,13 +123,13 @@ impl Peers {
 
     /// The connections for short messages, by node. One of them or a heartbeat goes to each member every few seconds, so these know
     /// who refuses to talk to this node now.
-    pub(crate) fn links(&self) -> Vec<(NodeId, Link)> {
+    pub(crate) fn links(&self) -> Vec<(NodeId, NodeClient)> {
         let lanes = self.0.lanes.lock().unwrap_or_else(PoisonError::into_inner);
         lanes.iter().map(|(id, [control, ..])| (*id, control.clone())).collect()
     }
 
     /// What is known of the other members' processes.
-    pub(crate) fn boots(&self) -> &Arc<Boots> {
+    pub(crate) fn boots(&self) -> &Arc<BootTracker> {
         &self.0.reach.boots
     }
 
@@ -166,10 +167,10 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 pub(crate) struct Peer {
     own: NodeId,
     target: NodeId,
-    link: Link,
+    link: NodeClient,
     /// The time between two attempts at a node that cannot be reached.
     pause: Duration,
-    boots: Arc<Boots>,
+    boots: Arc<BootTracker>,
 }
 
 impl Peer {
@@ -191,10 +192,10 @@ impl Peer {
             }
             CallError::Connection(_)
             | CallError::Refused(_)
-            | CallError::OtherDirectory(_)
-            | CallError::FoundedAnew { .. }
-            | CallError::TwoGroups(_)
-            | CallError::Unanswered(_)
+            | CallError::WrongDataDirectory(_)
+            | CallError::ClusterRecreated { .. }
+            | CallError::TwoClusters(_)
+            | CallError::Stalled(_)
             | CallError::Tls(_) => RPCError::Unreachable(Unreachable::new(&error)),
             CallError::Failure(_) => RPCError::Network(NetworkError::new(&error)),
         }
@@ -248,7 +249,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
         match self.call(RPCTypes::AppendEntries, &RaftRequest::Append(rpc), option.hard_ttl()).await? {
             RaftResponse::Append(response, commits) => {
-                self.boots.acknowledged(self.target, commits);
+                self.boots.record_commits(self.target, commits);
                 Ok(response)
             }
             _ => Err(self.unexpected()),
@@ -277,7 +278,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         // It includes an fsync over there, and openraft waits no longer than this either.
         match self.call(RPCTypes::Vote, &RaftRequest::Vote(rpc), option.hard_ttl()).await? {
             RaftResponse::Vote(response, commits) => {
-                self.boots.acknowledged(self.target, commits);
+                self.boots.record_commits(self.target, commits);
                 Ok(response)
             }
             _ => Err(self.unexpected()),

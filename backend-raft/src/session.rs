@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use crate::candidacies::Candidacies;
 use crate::error;
 use crate::metrics;
-use crate::network::{Group, GroupError, Item, Request, Response, SessionKey};
+use crate::network::{ClusterClient, ClusterError, Item, Request, Response, SessionKey};
 use crate::state_machine::{Command, Outcome, SessionId};
 
 /// How long a watch may take to be opened before it is tried anew. Short: meanwhile grants are not heard of.
@@ -40,24 +40,24 @@ impl AsRef<Arc<SessionState>> for Session {
 
 impl Session {
     /// Ends the session if that error [disowns](GroupError::is_disowned) it, and says whether it does.
-    pub(crate) fn end_if_disowned(&self, error: &GroupError) -> bool {
-        if error.is_disowned() && self.state.valid().is_ok() {
+    pub(crate) fn end_if_disowned(&self, error: &ClusterError) -> bool {
+        if error.is_session_rejected() && self.state.valid().is_ok() {
             tracing::error!(session = self.id, %error, "the group no longer takes this session for ours");
             self.state.end(Loss::SessionExpired);
         }
-        error.is_disowned()
+        error.is_session_rejected()
     }
 }
 
 /// Opens, renews and closes the sessions of a coordinator.
 pub(crate) struct RaftSessions {
-    group: Arc<Group>,
+    group: Arc<ClusterClient>,
     timing: Timing,
     patience: Duration,
 }
 
 impl RaftSessions {
-    pub(crate) fn new(group: Arc<Group>, timing: Timing, patience: Duration) -> Self {
+    pub(crate) fn new(group: Arc<ClusterClient>, timing: Timing, patience: Duration) -> Self {
         Self { group, timing, patience }
     }
 }
@@ -75,8 +75,8 @@ impl SessionService for RaftSessions {
         let sent = Instant::now();
         // Shorter than campaigns wait for a session, so that they can be told why there is none.
         let opening = self.group.call(Request::Open { key, ttl_ms }, patience / 3);
-        let (answer, ()) = tokio::join!(opening, self.group.compared());
-        let answer = answer.and_then(|answer| self.group.is_one().map(|()| answer));
+        let (answer, ()) = tokio::join!(opening, self.group.wait_verified());
+        let answer = answer.and_then(|answer| self.group.check_single_cluster().map(|()| answer));
         match answer.map_err(|error| error::group(&error, Operation::Connect))? {
             Response::Written { outcome: Outcome::Opened { session: id }, .. } => {
                 tracing::info!(session = id, "a session is open");
@@ -104,7 +104,7 @@ impl SessionService for RaftSessions {
             let answered = tokio::select! {
                 Some(answered) = attempts.next() => answered,
                 () = tokio::time::sleep(session.timing.attempt_timeout) => {
-                    self.group.doubt_leader();
+                    self.group.suspect_leader();
                     attempts.push(attempt());
                     continue;
                 }
@@ -149,7 +149,7 @@ impl SessionService for RaftSessions {
                         };
                         let Some(Item::Session(event)) = item else { break };
                         if let Some(at) = event.at() {
-                            self.group.heard(at);
+                            self.group.observe_position(at);
                         }
                         if !session.candidacies.learn(event) {
                             return session.state.end(Loss::SessionExpired);
@@ -176,7 +176,7 @@ impl SessionService for RaftSessions {
         let command = Command::CloseSession { session: session.id };
         let request = Request::Write { key: session.key, command };
         match self.group.call(request, self.timing.ttl.max(Duration::from_millis(500))).await {
-            Err(error) if !error.is_disowned() => Err(error::group(&error, Operation::Close)),
+            Err(error) if !error.is_session_rejected() => Err(error::group(&error, Operation::Close)),
             _ => Ok(()),
         }
     }
@@ -199,9 +199,10 @@ mod tests {
     async fn open(
         timing: Timing,
         answers: impl Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static,
-    ) -> (Arc<Group>, Arc<Session>, Sessions<RaftSessions>) {
+    ) -> (Arc<ClusterClient>, Arc<Session>, Sessions<RaftSessions>) {
         let members = [(1, testing::answering(answers).await)].into();
-        let group = Group::new("election", &members, None, Duration::from_secs(1), &Security::Plaintext);
+        let group =
+            ClusterClient::new("election", &members, None, Duration::from_secs(1), &Security::Plaintext);
         let group = Arc::new(group);
         let sessions = Sessions::start(RaftSessions::new(group.clone(), timing, timing.ttl), timing.ttl);
         let session = sessions.current(Operation::Campaign).await.unwrap();
@@ -242,7 +243,7 @@ mod tests {
                 Ok(Response::Written { outcome: Outcome::Opened { session: 1 }, position: 1 })
             }
             Request::Renew { .. } => Ok(Response::Renewed(true)),
-            _ => Err(Failure::Full { what: "the streams".into() }),
+            _ => Err(Failure::LimitExceeded { what: "the streams".into() }),
         };
         let (_, session, _sessions) = open(timing, answers).await;
         let ended = tokio::time::timeout(Duration::from_secs(30), session.state.ended()).await;
@@ -261,7 +262,7 @@ mod tests {
                         removed.send(()).ok();
                         Outcome::Removed
                     } else {
-                        Outcome::Refused(Refusal::RecordsOfOne)
+                        Outcome::Refused(Refusal::ClientRecords)
                     }
                 }
                 _ => return Err(Failure::NoQuorum),

@@ -6,7 +6,7 @@ use election_core::{FencingToken, Operation, Result};
 
 use crate::admin::RaftAdmin;
 use crate::error;
-use crate::network::{CallError, Link, Request, Response, Status};
+use crate::network::{CallError, NodeClient, Request, Response, Status};
 use crate::state_machine::ElectionSummary;
 
 /// What a member may do.
@@ -131,19 +131,19 @@ impl RaftAdmin {
         let mut answers = Answers::new();
         // Once for those who are known, once more for those who were learned of.
         for _ in 0..2 {
-            let roster = self.group.roster();
+            let roster = self.group.members();
             let fresh = roster.iter().filter(|(id, _)| !answers.contains_key(id));
             let asked: Vec<_> = fresh.map(|(id, link)| self.one(*id, link.clone())).collect();
             answers.extend(futures::future::join_all(asked).await);
             let known = answers.values().filter_map(|answer| answer.status.as_ref().ok());
             if let Some(newest) = known.max_by_key(|status| status.applied) {
-                self.group.learn(&newest.members);
+                self.group.update_members(&newest.members);
             }
         }
         summary(answers)
     }
 
-    async fn one(&self, id: u64, link: Link) -> (u64, Answer) {
+    async fn one(&self, id: u64, link: NodeClient) -> (u64, Answer) {
         let unexpected = |other| error::unexpected(Operation::Connect, other).to_string();
         let status = async {
             match link.call(Request::Status, self.patience).await {

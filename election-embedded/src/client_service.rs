@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use crate::engine::Engine;
 use crate::metrics;
-use crate::network::{Answer, Caller, Failure, Item, Request, Response, SessionKey, limits};
+use crate::network::{Answer, ConnectionInfo, Failure, Item, Request, Response, SessionKey, limits};
 use crate::read_index::ReadIndex;
 use crate::session_auth::{opens, seal};
 use crate::state_machine::{Command, MemberState, Outcome, Refusal, Replica, SessionId};
@@ -42,24 +42,24 @@ fn forbidden<T>(why: impl Into<String>) -> Result<T, Failure> {
 impl ClientService {
     /// The service of one member. A write may wait for its turn for `patience`.
     pub fn new(engine: Arc<dyn Engine>, replica: Replica, reads: ReadIndex, patience: Duration) -> Self {
-        let (turns, looks) = (Arc::new(Semaphore::new(limits::TURNS)), Mutex::default());
+        let (turns, looks) = (Arc::new(Semaphore::new(limits::MAX_PENDING_WRITES)), Mutex::default());
         Self { engine, replica, reads, turns, looks, patience }
     }
 
     /// Serves a request about sessions and elections.
-    pub async fn serve(&self, caller: &Caller, request: Request) -> Answer {
+    pub async fn serve(&self, caller: &ConnectionInfo, request: Request) -> Answer {
         self.answer(caller, request).await.unwrap_or_else(|failure| Answer::Once(Err(failure)))
     }
 
-    async fn answer(&self, caller: &Caller, request: Request) -> Result<Answer, Failure> {
+    async fn answer(&self, caller: &ConnectionInfo, request: Request) -> Result<Answer, Failure> {
         let response = match request {
             Request::Open { key, ttl_ms } => {
-                let nonce = seal(key, &caller.origin);
+                let nonce = seal(key, &caller.principal);
                 self.write(caller, Command::OpenSession { nonce, ttl_ms }).await?
             }
             Request::Write { key, command } => self.write_own(caller, key, command).await?,
             Request::Administer(command) => {
-                self.is_admin(caller)?;
+                self.require_admin(caller)?;
                 match command {
                     Command::Remove { .. } | Command::CloseSession { .. } => {
                         self.write(caller, command).await?
@@ -71,7 +71,7 @@ impl ClientService {
             }
             Request::Renew { session, key } => {
                 let nonce = self.replica.nonce(session);
-                if nonce.is_some_and(|nonce| !opens(key, &caller.origin, nonce)) {
+                if nonce.is_some_and(|nonce| !opens(key, &caller.principal, nonce)) {
                     return forbidden("the session belongs to somebody else");
                 }
                 Response::Renewed(self.reads.renew(session).await?)
@@ -82,11 +82,11 @@ impl ClientService {
             }
             Request::Candidates { election, after } => {
                 self.confirm_for(&election).await?;
-                self.look(|| Response::Candidates(self.replica.candidates(&election, after))).await
+                self.run_expensive(|| Response::Candidates(self.replica.candidates(&election, after))).await
             }
             Request::Elections { after } => {
                 self.reads.confirm().await?;
-                self.look(|| Response::Elections(self.replica.summaries(&after, ELECTIONS))).await
+                self.run_expensive(|| Response::Elections(self.replica.summaries(&after, ELECTIONS))).await
             }
             Request::WatchSession { session, key } => {
                 // Of a session that this copy does not know it is only said that it has gone once a quorum has confirmed it: a
@@ -104,7 +104,7 @@ impl ClientService {
             Request::WatchMembers => {
                 return Ok(Answer::Stream(changes(self.replica.members()).map(Item::Members).boxed()));
             }
-            Request::Status | Request::Confirm | Request::Change(_) | Request::Peer(_) => {
+            Request::Status | Request::Confirm | Request::ChangeMembership(_) | Request::Peer(_) => {
                 return forbidden("it is for members of the group only");
             }
         };
@@ -114,7 +114,7 @@ impl ClientService {
     /// Writes something about a session, for its owner only.
     async fn write_own(
         &self,
-        caller: &Caller,
+        caller: &ConnectionInfo,
         key: SessionKey,
         command: Command,
     ) -> Result<Response, Failure> {
@@ -142,8 +142,13 @@ impl ClientService {
     }
 
     /// False if there is no such session, or no longer; an error if it is somebody else's.
-    async fn is_own(&self, caller: &Caller, session: SessionId, key: SessionKey) -> Result<bool, Failure> {
-        let look = || self.replica.nonce(session).map(|nonce| opens(key, &caller.origin, nonce));
+    async fn is_own(
+        &self,
+        caller: &ConnectionInfo,
+        session: SessionId,
+        key: SessionKey,
+    ) -> Result<bool, Failure> {
+        let look = || self.replica.nonce(session).map(|nonce| opens(key, &caller.principal, nonce));
         let known = match look() {
             // Known for good, whoever leads. One that this copy does not know may have been opened a moment ago, under another
             // leader.
@@ -160,11 +165,11 @@ impl ClientService {
     }
 
     /// Refuses callers that are no administrators. A member is one until it is removed: its key may be why it was.
-    pub fn is_admin(&self, caller: &Caller) -> Result<(), Failure> {
-        if !caller.origin.is_admin() {
+    pub fn require_admin(&self, caller: &ConnectionInfo) -> Result<(), Failure> {
+        if !caller.principal.is_admin() {
             return forbidden("its certificate is a client's; an administrator's, or a member's, is needed");
         }
-        match caller.origin.node().map(|id| (id, self.replica.member_state(id))) {
+        match caller.principal.node().map(|id| (id, self.replica.member_state(id))) {
             Some((id, Some(MemberState::Removed))) => forbidden(format!(
                 "its certificate is that of node {id}, which was removed; an administrator's, or a member's, is needed"
             )),
@@ -174,25 +179,25 @@ impl ClientService {
 
     /// Waits for a place among the writes under way: first among those of the same client, then among all. So a client that sends
     /// many waits behind its own, and the others find a short queue.
-    async fn turn(&self, caller: &Caller) -> Result<[OwnedSemaphorePermit; 2], Failure> {
+    async fn turn(&self, caller: &ConnectionInfo) -> Result<[OwnedSemaphorePermit; 2], Failure> {
         let closed = |_| Failure::Stopped { why: "it is shutting down".into() };
         let turn = async {
             let own = caller.shares.turns.clone().acquire_owned().await.map_err(closed)?;
             Ok([own, self.turns.clone().acquire_owned().await.map_err(closed)?])
         };
         tokio::time::timeout(self.patience, turn).await.unwrap_or_else(|_| {
-            let (one, all) = (limits::TURNS_PER_ORIGIN, limits::TURNS);
+            let (one, all) = (limits::TURNS_PER_ORIGIN, limits::MAX_PENDING_WRITES);
             let what = format!(
                 "{} has {one} requests under way, the most it may, or all together have {all}: send fewer at once",
-                caller.origin
+                caller.principal
             );
             metrics::refused("requests");
-            Err(Failure::Full { what })
+            Err(Failure::LimitExceeded { what })
         })
     }
 
     /// Writes to the log and waits until it is applied.
-    async fn write(&self, caller: &Caller, command: Command) -> Result<Response, Failure> {
+    async fn write(&self, caller: &ConnectionInfo, command: Command) -> Result<Response, Failure> {
         if let Err(refusal) = command.check().and_then(|()| well_named(&command)) {
             return Ok(Response::Written { position: 0, outcome: Outcome::Refused(refusal) });
         }
@@ -212,7 +217,7 @@ impl ClientService {
 
     /// Looks up something long. One at a time, and the network comes first: else a client that asks for many would keep this
     /// member from its heartbeats.
-    pub async fn look<T>(&self, look: impl FnOnce() -> T) -> T {
+    pub async fn run_expensive<T>(&self, look: impl FnOnce() -> T) -> T {
         let _look = self.looks.lock().await;
         // Goes on once the runtime has looked at its sockets and timers.
         tokio::task::yield_now().await;

@@ -2,7 +2,7 @@
 
 use election_core::{ElectionName, Error, Kind, Operation};
 
-use crate::network::{CallError, Failure, GroupError, Refused, TlsError};
+use crate::network::{CallError, ClusterError, Failure, HandshakeError, TlsError};
 use crate::state_machine::Refusal;
 
 /// The name of this backend in messages.
@@ -12,46 +12,48 @@ pub const BACKEND: &str = "raft";
 fn kind(error: &CallError) -> Kind {
     match error {
         CallError::Connection(_)
-        | CallError::OtherDirectory(_)
-        | CallError::Unanswered(_)
+        | CallError::WrongDataDirectory(_)
+        | CallError::Stalled(_)
         | CallError::Tls(TlsError::Clock(_)) => Kind::Unavailable,
         CallError::Timeout(_) => Kind::Timeout,
         CallError::Refused(
-            Refused::Version { .. }
-            | Refused::Cluster { .. }
-            | Refused::Node { .. }
-            | Refused::Incarnation { .. }
-            | Refused::Removed { .. }
-            | Refused::Lost { .. }
-            | Refused::Copy { .. }
-            | Refused::Plaintext,
+            HandshakeError::Version { .. }
+            | HandshakeError::Cluster { .. }
+            | HandshakeError::Node { .. }
+            | HandshakeError::Incarnation { .. }
+            | HandshakeError::Removed { .. }
+            | HandshakeError::DataLost { .. }
+            | HandshakeError::DuplicateProcess { .. }
+            | HandshakeError::Plaintext,
         )
-        | CallError::FoundedAnew { .. }
-        | CallError::TwoGroups(_)
+        | CallError::ClusterRecreated { .. }
+        | CallError::TwoClusters(_)
         | CallError::Tls(TlsError::Plaintext) => Kind::InvalidConfig,
-        CallError::Refused(Refused::Identity { .. })
+        CallError::Refused(HandshakeError::Identity { .. })
         | CallError::Tls(TlsError::Theirs(_) | TlsError::Ours(_)) => Kind::PermissionDenied,
-        CallError::Refused(Refused::Unreachable { .. } | Refused::Unable { .. } | Refused::Full { .. }) => {
-            Kind::Unavailable
-        }
+        CallError::Refused(
+            HandshakeError::Unreachable { .. }
+            | HandshakeError::Unavailable { .. }
+            | HandshakeError::TooManyConnections { .. },
+        ) => Kind::Unavailable,
         CallError::Failure(failure) => match failure {
             Failure::NotLeader { .. }
             | Failure::NoQuorum
             | Failure::Unconfirmed { .. }
-            | Failure::Embargo
+            | Failure::VotingSuspended
             | Failure::Stopped { .. }
-            | Failure::Full { .. }
-            | Failure::NotNow { .. } => Kind::Unavailable,
-            Failure::Never { .. } | Failure::Removed(_) => Kind::InvalidConfig,
-            Failure::Unknown => Kind::Timeout,
+            | Failure::LimitExceeded { .. }
+            | Failure::ChangeNotPossibleNow { .. } => Kind::Unavailable,
+            Failure::InvalidChange { .. } | Failure::Removed(_) => Kind::InvalidConfig,
+            Failure::OutcomeUnknown => Kind::Timeout,
             Failure::Forbidden { .. } => Kind::PermissionDenied,
         },
     }
 }
 
 /// The group's silence, or its refusal, as an error of `operation`.
-pub fn group(error: &GroupError, operation: Operation) -> Error {
-    let kind = if error.may_pass() { Kind::Unavailable } else { kind(&error.last) };
+pub fn group(error: &ClusterError, operation: Operation) -> Error {
+    let kind = if error.is_transient() { Kind::Unavailable } else { kind(&error.last) };
     Error::new(kind, operation).backend(BACKEND).message(error.to_string())
 }
 
@@ -63,12 +65,12 @@ pub fn refusal_kind(refusal: Refusal) -> Kind {
         }
         Refusal::Sessions
         | Refusal::Candidacies
-        | Refusal::SessionsOfOne
+        | Refusal::ClientSessions
         | Refusal::Records
-        | Refusal::RecordsOfOne
+        | Refusal::ClientRecords
         | Refusal::Candidates
         | Refusal::Bytes
-        | Refusal::BytesOfOne => Kind::Unavailable,
+        | Refusal::ClientBytes => Kind::Unavailable,
     }
 }
 
@@ -101,33 +103,33 @@ mod tests {
         for (error, expected) in [
             (CallError::Connection(why()), Kind::Unavailable),
             (CallError::Timeout(Duration::ZERO), Kind::Timeout),
-            (CallError::Unanswered(Duration::ZERO), Kind::Unavailable),
-            (refused(Refused::Version { theirs: 2 }), Kind::InvalidConfig),
-            (refused(Refused::Cluster { theirs: why(), ours: why() }), Kind::InvalidConfig),
-            (refused(Refused::Node { theirs: 1, ours: 2 }), Kind::InvalidConfig),
-            (refused(Refused::Incarnation { id: 1 }), Kind::InvalidConfig),
-            (refused(Refused::Removed { id: 1, free: 4 }), Kind::InvalidConfig),
-            (CallError::OtherDirectory(Refused::Incarnation { id: 2 }), Kind::Unavailable),
-            (CallError::FoundedAnew { before: 2, now: 1 }, Kind::InvalidConfig),
-            (CallError::TwoGroups("".into()), Kind::InvalidConfig),
-            (failure(Failure::NotNow { why: why() }), Kind::Unavailable),
-            (failure(Failure::Never { why: why() }), Kind::InvalidConfig),
-            (failure(Failure::Removed(Refused::Removed { id: 1, free: 4 })), Kind::InvalidConfig),
-            (refused(Refused::Unable { why: why() }), Kind::Unavailable),
-            (refused(Refused::Plaintext), Kind::InvalidConfig),
-            (refused(Refused::Identity { shown: why(), claimed: why() }), Kind::PermissionDenied),
-            (refused(Refused::Full { what: why() }), Kind::Unavailable),
+            (CallError::Stalled(Duration::ZERO), Kind::Unavailable),
+            (refused(HandshakeError::Version { theirs: 2 }), Kind::InvalidConfig),
+            (refused(HandshakeError::Cluster { theirs: why(), ours: why() }), Kind::InvalidConfig),
+            (refused(HandshakeError::Node { theirs: 1, ours: 2 }), Kind::InvalidConfig),
+            (refused(HandshakeError::Incarnation { id: 1 }), Kind::InvalidConfig),
+            (refused(HandshakeError::Removed { id: 1, free: 4 }), Kind::InvalidConfig),
+            (CallError::WrongDataDirectory(HandshakeError::Incarnation { id: 2 }), Kind::Unavailable),
+            (CallError::ClusterRecreated { before: 2, now: 1 }, Kind::InvalidConfig),
+            (CallError::TwoClusters("".into()), Kind::InvalidConfig),
+            (failure(Failure::ChangeNotPossibleNow { why: why() }), Kind::Unavailable),
+            (failure(Failure::InvalidChange { why: why() }), Kind::InvalidConfig),
+            (failure(Failure::Removed(HandshakeError::Removed { id: 1, free: 4 })), Kind::InvalidConfig),
+            (refused(HandshakeError::Unavailable { why: why() }), Kind::Unavailable),
+            (refused(HandshakeError::Plaintext), Kind::InvalidConfig),
+            (refused(HandshakeError::Identity { shown: why(), claimed: why() }), Kind::PermissionDenied),
+            (refused(HandshakeError::TooManyConnections { what: why() }), Kind::Unavailable),
             (CallError::Tls(TlsError::Plaintext), Kind::InvalidConfig),
             (CallError::Tls(TlsError::Theirs(why())), Kind::PermissionDenied),
             (CallError::Tls(TlsError::Clock(why())), Kind::Unavailable),
             (CallError::Tls(TlsError::Ours(why())), Kind::PermissionDenied),
             (failure(Failure::NotLeader { leader: None }), Kind::Unavailable),
             (failure(Failure::NoQuorum), Kind::Unavailable),
-            (failure(Failure::Embargo), Kind::Unavailable),
+            (failure(Failure::VotingSuspended), Kind::Unavailable),
             (failure(Failure::Stopped { why: why() }), Kind::Unavailable),
-            (failure(Failure::Unknown), Kind::Timeout),
+            (failure(Failure::OutcomeUnknown), Kind::Timeout),
             (failure(Failure::Forbidden { why: why() }), Kind::PermissionDenied),
-            (failure(Failure::Full { what: why() }), Kind::Unavailable),
+            (failure(Failure::LimitExceeded { what: why() }), Kind::Unavailable),
         ] {
             assert_eq!(kind(&error), expected, "{error:?}");
         }

@@ -85,12 +85,12 @@ pub fn refused(limit: &'static str) {
 pub fn refused_by_state(refusal: Refusal) {
     refused(match refusal {
         Refusal::Sessions => "sessions",
-        Refusal::SessionsOfOne => "sessions_of_one",
-        Refusal::Candidacies | Refusal::RecordsOfOne => "candidacies_of_one",
+        Refusal::ClientSessions => "sessions_of_one",
+        Refusal::Candidacies | Refusal::ClientRecords => "candidacies_of_one",
         Refusal::Candidates => "candidates",
         Refusal::Records => "candidacies",
         Refusal::Bytes => "bytes",
-        Refusal::BytesOfOne => "bytes_of_one",
+        Refusal::ClientBytes => "bytes_of_one",
         _ => "other",
     });
 }

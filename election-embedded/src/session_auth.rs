@@ -2,7 +2,7 @@
 
 use ring::digest::{Context, SHA256};
 
-use crate::network::{Origin, SessionKey};
+use crate::network::{Principal, SessionKey};
 use crate::state_machine::KEY_BITS;
 
 /// What tells the session.
@@ -13,21 +13,21 @@ const KEY: u128 = (1 << KEY_BITS) - 1;
 /// cannot take the places of all.
 ///
 /// With certificates the client's name is a part of it: the key alone, stolen, is worth nothing.
-pub fn seal(key: SessionKey, origin: &Origin) -> u128 {
+pub fn seal(key: SessionKey, origin: &Principal) -> u128 {
     let opener = digest(b"opener", &[origin.to_string().as_bytes()]);
     opener << KEY_BITS | session(key, origin)
 }
 
 /// Whether a seal is of this key in the hands of this origin, wherever it was used.
-pub fn opens(key: SessionKey, origin: &Origin, seal: u128) -> bool {
+pub fn opens(key: SessionKey, origin: &Principal, seal: u128) -> bool {
     session(key, origin) == seal & KEY
 }
 
-fn session(key: SessionKey, origin: &Origin) -> u128 {
+fn session(key: SessionKey, origin: &Principal) -> u128 {
     let name = match origin {
-        Origin::Certificate(identity) => identity.to_string(),
+        Principal::Certificate(identity) => identity.to_string(),
         // An address may change while a session lives.
-        Origin::Address(_) => String::new(),
+        Principal::Address(_) => String::new(),
     };
     digest(b"session", &[&key.to_bytes(), name.as_bytes()]) & KEY
 }
@@ -49,8 +49,8 @@ mod tests {
     #[test]
     fn only_the_same_key_in_the_same_hands_opens_it() {
         let key = SessionKey::of;
-        let named = |name: &str| Origin::Certificate(Identity::Client(name.into()));
-        let at = |last| Origin::Address([10, 0, 0, last].into());
+        let named = |name: &str| Principal::Certificate(Identity::Client(name.into()));
+        let at = |last| Principal::Address([10, 0, 0, last].into());
         let sealed = seal(key(7), &named("a"));
         assert!(opens(key(7), &named("a"), sealed));
         assert!(!opens(key(8), &named("a"), sealed));

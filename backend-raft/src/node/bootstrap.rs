@@ -25,7 +25,9 @@ use openraft::{BasicNode, RaftMetrics};
 
 use super::context::NodeContext;
 use crate::error::NodeError;
-use crate::network::{CallError, Change, Failure, Group, Link, Request, Response, Status};
+use crate::network::{
+    CallError, ClusterClient, Failure, MembershipChange, NodeClient, Request, Response, Status,
+};
 use crate::raft_network::Peers;
 use crate::types::{Membership, NodeId, Raft, TypeConfig};
 
@@ -49,7 +51,7 @@ pub(super) enum Found {
 pub(super) struct Others {
     own: NodeId,
     peers: Peers,
-    introductions: Vec<(NodeId, Link)>,
+    introductions: Vec<(NodeId, NodeClient)>,
 }
 
 impl Others {
@@ -62,7 +64,7 @@ impl Others {
 
     /// Asks one of them. First as a stranger, whether the lists agree: a node that was started with a wrong list must
     /// not be remembered by the id that it has there. Then as a member, whether it is known by another data directory.
-    async fn one(&self, id: NodeId, introduction: &Link) -> Result<Status, Asked> {
+    async fn one(&self, id: NodeId, introduction: &NodeClient) -> Result<Status, Asked> {
         let status = match introduction.call(Request::Status, PATIENCE).await.map_err(Asked::Unanswered)? {
             Response::Status(status) => status,
             other => return Err(Asked::Wrong(format!("node {id} gave an unexpected answer {other:?}"))),
@@ -88,7 +90,7 @@ impl Others {
                 Ok(_) => missing.push(id),
                 Err(Asked::Wrong(why)) => return Err(NodeError::List { why }),
                 // A node that comes up a little later is not refused, it is unreachable: a refusal is for good.
-                Err(Asked::Unanswered(CallError::Refused(refused))) if refused.is_lasting() => {
+                Err(Asked::Unanswered(CallError::Refused(refused))) if refused.is_permanent() => {
                     return Err(NodeError::Refused { by: id, refused });
                 }
                 Err(Asked::Unanswered(error)) => {
@@ -202,7 +204,7 @@ const ASK_PATIENCE: Duration = Duration::from_secs(1);
 /// it does no harm.
 pub(super) async fn ask(
     ctx: Arc<NodeContext>,
-    group: Group,
+    group: ClusterClient,
     address: String,
     replaces: Option<NodeId>,
 ) -> Result<(), NodeError> {
@@ -212,17 +214,17 @@ pub(super) async fn ask(
         if votes(&ctx) {
             return Ok(());
         }
-        let change = Change::Add { node, address: address.clone(), replaces, incarnation };
-        let error = match group.call(Request::Change(change), JOIN_PATIENCE).await {
+        let change = MembershipChange::Add { node, address: address.clone(), replaces, incarnation };
+        let error = match group.call(Request::ChangeMembership(change), JOIN_PATIENCE).await {
             Ok(_) => return Ok(()),
             Err(error) => error,
         };
         let not_admitted =
             |why: &dyn std::fmt::Display| NodeError::NotAdmitted { node, why: why.to_string() };
         match &error.last {
-            CallError::Failure(Failure::Never { why }) => return Err(not_admitted(why)),
+            CallError::Failure(Failure::InvalidChange { why }) => return Err(not_admitted(why)),
             // About the list, or the version: the others' may change.
-            CallError::Refused(refused) if refused.is_lasting() => {
+            CallError::Refused(refused) if refused.is_permanent() => {
                 return Err(NodeError::List { why: refused.to_string() });
             }
             CallError::Failure(Failure::Forbidden { why }) => return Err(not_admitted(why)),

@@ -9,7 +9,7 @@ use election_embedded::read_index::ReadIndex;
 
 use super::engine::RaftEngine;
 use crate::config::RaftTiming;
-use crate::network::{Boot, Caller, Failure, Response};
+use crate::network::{BootInfo, ConnectionInfo, Failure, Response};
 use crate::raft_network::Peers;
 use crate::state_machine::{Incarnation, Replica};
 use crate::store::{Identity as Own, LogStore};
@@ -21,7 +21,7 @@ pub(super) type Reply = Result<Response, Failure>;
 pub(crate) struct NodeContext {
     pub(crate) identity: Own,
     /// This process, as it introduces itself to the others.
-    pub(crate) boot: Boot,
+    pub(crate) boot: BootInfo,
     /// Whether it was started to join a group.
     pub(crate) joins: bool,
     /// Whether nothing was ever voted or logged in its data directory when it was started.
@@ -40,7 +40,7 @@ pub(crate) struct NodeContext {
     /// How long a write or a quorum round may take.
     pub(crate) patience: Duration,
     /// As whom this process asks its own member. The same as it asks the others: its session is one.
-    pub(crate) own: Caller,
+    pub(crate) own: ConnectionInfo,
 }
 
 impl NodeContext {

@@ -15,7 +15,7 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::mpsc;
 
 use crate::network::Failure;
-use crate::network::limits::TURNS;
+use crate::network::limits::MAX_PENDING_WRITES;
 use crate::state_machine::{Command, Outcome};
 use crate::types::{NodeId, Raft, TypeConfig};
 
@@ -36,7 +36,7 @@ pub(crate) struct RaftEngine {
 
 impl RaftEngine {
     pub(super) fn start(raft: Raft, patience: Duration) -> Self {
-        let (proposals, waiting) = mpsc::channel(TURNS);
+        let (proposals, waiting) = mpsc::channel(MAX_PENDING_WRITES);
         spawn(propose(raft.clone(), waiting));
         Self { raft, proposals, patience }
     }
@@ -65,7 +65,7 @@ impl RaftEngine {
         loop {
             let left = self.patience.saturating_sub(Instant::now().saturating_duration_since(started));
             let error = match tokio::time::timeout(left, self.write_once(command.clone())).await {
-                Err(_) => return Err(Failure::Unknown),
+                Err(_) => return Err(Failure::OutcomeUnknown),
                 Ok(Ok(applied)) => return Ok(applied),
                 Ok(Err(error)) => error,
             };
@@ -80,7 +80,9 @@ impl RaftEngine {
                     }
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
-                RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => return Err(Failure::Unknown),
+                RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
+                    return Err(Failure::OutcomeUnknown);
+                }
                 RaftError::APIError(other) => return Err(Failure::Forbidden { why: other.to_string() }),
                 RaftError::Fatal(error) => return Err(fatal(error)),
             }

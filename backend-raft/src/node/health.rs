@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::NodeContext;
 use super::{bootstrap, leader};
 use crate::error::NodeError;
-use crate::network::{Refused, Request, Response, Status};
+use crate::network::{HandshakeError, Request, Response, Status};
 use crate::state_machine::MemberState;
 use crate::store::LogStore;
 use crate::types::{NodeId, Raft};
@@ -88,7 +88,7 @@ async fn broken(raft: &Raft, log: &LogStore) -> NodeError {
 /// lost data.
 async fn refused(ctx: &NodeContext) -> NodeError {
     let own = ctx.identity.node;
-    let mut told: Vec<(NodeId, Refused)> = Vec::new();
+    let mut told: Vec<(NodeId, HandshakeError)> = Vec::new();
     loop {
         tokio::time::sleep(EVERY).await;
         let members: Vec<_> = ctx.replica.members().borrow().iter().map(|member| member.id).collect();
@@ -98,10 +98,12 @@ async fn refused(ctx: &NodeContext) -> NodeError {
         let links = ctx.peers.links().into_iter().filter(|(id, _)| !was_removed(ctx, *id));
         let refusals = links.filter_map(|(id, link)| Some((id, link.refused()?)));
         // Another node at a member's old address speaks for itself.
-        let counts = |refused: &Refused| refused.is_lasting() && !matches!(refused, Refused::Node { .. });
+        let counts = |refused: &HandshakeError| {
+            refused.is_permanent() && !matches!(refused, HandshakeError::Node { .. })
+        };
         let refusals: Vec<_> = refusals.filter(|(_, refused)| counts(refused)).collect();
-        let removed = refusals.iter().find(|(_, refused)| matches!(refused, Refused::Removed { .. }));
-        if let Some((by, refused @ Refused::Removed { free, .. })) = removed {
+        let removed = refusals.iter().find(|(_, refused)| matches!(refused, HandshakeError::Removed { .. }));
+        if let Some((by, refused @ HandshakeError::Removed { free, .. })) = removed {
             // It is a member's word about what the group has decided, and that is never undone. Kept, because those
             // who know may be gone when this node is started again.
             if let Err(error) = ctx.log.note_removal(*free).await {
@@ -109,8 +111,8 @@ async fn refused(ctx: &NodeContext) -> NodeError {
             }
             return NodeError::Removed { by: *by, refused: refused.clone() };
         }
-        let lost = refusals.iter().find(|(_, refused)| matches!(refused, Refused::Lost { .. }));
-        if let Some((by, refused @ Refused::Lost { commits, .. })) = lost {
+        let lost = refusals.iter().find(|(_, refused)| matches!(refused, HandshakeError::DataLost { .. }));
+        if let Some((by, refused @ HandshakeError::DataLost { commits, .. })) = lost {
             // Only those who had its answers know it, and only for as long as they run.
             if let Err(error) = ctx.log.note_loss(*commits).await {
                 tracing::error!(%error, "cannot note that this data directory is an older copy");
@@ -149,7 +151,7 @@ async fn ask_around(ctx: &NodeContext) {
             // If it refuses this node the link keeps that.
             let answer = ctx.peers.link(*id, address).call(Request::Status, ASK_PATIENCE).await;
             if let Ok(Response::Status(status)) = answer {
-                ctx.peers.boots().acknowledged(*id, status.commits);
+                ctx.peers.boots().record_commits(*id, status.commits);
             }
         }
         tokio::time::sleep(ASK_EVERY).await;

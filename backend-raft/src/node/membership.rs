@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::{NodeContext, Reply, recognise};
 use super::engine::fatal;
 use super::leader;
-use crate::network::{Change, Failure, Request, Response};
+use crate::network::{Failure, MembershipChange, Request, Response};
 use crate::state_machine::{Command, Incarnation, Member, MemberState, Outcome};
 use crate::types::NodeId;
 
@@ -34,7 +34,7 @@ type Done = watch::Receiver<Option<Reply>>;
 /// The changes of one node, as Raft leader.
 #[derive(Default)]
 pub(crate) struct Changes {
-    under_way: Mutex<Option<(Change, Done)>>,
+    under_way: Mutex<Option<(MembershipChange, Done)>>,
     /// Held by whatever changes the members.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -45,26 +45,30 @@ impl Changes {
         self.turn.clone().try_lock_owned().ok()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<(Change, Done)>> {
+    fn lock(&self) -> MutexGuard<'_, Option<(MembershipChange, Done)>> {
         self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes a change, or waits for it if it is being made. It goes on when whoever asked hangs up.
-    pub(super) async fn make(&self, ctx: &Arc<NodeContext>, change: Change) -> Reply {
+    pub(super) async fn make(&self, ctx: &Arc<NodeContext>, change: MembershipChange) -> Reply {
         if ctx.replica.serving().is_none() {
             return Err(Failure::NotLeader { leader: ctx.engine.leader() });
         }
         let mut done = self.join(ctx, change)?;
         let answered = done.wait_for(Option::is_some).await.map_err(fatal)?;
-        answered.clone().unwrap_or(Err(Failure::Unknown))
+        answered.clone().unwrap_or(Err(Failure::OutcomeUnknown))
     }
 
-    fn join(&self, ctx: &Arc<NodeContext>, change: Change) -> Result<Done, Failure> {
+    fn join(&self, ctx: &Arc<NodeContext>, change: MembershipChange) -> Result<Done, Failure> {
         let mut under_way = self.lock();
         match &*under_way {
             Some((other, done)) if done.borrow().is_none() && done.has_changed().is_ok() => {
                 let why = || busy(other);
-                return if *other == change { Ok(done.clone()) } else { Err(Failure::NotNow { why: why() }) };
+                return if *other == change {
+                    Ok(done.clone())
+                } else {
+                    Err(Failure::ChangeNotPossibleNow { why: why() })
+                };
             }
             _ => {}
         }
@@ -85,15 +89,15 @@ impl Changes {
     }
 }
 
-fn busy(other: &Change) -> String {
+fn busy(other: &MembershipChange) -> String {
     let what = match other {
-        Change::Add { node, .. } => format!("node {node} is being added"),
-        Change::Remove { node, .. } => format!("node {node} is being removed"),
+        MembershipChange::Add { node, .. } => format!("node {node} is being added"),
+        MembershipChange::Remove { node, .. } => format!("node {node} is being removed"),
     };
     format!("another change is under way ({what}): ask again when it is done")
 }
 
-async fn carry_out(ctx: &NodeContext, change: &Change) -> Reply {
+async fn carry_out(ctx: &NodeContext, change: &MembershipChange) -> Reply {
     ctx.reads.confirm().await?;
     // What is asked for is judged by who the members are, and half of a change leaves that open.
     complete(ctx).await;
@@ -108,16 +112,16 @@ async fn carry_out(ctx: &NodeContext, change: &Change) -> Reply {
 /// How long a node that is to be added may take to say who it is.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a node that learns may make no progress.
-const STALLED: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most members: more make every decision slower, and none safer.
 const MOST: usize = 9;
 
 fn not_now<T>(why: &str) -> Result<T, Failure> {
-    Err(Failure::NotNow { why: why.into() })
+    Err(Failure::ChangeNotPossibleNow { why: why.into() })
 }
 
 fn never<T>(why: String) -> Result<T, Failure> {
-    Err(Failure::Never { why })
+    Err(Failure::InvalidChange { why })
 }
 
 /// One change.
@@ -129,9 +133,9 @@ pub(super) struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// Makes the change.
-    pub(super) async fn run(&self, change: &Change) -> Result<(), Failure> {
+    pub(super) async fn run(&self, change: &MembershipChange) -> Result<(), Failure> {
         match change {
-            Change::Add { node, address, replaces, incarnation } => {
+            MembershipChange::Add { node, address, replaces, incarnation } => {
                 // A member that has lost its disk would hear that it is one.
                 match (self.member(*node), incarnation) {
                     (Some(_), Some(incarnation)) => self.recognise(*node, *incarnation).await?,
@@ -146,7 +150,7 @@ impl Attempt<'_> {
                 }
                 self.add(*node, address, *replaces).await
             }
-            Change::Remove { node, force } => self.remove(*node, *force).await,
+            MembershipChange::Remove { node, force } => self.remove(*node, *force).await,
         }
     }
 
@@ -285,7 +289,7 @@ impl Attempt<'_> {
             Outcome::Refused(refusal) => {
                 never(format!("node {node} cannot be a member: {refusal} ({free} is free)"))
             }
-            _ => Err(Failure::Unknown),
+            _ => Err(Failure::OutcomeUnknown),
         }
     }
 
@@ -337,9 +341,9 @@ impl Attempt<'_> {
                     (matched, moved) = (known, Instant::now());
                 }
             }
-            if Instant::now().saturating_duration_since(moved) > STALLED {
+            if Instant::now().saturating_duration_since(moved) > WRITE_TIMEOUT {
                 return not_now(&format!(
-                    "node {node} at {address} is a learner, and has learned nothing for {STALLED:?}: see its log, then \
+                    "node {node} at {address} is a learner, and has learned nothing for {WRITE_TIMEOUT:?}: see its log, then \
                      ask again"
                 ));
             }
@@ -433,7 +437,7 @@ impl Attempt<'_> {
             RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
             )) => not_now("another change is under way: ask again when it is done"),
-            RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => Err(Failure::Unknown),
+            RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => Err(Failure::OutcomeUnknown),
             RaftError::APIError(other) => not_now(&other.to_string()),
             RaftError::Fatal(error) => Err(fatal(error)),
         }

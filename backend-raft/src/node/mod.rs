@@ -40,9 +40,10 @@ use self::raft_service::{RaftService, recogniser};
 use self::status::Meter;
 use crate::config::{Join, NodeConfig, RaftConfig, RaftTiming};
 use crate::error::NodeError;
-use crate::network::limits::{self, Connections};
+use crate::network::limits::{self, ConnectionLimits};
 use crate::network::{
-    Boot, Boots, Caller, Door, Entrance, Group, Listener, Origin, Refused, Security, Sender, serve,
+    BootInfo, BootTracker, ClusterClient, ConnectionInfo, ConnectionLimiter, HandshakeError, Listener,
+    Principal, Security, Sender, ServerContext, serve,
 };
 use crate::raft_adapter::StateMachineAdapter;
 use crate::raft_network::{Peers, Reach};
@@ -159,13 +160,13 @@ impl Node {
     ) -> Result<Self, NodeError> {
         let listener = listener.into();
         if let Some(free) = store.log.removal() {
-            let refused = Refused::Removed { id: own.id, free };
+            let refused = HandshakeError::Removed { id: own.id, free };
             return Err(NodeError::Removed { by: own.id, refused });
         }
         let (log, pristine, replica) = (store.log, store.pristine, Replica::default());
         let incarnation = store.identity.incarnation;
-        let boot = Boot { incarnation, nonce: rand::rng().random(), commits: log.commits() };
-        let boots = Arc::<Boots>::default();
+        let boot = BootInfo { incarnation, nonce: rand::rng().random(), commits: log.commits() };
+        let boots = Arc::<BootTracker>::default();
         let reach = Reach {
             cluster: config.cluster.clone(),
             sender: Sender::Member { id: own.id, boot },
@@ -199,18 +200,18 @@ impl Node {
             votes_from: Instant::now() + embargo,
             heard_leader: Mutex::default(),
             patience,
-            own: Caller::new(Sender::Client, own_origin(security)),
+            own: ConnectionInfo::new(Sender::Client, own_origin(security)),
         });
         let changes = Arc::new(Changes::default());
         let service = Arc::new(RaftService::new(ctx.clone(), changes.clone()));
         let stop = CancellationToken::new();
         spawn(end(raft.clone(), stop.clone()));
         let guard = stop.clone().drop_guard();
-        let (handler, door) = (service.clone(), Door::new(Connections::fitting()));
-        let meter = Meter { ctx: ctx.clone(), snapshot, door: door.clone() };
+        let (handler, limiter) = (service.clone(), ConnectionLimiter::new(ConnectionLimits::fitting()));
+        let meter = Meter { ctx: ctx.clone(), snapshot, limiter: limiter.clone() };
         spawn(status::report_metrics(meter, stop.clone()));
-        let entrance = Arc::new(Entrance { handler, security: security.clone(), door });
-        let server = spawn(serve(listener, entrance, stop.clone()));
+        let context = Arc::new(ServerContext { handler, security: security.clone(), limiter });
+        let server = spawn(serve(listener, context, stop.clone()));
         let timing =
             OfficeTiming { tick: config.raft.heartbeat, lease: config.raft.election_max, epoch: own.epoch };
         let office = spawn(leader::run(raft.clone(), replica, timing, stop.clone()));
@@ -332,17 +333,17 @@ fn address(config: &RaftConfig, own: &NodeConfig) -> String {
 }
 
 /// The group as a node sees it that is not in it yet.
-fn others(config: &RaftConfig, own: &NodeConfig, security: &Security) -> Group {
+fn others(config: &RaftConfig, own: &NodeConfig, security: &Security) -> ClusterClient {
     let mut members = config.by_id();
     members.remove(&own.id);
-    Group::new(&config.cluster, &members, None, config.raft.election_max * 2, security)
+    ClusterClient::new(&config.cluster, &members, None, config.raft.election_max * 2, security)
 }
 
 /// As whom this process is known to its own member.
-fn own_origin(security: &Security) -> Origin {
+fn own_origin(security: &Security) -> Principal {
     match security {
-        Security::Plaintext => Origin::address(std::net::Ipv4Addr::LOCALHOST.into()),
-        Security::Tls(credentials) => Origin::Certificate(credentials.own()),
+        Security::Plaintext => Principal::address(std::net::Ipv4Addr::LOCALHOST.into()),
+        Security::Tls(credentials) => Principal::Certificate(credentials.own()),
     }
 }
 
@@ -402,7 +403,7 @@ fn raft_settings(config: &RaftConfig, own: &NodeConfig) -> Result<Config, NodeEr
         // One batch is on its way to a follower at a time: far away it would fall behind with few. Their bytes have a bound of their own.
         max_payload_entries: 2048,
         // More than there are writes under way: else Raft itself would wait while a long entry is applied.
-        state_machine_channel_size: Some(2 * limits::TURNS as u64),
+        state_machine_channel_size: Some(2 * limits::MAX_PENDING_WRITES as u64),
         ..Config::default()
     };
     settings.validate().map_err(NodeError::stopped)

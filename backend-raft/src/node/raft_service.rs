@@ -18,8 +18,8 @@ use super::engine::fatal;
 use super::membership::Changes;
 use super::status;
 use crate::network::{
-    Answer, Boot, Boots, Caller, Failure, Handler, Hello, Identity, Local, Origin, Recognise, Refused,
-    Request, Response, Sender,
+    Answer, BootInfo, BootTracker, ConnectionInfo, Failure, Handler, HandshakeError, Hello, Identity,
+    LocalNode, Principal, Request, Response, Sender, VerifyPeer,
 };
 use crate::raft_messages::{self, RaftRequest, RaftResponse, SnapshotPart, Transfer};
 use crate::raft_network::snapshot_receiver::SnapshotReceiver;
@@ -64,21 +64,21 @@ impl RaftService {
         if election_core::zoo::planted("raft-votes-right-after-a-restart") {
             return Ok(());
         }
-        if Instant::now() < self.ctx.votes_from { Err(Failure::Embargo) } else { Ok(()) }
+        if Instant::now() < self.ctx.votes_from { Err(Failure::VotingSuspended) } else { Ok(()) }
     }
 
     /// Why a process that was admitted as a member is one no longer.
-    fn is_out(&self, id: NodeId, boot: &Boot) -> Option<Refused> {
-        let replaced = self.ctx.peers.boots().is(id, boot.nonce) == Some(false);
+    fn is_out(&self, id: NodeId, boot: &BootInfo) -> Option<HandshakeError> {
+        let replaced = self.ctx.peers.boots().is_current(id, boot.nonce) == Some(false);
         self.was_removed(id, boot.incarnation).or_else(|| {
             let address = || address(&self.ctx, id).unwrap_or_default();
-            replaced.then(|| Refused::Copy { id, address: address() })
+            replaced.then(|| HandshakeError::DuplicateProcess { id, address: address() })
         })
     }
 
     /// Whoever was removed does not take part any more. That it was removed is told only to the very one, who then stops for good: a
     /// group that was formed anew may have given the id to a member that this one has never met.
-    fn was_removed(&self, id: NodeId, incarnation: Incarnation) -> Option<Refused> {
+    fn was_removed(&self, id: NodeId, incarnation: Incarnation) -> Option<HandshakeError> {
         #[cfg(zoo)]
         if election_core::zoo::planted("raft-removed-member-not-told") {
             return None;
@@ -86,8 +86,8 @@ impl RaftService {
         let replica = &self.ctx.replica;
         let out = replica.member_state(id) == Some(MemberState::Removed);
         out.then(|| match replica.incarnation(id) == Some(incarnation) {
-            true => Refused::Removed { id, free: replica.used_ids().0 },
-            false => Refused::Incarnation { id },
+            true => HandshakeError::Removed { id, free: replica.used_ids().0 },
+            false => HandshakeError::Incarnation { id },
         })
     }
 
@@ -152,11 +152,13 @@ impl RaftService {
     }
 
     /// A request of a client: what it asks about this node or its group, and not about sessions and elections.
-    async fn client(&self, caller: &Caller, request: Request) -> Answer {
+    async fn client(&self, caller: &ConnectionInfo, request: Request) -> Answer {
         let answer = match request {
-            Request::Status => Ok(Response::Status(self.clients.look(|| status::of(&self.ctx)).await)),
+            Request::Status => {
+                Ok(Response::Status(self.clients.run_expensive(|| status::of(&self.ctx)).await))
+            }
             Request::Confirm => status::confirm(&self.ctx).await,
-            Request::Change(change) => match self.clients.is_admin(caller) {
+            Request::ChangeMembership(change) => match self.clients.require_admin(caller) {
                 Ok(()) => self.changes.make(&self.ctx, change).await,
                 Err(failure) => Err(failure),
             },
@@ -173,26 +175,34 @@ impl RaftService {
 }
 
 impl Handler for RaftService {
-    async fn greet(&self, hello: &Hello, origin: &Result<Origin, String>) -> Result<Origin, Refused> {
+    async fn greet(
+        &self,
+        hello: &Hello,
+        origin: &Result<Principal, String>,
+    ) -> Result<Principal, HandshakeError> {
         let own = &self.ctx.identity;
         if hello.cluster != own.cluster {
-            return Err(Refused::Cluster { theirs: own.cluster.clone(), ours: hello.cluster.clone() });
+            return Err(HandshakeError::Cluster { theirs: own.cluster.clone(), ours: hello.cluster.clone() });
         }
         if hello.target != own.node {
-            return Err(Refused::Node { theirs: own.node, ours: hello.target });
+            return Err(HandshakeError::Node { theirs: own.node, ours: hello.target });
         }
         let claimed = || match hello.sender {
             Sender::Member { id, .. } => Identity::Node(id).name(&own.cluster),
             Sender::Client => format!("NAME.client.{}", own.cluster),
         };
-        let origin = origin.clone().map_err(|shown| Refused::Identity { shown, claimed: claimed() })?;
+        let origin =
+            origin.clone().map_err(|shown| HandshakeError::Identity { shown, claimed: claimed() })?;
         let Sender::Member { id, boot } = hello.sender else { return Ok(origin) };
         // Before anything is remembered about this id.
         if !origin.is_node(id) {
-            return Err(Refused::Identity { shown: format!("{origin}.{}", own.cluster), claimed: claimed() });
+            return Err(HandshakeError::Identity {
+                shown: format!("{origin}.{}", own.cluster),
+                claimed: claimed(),
+            });
         }
         if id == own.node {
-            return Err(Refused::Incarnation { id });
+            return Err(HandshakeError::Incarnation { id });
         }
         if let Some(refused) = self.was_removed(id, boot.incarnation) {
             return Err(refused);
@@ -200,11 +210,11 @@ impl Handler for RaftService {
         admit(&self.ctx, id, &boot).await.map(|()| origin)
     }
 
-    fn boot(&self) -> Boot {
+    fn boot(&self) -> BootInfo {
         self.ctx.boot
     }
 
-    async fn handle(&self, caller: Arc<Caller>, request: Request) -> Answer {
+    async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer {
         if let Sender::Member { id, boot } = caller.sender
             && let Some(refused) = self.is_out(id, &boot)
         {
@@ -229,8 +239,8 @@ impl Handler for RaftService {
     }
 }
 
-impl Local for RaftService {
-    fn serves(&self) -> bool {
+impl LocalNode for RaftService {
+    fn is_serving(&self) -> bool {
         self.ctx.replica.serving().is_some()
     }
 
@@ -266,22 +276,22 @@ async fn has_its_directory(
     log: &LogStore,
     id: NodeId,
     incarnation: Incarnation,
-) -> Result<(), Refused> {
+) -> Result<(), HandshakeError> {
     match recognise(replica, log, id, incarnation).await {
         Ok(true) => Ok(()),
-        Ok(false) => Err(Refused::Incarnation { id }),
+        Ok(false) => Err(HandshakeError::Incarnation { id }),
         // Not known is not recognised: a vote of another process would count.
-        Err(error) => Err(Refused::Unable { why: error.to_string() }),
+        Err(error) => Err(HandshakeError::Unavailable { why: error.to_string() }),
     }
 }
 
 /// Tells it of those whom this node calls. What answers at a member's address is the member.
-pub(super) fn recogniser(replica: Replica, log: LogStore, boots: Arc<Boots>) -> Recognise {
+pub(super) fn recogniser(replica: Replica, log: LogStore, boots: Arc<BootTracker>) -> VerifyPeer {
     Arc::new(move |id, boot| {
         let (replica, log, boots) = (replica.clone(), log.clone(), boots.clone());
         async move {
             has_its_directory(&replica, &log, id, boot.incarnation).await?;
-            boots.answers(id, &boot)
+            boots.register(id, &boot)
         }
         .boxed()
     })
@@ -289,19 +299,21 @@ pub(super) fn recogniser(replica: Replica, log: LogStore, boots: Arc<Boots>) -> 
 
 /// Tells it of a process that calls this node. One that is not known yet is called back: a second one, on a copy of the
 /// member's data directory, cannot answer at the same address.
-pub(super) async fn admit(ctx: &NodeContext, id: NodeId, boot: &Boot) -> Result<(), Refused> {
+pub(super) async fn admit(ctx: &NodeContext, id: NodeId, boot: &BootInfo) -> Result<(), HandshakeError> {
     has_its_directory(&ctx.replica, &ctx.log, id, boot.incarnation).await?;
     let boots = ctx.peers.boots();
-    if boots.is(id, boot.nonce) == Some(true) {
+    if boots.is_current(id, boot.nonce) == Some(true) {
         return Ok(());
     }
     // The others may have let it in meanwhile, and it may lead by now: to turn it away would be to stay behind for good.
     let Some(address) = address(ctx, id) else { return Ok(()) };
     match ctx.peers.introduction(id, &address).call(Request::Status, PATIENCE).await {
-        Ok(Response::Status(status)) if status.nonce == boot.nonce => boots.answers(id, boot),
-        Ok(Response::Status(_)) => Err(Refused::Copy { id, address }),
-        Ok(other) => Err(Refused::Unreachable { id, address, why: format!("unexpected answer {other:?}") }),
-        Err(error) => Err(Refused::Unreachable { id, address, why: error.to_string() }),
+        Ok(Response::Status(status)) if status.nonce == boot.nonce => boots.register(id, boot),
+        Ok(Response::Status(_)) => Err(HandshakeError::DuplicateProcess { id, address }),
+        Ok(other) => {
+            Err(HandshakeError::Unreachable { id, address, why: format!("unexpected answer {other:?}") })
+        }
+        Err(error) => Err(HandshakeError::Unreachable { id, address, why: error.to_string() }),
     }
 }
 

@@ -11,7 +11,7 @@ use super::context::{NodeContext, Reply};
 use super::engine::fatal;
 use super::leader;
 use crate::metrics::{self, set};
-use crate::network::{Door, Failure, Request, Response, Status};
+use crate::network::{ConnectionLimiter, Failure, Request, Response, Status};
 use crate::store::SnapshotFile;
 use crate::types::LogId;
 
@@ -111,7 +111,7 @@ const EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Meter {
     pub(super) ctx: Arc<NodeContext>,
     pub(super) snapshot: Arc<SnapshotFile>,
-    pub(super) door: Arc<Door>,
+    pub(super) limiter: Arc<ConnectionLimiter>,
 }
 
 /// Runs until `stop` is cancelled.
@@ -165,7 +165,7 @@ impl Meter {
         set(metrics::SESSIONS, totals.sessions);
         set(metrics::ELECTIONS, totals.elections);
         set(metrics::CANDIDACIES, totals.candidacies);
-        set(metrics::CONNECTIONS, self.door.clients() as u64);
+        set(metrics::CONNECTIONS, self.limiter.clients() as u64);
         set(metrics::SNAPSHOT_INDEX, index(self.snapshot.newest()));
         // What cannot be measured keeps its last value: the disk's trouble is told elsewhere.
         if let Ok(bytes) = self.ctx.log.bytes_on_disk() {

@@ -14,7 +14,7 @@ use super::Node;
 use super::raft_service::RaftService;
 use crate::config::{NodeConfig, RaftConfig};
 use crate::error::NodeError;
-use crate::network::{Answer, Failure, Local, Request, Security};
+use crate::network::{Answer, Failure, LocalNode, Request, Security};
 use crate::types::NodeId;
 
 /// So long after it has stopped it is started again: it may well have stopped because the disk is full, and what it logs
@@ -68,7 +68,7 @@ impl Supervisor {
     }
 
     /// Its id, and itself as the process asks it.
-    pub(crate) fn local(&self) -> (NodeId, Arc<dyn Local>) {
+    pub(crate) fn local(&self) -> (NodeId, Arc<dyn LocalNode>) {
         (self.id, Arc::new(Home(self.service.clone())))
     }
 
@@ -116,7 +116,7 @@ async fn keep(
                 error
             }
         };
-        let is_out = error.is_lasting();
+        let is_out = error.is_permanent();
         // In the simulation its process ends, and another one takes its place.
         #[cfg(feature = "sim")]
         let is_out = is_out || crate::sim::host().is_some();
@@ -136,9 +136,9 @@ async fn keep(
 /// The member as its own process asks it, whichever it is at the time.
 struct Home(watch::Receiver<Option<Arc<RaftService>>>);
 
-impl Local for Home {
-    fn serves(&self) -> bool {
-        self.0.borrow().as_ref().is_some_and(|service| service.serves())
+impl LocalNode for Home {
+    fn is_serving(&self) -> bool {
+        self.0.borrow().as_ref().is_some_and(|service| service.is_serving())
     }
 
     fn leaders(&self) -> BoxStream<'static, NodeId> {
@@ -182,7 +182,7 @@ mod tests {
     use crate::state_machine::{CandidacyId, Outcome};
     use crate::store::testing::Disk;
 
-    async fn ask(member: &Arc<dyn Local>, request: Request) -> Result<Response, Failure> {
+    async fn ask(member: &Arc<dyn LocalNode>, request: Request) -> Result<Response, Failure> {
         match member.clone().call(request).await {
             Answer::Once(answer) => answer,
             Answer::Stream(_) => panic!("a stream"),
@@ -229,7 +229,7 @@ mod tests {
         let supervisor = Supervisor::start(config([&port], "test"), own, Security::Plaintext).await.unwrap();
         let (_, member) = supervisor.local();
         let votes = async || {
-            while !member.serves() {
+            while !member.is_serving() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
@@ -321,6 +321,6 @@ mod tests {
         assert_eq!(places[0].candidacy, CandidacyId { session, number: 0 });
         assert!(supervisor.failure().borrow().is_none());
         supervisor.shutdown().await;
-        assert!(!member.serves());
+        assert!(!member.is_serving());
     }
 }

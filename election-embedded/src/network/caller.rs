@@ -11,14 +11,14 @@ use crate::state_machine::NodeId;
 
 /// By what a caller is known: that which it cannot choose.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Origin {
+pub enum Principal {
     /// Its certificate.
     Certificate(Identity),
     /// Its address, without encryption.
     Address(IpAddr),
 }
 
-impl Origin {
+impl Principal {
     /// The origin of whoever calls from `address` and has shown nothing.
     pub fn address(address: IpAddr) -> Self {
         Self::Address(match address {
@@ -57,7 +57,7 @@ impl Origin {
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Certificate(identity) => identity.fmt(f),
@@ -68,18 +68,18 @@ impl fmt::Display for Origin {
 
 /// A caller whose greeting was accepted.
 #[derive(Debug, Clone)]
-pub struct Caller {
+pub struct ConnectionInfo {
     /// As what it speaks.
     pub sender: Sender,
     /// By what it is known.
-    pub origin: Origin,
+    pub principal: Principal,
     /// What it shares with the other connections of this origin.
     pub shares: Arc<Shares>,
 }
 
-impl Caller {
+impl ConnectionInfo {
     /// A caller that shares with nobody yet.
-    pub fn new(sender: Sender, origin: Origin) -> Self {
-        Self { sender, origin, shares: Arc::default() }
+    pub fn new(sender: Sender, origin: Principal) -> Self {
+        Self { sender, principal: origin, shares: Arc::default() }
     }
 }

@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::frame::{self, FrameReader};
 use super::limits::{self, SILENCE};
-use super::refusal::{Failure, Refused};
+use super::refusal::{Failure, HandshakeError};
 use super::tls::{HUNG_UP, TlsError, explain};
-use super::wire::Boot;
-use super::wire::{Down, Greeting, Hello, Item, Request, Response, Up};
+use super::wire::BootInfo;
+use super::wire::{ClientMessage, Greeting, Hello, Item, Request, Response, ServerMessage};
 use crate::spawn;
 use crate::state_machine::State;
 
@@ -43,20 +43,20 @@ pub enum CallError {
     Timeout(Duration),
     /// It was never sent: as many are under way as may be, and none of them is answered.
     #[error("no request of this process was answered for {:?}: is a majority of the members up?", rounded(*.0))]
-    Unanswered(Duration),
+    Stalled(Duration),
     /// The node refused to talk to this process.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] HandshakeError),
     /// The node is not the member that it was: its disk was lost, or an older copy of it was put back.
     #[error("{0}")]
-    OtherDirectory(Refused),
+    WrongDataDirectory(HandshakeError),
     /// The group has another log than before.
     #[error(
         "the group was formed anew, and its tokens are lower than before ({now} after {before}), so resources refuse its \
          leaders: start all members again with epoch={}; or, if nothing compares tokens, start this process again",
         State::epoch_of(*before) + 1
     )]
-    FoundedAnew {
+    ClusterRecreated {
         /// The newest place in the log that this process has heard of.
         before: u64,
         /// Where it is now.
@@ -64,7 +64,7 @@ pub enum CallError {
     },
     /// The list names members of two groups.
     #[error("{0}")]
-    TwoGroups(Arc<str>),
+    TwoClusters(Arc<str>),
     /// One end does not trust the other.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -102,7 +102,7 @@ struct Shared {
     waiting: Waiting,
     next: AtomicU64,
     /// The process at the other end.
-    boot: Boot,
+    boot: BootInfo,
     /// Ends it before its time.
     stop: CancellationToken,
     /// What it was made on.
@@ -127,7 +127,7 @@ impl Channel {
         };
         let welcome = greeting.ok_or_else(|| CallError::Connection(HUNG_UP.into()))??;
         sent.map_err(broken)?;
-        let ping = frame::encode(&Up::Ping).map_err(broken)?;
+        let ping = frame::encode(&ClientMessage::Ping).map_err(broken)?;
         let (frames, outgoing) = mpsc::channel(limits::BACKLOG);
         let waiting: Waiting = Arc::new(Mutex::new(Ok(HashMap::new())));
         let writing = frame::write_all(write, hello.sender, outgoing, Some((PING_EVERY, ping)));
@@ -152,7 +152,7 @@ impl Channel {
     }
 
     /// The process at the other end, as it has introduced itself.
-    pub(super) fn boot(&self) -> Boot {
+    pub(super) fn boot(&self) -> BootInfo {
         self.0.boot
     }
 
@@ -181,7 +181,7 @@ impl Channel {
     async fn send(&self, request: Request, waiter: Waiter) -> Result<Entry, CallError> {
         let id = self.0.next.fetch_add(1, Ordering::Relaxed);
         let stream = matches!(waiter, Waiter::Stream { .. });
-        let frame = frame::encode(&Up::Call { id, request })
+        let frame = frame::encode(&ClientMessage::Call { id, request })
             .map_err(|error| CallError::Connection(error.to_string()))?;
         if let Ok(waiting) = &mut *lock(&self.0.waiting) {
             waiting.insert(id, waiter);
@@ -211,7 +211,7 @@ impl Channel {
     }
 
     /// Opens a stream and waits until the node has said that it will serve it.
-    pub(super) async fn stream(&self, request: Request) -> Result<Items, CallError> {
+    pub(super) async fn stream(&self, request: Request) -> Result<Subscription, CallError> {
         let (items, receiver) = mpsc::channel(STREAM_BACKLOG);
         let (opened, opening) = oneshot::channel();
         let entry = self.send(request, Waiter::Stream { opened: Some(opened), items }).await?;
@@ -219,7 +219,7 @@ impl Channel {
             Ok(result) => result?,
             Err(_) => return Err(self.gone()),
         };
-        Ok(Items { receiver, _entry: Some(entry) })
+        Ok(Subscription { receiver, _entry: Some(entry) })
     }
 }
 
@@ -228,7 +228,7 @@ impl Channel {
 async fn ask_again<W: AsyncWrite + Unpin>(io: &mut W) -> Infallible {
     loop {
         tokio::time::sleep(PING_AT_FIRST).await;
-        frame::write_now(io, &Up::Ping).await.ok();
+        frame::write_now(io, &ClientMessage::Ping).await.ok();
     }
 }
 
@@ -254,7 +254,7 @@ impl Drop for Entry {
         let known = lock(&self.channel.0.waiting).as_mut().is_ok_and(|map| map.remove(&self.id).is_some());
         if known
             && self.stream
-            && let Ok(frame) = frame::encode(&Up::Cancel { id: self.id })
+            && let Ok(frame) = frame::encode(&ClientMessage::Cancel { id: self.id })
         {
             let Shared { frames, runtime, .. } = &*self.channel.0;
             if let Err(TrySendError::Full(frame)) = frames.try_send(frame) {
@@ -267,12 +267,12 @@ impl Drop for Entry {
 }
 
 /// The items of a stream. Dropping it tells the node.
-pub struct Items {
+pub struct Subscription {
     receiver: mpsc::Receiver<Item>,
     _entry: Option<Entry>,
 }
 
-impl Items {
+impl Subscription {
     /// A stream that comes from this very process.
     pub fn local(receiver: mpsc::Receiver<Item>) -> Self {
         Self { receiver, _entry: None }
@@ -289,15 +289,15 @@ async fn read_answers<R: AsyncRead + Unpin>(
     mut reader: FrameReader<R>,
     waiting: &Waiting,
 ) -> io::Result<String> {
-    while let Some(message) = reader.next::<Down>(SILENCE).await? {
+    while let Some(message) = reader.next::<ServerMessage>(SILENCE).await? {
         let mut guard = lock(waiting);
         let waiting = match &mut *guard {
             Ok(waiting) => waiting,
             Err(why) => return Ok(why.clone()),
         };
         match message {
-            Down::Pong => {}
-            Down::Reply { id, result } => match waiting.remove(&id) {
+            ServerMessage::Pong => {}
+            ServerMessage::Reply { id, result } => match waiting.remove(&id) {
                 Some(Waiter::Once(answer)) => {
                     answer.send(result).ok();
                 }
@@ -311,7 +311,7 @@ async fn read_answers<R: AsyncRead + Unpin>(
                 }
                 None => {}
             },
-            Down::Item { id, item } => {
+            ServerMessage::Item { id, item } => {
                 if let Some(Waiter::Stream { items, .. }) = waiting.get_mut(&id)
                     && items.try_send(item).is_err()
                 {
@@ -319,10 +319,10 @@ async fn read_answers<R: AsyncRead + Unpin>(
                     *items = mpsc::channel(1).0;
                 }
             }
-            Down::End { id } => {
+            ServerMessage::End { id } => {
                 waiting.remove(&id);
             }
-            Down::Bye { why } => return Ok(format!("the node ended it: {why}")),
+            ServerMessage::Bye { why } => return Ok(format!("the node ended it: {why}")),
         }
     }
     Ok("the node hung up".into())

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LengthDelimitedCodecError};
 
-use super::limits::{BACKLOG, GATHERED, STALLED};
+use super::limits::{BACKLOG, GATHERED, WRITE_TIMEOUT};
 use super::wire::Sender;
 
 /// Reads frames of a bounded length.
@@ -153,7 +153,7 @@ async fn write<W: AsyncWrite + Unpin>(io: &mut W, bytes: &[u8]) -> io::Result<()
         // TLS keeps what the socket did not take at once.
         io.flush().await
     };
-    tokio::time::timeout(STALLED, written).await.map_err(|_| {
+    tokio::time::timeout(WRITE_TIMEOUT, written).await.map_err(|_| {
         io::Error::new(io::ErrorKind::TimedOut, "the other side takes nothing of what is sent to it")
     })?
 }

@@ -9,11 +9,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-use super::caller::{Caller, Origin};
+use super::caller::{ConnectionInfo, Principal};
 use super::door::Place;
 use super::frame::{self, FrameReader};
-use super::refusal::Refused;
-use super::server::{Entrance, Handler};
+use super::refusal::HandshakeError;
+use super::server::{Handler, ServerContext};
 use super::tls::{Credentials, Held, Whose};
 use super::wire::{Greeting, Hello, MAGIC, VERSION, Welcome};
 use crate::blocking;
@@ -26,7 +26,7 @@ const FAREWELL: Duration = Duration::from_millis(500);
 /// What is known of a caller before it has said a word.
 pub(super) struct Proof {
     /// By what it is known; or what its certificate shows instead of an identity in this group.
-    pub origin: Result<Origin, String>,
+    pub origin: Result<Principal, String>,
     /// Its certificates.
     pub held: Option<Held>,
 }
@@ -34,7 +34,7 @@ pub(super) struct Proof {
 impl Proof {
     /// Of a connection without encryption.
     pub(super) fn address(from: IpAddr) -> Self {
-        Self { origin: Ok(Origin::address(from)), held: None }
+        Self { origin: Ok(Principal::address(from)), held: None }
     }
 }
 
@@ -54,7 +54,7 @@ pub(super) async fn expect_plaintext(mut stream: TcpStream) -> io::Result<TcpStr
     }
     // It cannot read this, but it notices that it is not TLS.
     let why = "this node does not speak TLS".into();
-    turn_away(&mut stream, &Err(Refused::Unable { why })).await?;
+    turn_away(&mut stream, &Err(HandshakeError::Unavailable { why })).await?;
     Err(frame::invalid("it begins with TLS, and this node was started without (raft://)".into()))
 }
 
@@ -64,7 +64,7 @@ pub(super) async fn expect_tls(
     credentials: &Arc<Credentials>,
 ) -> io::Result<(TlsStream<TcpStream>, Proof)> {
     if first_byte(&stream).await? != TLS_RECORD {
-        turn_away(&mut stream, &Err(Refused::Plaintext)).await?;
+        turn_away(&mut stream, &Err(HandshakeError::Plaintext)).await?;
         return Err(frame::invalid(
             "it begins without TLS, and this node was started with (rafts://)".into(),
         ));
@@ -73,7 +73,7 @@ pub(super) async fn expect_tls(
     let stream = blocking::aside(keys.acceptor().accept(stream)).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let origin = match chain.first() {
-        Some(certificate) => keys.identify(certificate).map(Origin::Certificate),
+        Some(certificate) => keys.identify(certificate).map(Principal::Certificate),
         None => Err("nobody".into()),
     };
     let held = Some(Held::new(credentials.clone(), keys, chain, Whose::Caller));
@@ -94,9 +94,9 @@ async fn turn_away<IO: AsyncRead + AsyncWrite + Unpin>(io: &mut IO, greeting: &G
 pub(super) async fn hear<R, W, H>(
     reader: &mut FrameReader<R>,
     write: &mut W,
-    origin: &Result<Origin, String>,
-    entrance: &Entrance<H>,
-) -> io::Result<Option<(Place, Caller)>>
+    origin: &Result<Principal, String>,
+    context: &ServerContext<H>,
+) -> io::Result<Option<(Place, ConnectionInfo)>>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
@@ -109,10 +109,10 @@ where
         return Err(frame::invalid("bytes of another protocol".into()));
     }
     let admitted = match version {
-        VERSION => admit(&frame::decode(&frame)?, origin, entrance).await,
-        _ => Err(Refused::Version { theirs: VERSION }),
+        VERSION => admit(&frame::decode(&frame)?, origin, context).await,
+        _ => Err(HandshakeError::Version { theirs: VERSION }),
     };
-    let welcome = Welcome { boot: entrance.handler.boot() };
+    let welcome = Welcome { boot: context.handler.boot() };
     let greeting: Greeting = admitted.as_ref().map(|_| welcome).map_err(Clone::clone);
     frame::write_now(write, &greeting).await?;
     match admitted {
@@ -128,9 +128,9 @@ where
 
 async fn admit<H: Handler>(
     hello: &Hello,
-    origin: &Result<Origin, String>,
-    entrance: &Entrance<H>,
-) -> Result<(Place, Caller), Refused> {
-    let origin = entrance.handler.greet(hello, origin).await?;
-    entrance.door.admit(hello.sender, origin)
+    origin: &Result<Principal, String>,
+    context: &ServerContext<H>,
+) -> Result<(Place, ConnectionInfo), HandshakeError> {
+    let origin = context.handler.greet(hello, origin).await?;
+    context.limiter.admit(hello.sender, origin)
 }

@@ -30,7 +30,7 @@ pub const MAX_MEMBER: usize = 8 * 1024 * 1024;
 pub const BACKLOG: usize = 1024;
 /// The most bytes in the long frames of a connection that wait to be written.
 pub const ANSWER_BYTES: usize = 4 * 1024 * 1024;
-/// The same of one client's origin. A connection that is not read gives its part back after [`STALLED`].
+/// The same of one client's origin. A connection that is not read gives its part back after [`WRITE_TIMEOUT`].
 pub const ANSWER_BYTES_PER_ORIGIN: usize = 64 * 1024 * 1024;
 /// The longest frame that does not count among them: it takes no more than the request or the stream that it answers,
 /// and a renewal's must not wait behind all the long ones.
@@ -42,7 +42,7 @@ pub const GREETING: Duration = Duration::from_secs(2);
 /// A connection that says nothing for so long is dead; a message that has begun must end within so long.
 pub const SILENCE: Duration = Duration::from_secs(2);
 /// How long the other end may refuse to take what is sent to it.
-pub const STALLED: Duration = Duration::from_secs(10);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The most campaigns of a process at once, and the most withdrawals. A member lets no more of one client's wait for the log; and
 /// with those that read they leave room for renewals among the [`REQUESTS`] of a connection.
@@ -73,13 +73,13 @@ pub const STREAMS: usize = 16 * 1024;
 /// The same of one client's origin, each with its [`TASK`].
 pub const STREAMS_PER_ORIGIN: usize = 64 * 1024;
 /// The most requests that wait for the log at once: it is what a renewal may find in front of it.
-pub const TURNS: usize = 2048;
+pub const MAX_PENDING_WRITES: usize = 2048;
 /// The same of one origin.
 pub const TURNS_PER_ORIGIN: usize = 256;
 
 /// How many connections are let in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Connections {
+pub struct ConnectionLimits {
     /// Of clients.
     pub clients: usize,
     /// Of one client's origin.
@@ -96,7 +96,7 @@ pub struct Connections {
     pub per_second: u32,
 }
 
-impl Default for Connections {
+impl Default for ConnectionLimits {
     fn default() -> Self {
         Self {
             clients: 4096,
@@ -110,7 +110,7 @@ impl Default for Connections {
     }
 }
 
-impl Connections {
+impl ConnectionLimits {
     /// The default, or less if the process may not open so many files: a node that runs out of them can no
     /// longer reach the other members.
     pub fn fitting() -> Self {
@@ -150,8 +150,8 @@ mod tests {
 
     #[test]
     fn connections_never_take_all_the_files() {
-        assert_eq!(Connections::default().within(usize::MAX), Connections::default());
-        let few = Connections::default().within(1024);
+        assert_eq!(ConnectionLimits::default().within(usize::MAX), ConnectionLimits::default());
+        let few = ConnectionLimits::default().within(1024);
         assert!(few.clients + few.ungreeted <= 512 && few.per_origin < few.clients, "{few:?}");
         assert!(few.ungreeted_per_address < few.ungreeted, "{few:?}");
     }

@@ -13,11 +13,11 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::channel::{CallError, Channel, Items, Mark};
+use super::channel::{CallError, Channel, Mark, Subscription};
 use super::dial;
-use super::refusal::{Failure, Refused};
+use super::refusal::{Failure, HandshakeError};
 use super::tls::{Credentials, Held, LOOK_AGAIN, Security, TlsError, Verdict, Whose, explain};
-use super::wire::Boot;
+use super::wire::BootInfo;
 use super::wire::{Hello, Request, Response};
 use crate::spawn;
 use crate::state_machine::NodeId;
@@ -33,11 +33,12 @@ const LONG_COOL_DOWN: Duration = Duration::from_secs(1);
 const RETIRE: Duration = Duration::from_secs(10);
 
 /// Whether the process that answers at a member's address is that member, with all its data.
-pub type Recognise = Arc<dyn Fn(NodeId, Boot) -> BoxFuture<'static, Result<(), Refused>> + Send + Sync>;
+pub type VerifyPeer =
+    Arc<dyn Fn(NodeId, BootInfo) -> BoxFuture<'static, Result<(), HandshakeError>> + Send + Sync>;
 
 /// Whom to connect to, and as whom.
 #[derive(Clone)]
-pub struct LinkConfig {
+pub struct NodeClientConfig {
     /// `host:port`.
     pub address: String,
     /// The first message.
@@ -45,7 +46,7 @@ pub struct LinkConfig {
     /// How what is sent is protected.
     pub security: Security,
     /// Between members: whether it is still the same node.
-    pub recognise: Option<Recognise>,
+    pub recognise: Option<VerifyPeer>,
     /// What the connection lives on.
     pub runtime: Handle,
 }
@@ -59,28 +60,28 @@ enum State {
 }
 
 struct Inner {
-    config: LinkConfig,
+    config: NodeClientConfig,
     state: watch::Sender<State>,
     /// The last refusal: it does not go away by itself, so it is worth telling a person.
-    refused: Mutex<Option<Refused>>,
+    refused: Mutex<Option<HandshakeError>>,
 }
 
 fn cool_down(error: &CallError) -> Duration {
     match error {
         // Who is one too many is told so after a handshake, which is dear to the one with the others.
-        CallError::Tls(_) | CallError::Refused(Refused::Full { .. }) => LONG_COOL_DOWN,
-        CallError::Refused(refused) if refused.is_lasting() => LONG_COOL_DOWN,
+        CallError::Tls(_) | CallError::Refused(HandshakeError::TooManyConnections { .. }) => LONG_COOL_DOWN,
+        CallError::Refused(refused) if refused.is_permanent() => LONG_COOL_DOWN,
         _ => COOL_DOWN,
     }
 }
 
 /// A node's address, and the connection to it.
 #[derive(Clone)]
-pub struct Link(Arc<Inner>);
+pub struct NodeClient(Arc<Inner>);
 
-impl Link {
+impl NodeClient {
     /// A link; nothing is connected yet.
-    pub fn new(config: LinkConfig) -> Self {
+    pub fn new(config: NodeClientConfig) -> Self {
         Self(Arc::new(Inner { config, state: watch::Sender::new(State::Idle), refused: Mutex::default() }))
     }
 
@@ -96,7 +97,7 @@ impl Link {
     }
 
     /// Why the node refused to talk to us, if it did the last time.
-    pub fn refused(&self) -> Option<Refused> {
+    pub fn refused(&self) -> Option<HandshakeError> {
         self.0.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -157,17 +158,17 @@ impl Link {
         let addresses = self.look_up().await.map_err(|error| CallError::Connection(error.to_string()))?;
         let attempt = async {
             let (channel, held) = self.greet(&addresses).await?;
-            let LinkConfig { hello, recognise, .. } = &self.0.config;
+            let NodeClientConfig { hello, recognise, .. } = &self.0.config;
             if let Some(recognise) = recognise
                 && let Err(refused) = recognise(hello.target, channel.boot()).await
             {
                 channel.close("it is another node's".into());
-                return Err(CallError::OtherDirectory(refused));
+                return Err(CallError::WrongDataDirectory(refused));
             }
             Ok((channel, held))
         };
         let result = tokio::time::timeout(CONNECT, attempt).await.unwrap_or(Err(CallError::Timeout(CONNECT)));
-        if let Err(error @ (CallError::Tls(_) | CallError::Refused(_) | CallError::OtherDirectory(_))) =
+        if let Err(error @ (CallError::Tls(_) | CallError::Refused(_) | CallError::WrongDataDirectory(_))) =
             &result
         {
             self.complain(error);
@@ -186,7 +187,7 @@ impl Link {
 
     /// Greets whoever is there.
     async fn greet(&self, addresses: &[SocketAddr]) -> Result<(Channel, Option<Held>), CallError> {
-        let LinkConfig { hello, security, .. } = &self.0.config;
+        let NodeClientConfig { hello, security, .. } = &self.0.config;
         let broken = |error: io::Error| CallError::Connection(error.to_string());
         #[cfg(feature = "sim")]
         if let Some(host) = crate::sim::host() {
@@ -207,7 +208,7 @@ impl Link {
 
     /// Logs what does not pass by itself.
     fn complain(&self, error: &CallError) {
-        let LinkConfig { address, hello, .. } = &self.0.config;
+        let NodeClientConfig { address, hello, .. } = &self.0.config;
         let reason = match error {
             // The text has the time in it.
             CallError::Tls(error) => format!("{:?}", std::mem::discriminant(error)),
@@ -250,7 +251,7 @@ impl Link {
     }
 
     /// Opens a stream and waits, no longer than `patience`, until the node serves it.
-    pub async fn stream(&self, request: Request, patience: Duration) -> Result<Items, CallError> {
+    pub async fn stream(&self, request: Request, patience: Duration) -> Result<Subscription, CallError> {
         let open = async { self.channel().await?.stream(request).await };
         tokio::time::timeout(patience, open).await.unwrap_or(Err(CallError::Timeout(patience)))
     }
@@ -280,7 +281,7 @@ async fn open_protected(
 async fn tend(inner: Weak<Inner>, mine: Mark, mut held: Held) {
     loop {
         tokio::time::sleep(LOOK_AGAIN).await;
-        let Some(link) = inner.upgrade().map(Link) else { return };
+        let Some(link) = inner.upgrade().map(NodeClient) else { return };
         let Some(channel) = link.in_use().filter(|channel| mine.is(channel)) else { return };
         match held.look().await {
             Verdict::Good => {}

@@ -41,23 +41,23 @@ mod simulated {
 
     use crate::network::greeting::Proof;
     use crate::network::limits::GREETING;
-    use crate::network::server::{Entrance, Handler, connection};
+    use crate::network::server::{Handler, ServerContext, connection};
     use crate::sim::Arrivals;
 
     /// Serves connections of simulated machines, as [`serve`](crate::network::serve) those of real ones.
     pub(in crate::network) async fn serve<H: Handler>(
         mut arrivals: Arrivals,
-        entrance: Arc<Entrance<H>>,
+        context: Arc<ServerContext<H>>,
         stop: CancellationToken,
     ) {
         let mut connections = JoinSet::new();
         while let Some(Some((stream, from))) = stop.run_until_cancelled(arrivals.recv()).await {
             while connections.try_join_next().is_some() {}
-            let Some(knock) = entrance.door.knock(from) else { continue };
-            let entrance = entrance.clone();
+            let Some(knock) = context.limiter.knock(from) else { continue };
+            let context = context.clone();
             connections.spawn(async move {
                 let until = Moment::now() + GREETING;
-                if let Err(error) = connection(stream, Proof::address(from), knock, until, &entrance).await {
+                if let Err(error) = connection(stream, Proof::address(from), knock, until, &context).await {
                     tracing::debug!(%from, %error, "a connection ended");
                 }
             });

@@ -39,15 +39,16 @@ mod tests;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub use crate::testing::members as testing;
-pub use boots::Boots;
-pub use caller::{Caller, Origin};
+pub use boots::BootTracker;
+pub use caller::{ConnectionInfo, Principal};
 pub use channel::CallError;
-pub use door::Door;
-pub use group::{Group, GroupError, Local};
+pub use door::ConnectionLimiter;
+pub use group::{ClusterClient, ClusterError, LocalNode};
 pub use key::SessionKey;
-pub use link::{Link, LinkConfig, Recognise};
+pub use limits::ConnectionLimits;
+pub use link::{NodeClient, NodeClientConfig, VerifyPeer};
 pub use listener::Listener;
-pub use refusal::{Failure, Refused};
-pub use server::{Answer, Entrance, Handler, serve};
+pub use refusal::{Failure, HandshakeError};
+pub use server::{Answer, Handler, ServerContext, serve};
 pub use tls::{Credentials, Identity, Security, TlsError, TlsFiles};
-pub use wire::{Boot, Change, Hello, Item, Request, Response, Sender, Status};
+pub use wire::{BootInfo, Hello, Item, MembershipChange, Request, Response, Sender, Status};

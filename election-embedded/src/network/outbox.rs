@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use super::budget::{Budget, Taken};
 use super::frame;
 use super::limits::{BACKLOG, SHORT};
-use super::wire::Down;
+use super::wire::ServerMessage;
 
 /// A frame that waits to be written, and the room that it takes until then.
 pub(super) struct Outgoing {
@@ -37,7 +37,7 @@ impl Outbox {
     }
 
     /// Sends a message once there is room for it; an error if the connection is gone.
-    pub(super) async fn send(&self, message: Down) -> io::Result<()> {
+    pub(super) async fn send(&self, message: ServerMessage) -> io::Result<()> {
         // Before it is encoded: a message that waits shares its value with the state, a frame is a copy.
         let length = frame::length(&message)?;
         let room = if length > SHORT { Some(self.room.take(length).await) } else { None };
@@ -47,7 +47,7 @@ impl Outbox {
     }
 
     /// Sends a short message if there is a place for it.
-    pub(super) fn try_send(&self, message: &Down) -> io::Result<()> {
+    pub(super) fn try_send(&self, message: &ServerMessage) -> io::Result<()> {
         self.frames.try_send(Outgoing { frame: frame::encode(message)?, _room: None }).ok();
         Ok(())
     }
@@ -63,9 +63,9 @@ mod tests {
     use crate::network::limits::ANSWER_BYTES;
     use crate::network::wire::Item;
 
-    fn message(bytes: usize) -> Down {
+    fn message(bytes: usize) -> ServerMessage {
         let leader = Some(LeaderRecord { id: "c".into(), value: vec![0; bytes].into(), token: 1 });
-        Down::Item { id: 1, item: Item::View(View { at: 1, leader }) }
+        ServerMessage::Item { id: 1, item: Item::View(View { at: 1, leader }) }
     }
 
     #[tokio::test(start_paused = true)]
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(outgoing.len(), ANSWER_BYTES / length);
         assert_eq!(sending.len(), COUNT - outgoing.len(), "the others wait, unencoded");
 
-        outbox.send(Down::Pong).now_or_never().unwrap().unwrap();
+        outbox.send(ServerMessage::Pong).now_or_never().unwrap().unwrap();
         let (mut long, mut short) = (0, 0);
         while long + short < COUNT + 1 {
             let frame = outgoing.recv().await.unwrap();

@@ -7,7 +7,7 @@ use crate::state_machine::NodeId;
 
 /// Why a connection was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refused {
+pub enum HandshakeError {
     /// Another version of the protocol.
     #[error("the node speaks version {theirs} of the protocol, this process version {VERSION}: upgrade one")]
     Version {
@@ -59,7 +59,7 @@ pub enum Refused {
          copy. It must not vote again: replace it by a new member, with an empty data directory, a new id, join=yes and \
          replaces={id}"
     )]
-    Lost {
+    DataLost {
         /// The speaker's id.
         id: NodeId,
         /// How many are missing.
@@ -70,7 +70,7 @@ pub enum Refused {
         "another process runs as node {id}, at {address}, so this one was started on a copy of its data directory. For one \
          more member give it an empty data directory, a new id and join=yes"
     )]
-    Copy {
+    DuplicateProcess {
         /// The speaker's id.
         id: NodeId,
         /// Where the member is.
@@ -91,7 +91,7 @@ pub enum Refused {
     },
     /// The node is going down or cannot read its disk.
     #[error("the node cannot accept connections: {why}")]
-    Unable {
+    Unavailable {
         /// Why.
         why: String,
     },
@@ -111,29 +111,29 @@ pub enum Refused {
     },
     /// A limit on connections.
     #[error("the node takes no more connections now: {what}; close some, or try again later")]
-    Full {
+    TooManyConnections {
         /// Which limit.
         what: String,
     },
 }
 
-impl Refused {
+impl HandshakeError {
     /// Whether it does not go away by itself.
-    pub fn is_lasting(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         match self {
             Self::Version { .. }
             | Self::Cluster { .. }
             | Self::Node { .. }
             | Self::Incarnation { .. }
             | Self::Removed { .. }
-            | Self::Lost { .. }
-            | Self::Copy { .. } => true,
+            | Self::DataLost { .. }
+            | Self::DuplicateProcess { .. } => true,
             // Certificates are replaced while a process runs; the transport of a group, member by member.
             Self::Unreachable { .. }
-            | Self::Unable { .. }
+            | Self::Unavailable { .. }
             | Self::Plaintext
             | Self::Identity { .. }
-            | Self::Full { .. } => false,
+            | Self::TooManyConnections { .. } => false,
         }
     }
 }
@@ -158,10 +158,10 @@ pub enum Failure {
     },
     /// Whether the write took effect is not known; asking again is safe.
     #[error("the Raft leader changed while the write was under way")]
-    Unknown,
+    OutcomeUnknown,
     /// A node that has just started does not vote yet.
     #[error("the node has restarted and does not vote before one election timeout has passed")]
-    Embargo,
+    VotingSuspended,
     /// The request is not for this sender, or out of bounds.
     #[error("the node refuses the request: {why}")]
     Forbidden {
@@ -176,23 +176,23 @@ pub enum Failure {
     },
     /// A limit was hit; nothing changed.
     #[error("the node has its hands full: {what}")]
-    Full {
+    LimitExceeded {
         /// Which limit, and what to do.
         what: String,
     },
     /// The members cannot be changed so at the moment; nothing changed.
     #[error("the members cannot be changed so now: {why}")]
-    NotNow {
+    ChangeNotPossibleNow {
         /// Why, and what to do.
         why: String,
     },
     /// The members cannot be changed so.
     #[error("the members cannot be changed so: {why}")]
-    Never {
+    InvalidChange {
         /// Why, and what to do.
         why: String,
     },
     /// The speaker is no longer the member that it was when it connected.
     #[error(transparent)]
-    Removed(Refused),
+    Removed(HandshakeError),
 }

@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use election_core::backend::runtime;
 
-use super::link::{Link, LinkConfig};
+use super::link::{NodeClient, NodeClientConfig};
 use super::tls::Security;
 use super::wire::{Hello, Sender};
 use crate::state_machine::Member;
 use crate::state_machine::NodeId;
 
 /// The members and the connections to them.
-pub(super) type Roster = BTreeMap<NodeId, Link>;
+pub(super) type Roster = BTreeMap<NodeId, NodeClient>;
 
 /// What is known of the members, and how they are reached.
 pub(super) struct Known {
@@ -48,10 +48,16 @@ impl Known {
         known
     }
 
-    fn reach(&self, id: NodeId, address: &str) -> Link {
+    fn reach(&self, id: NodeId, address: &str) -> NodeClient {
         let hello = Hello::new(&self.cluster, Sender::Client, id);
         let (address, security) = (address.into(), self.security.clone());
-        let link = Link::new(LinkConfig { address, hello, security, recognise: None, runtime: runtime() });
+        let link = NodeClient::new(NodeClientConfig {
+            address,
+            hello,
+            security,
+            recognise: None,
+            runtime: runtime(),
+        });
         link.foresee();
         link
     }
@@ -76,7 +82,7 @@ impl Known {
     }
 
     /// The connection to a member; to the next one if it is none any more.
-    pub(super) fn link(&self, target: &mut NodeId) -> Link {
+    pub(super) fn link(&self, target: &mut NodeId) -> NodeClient {
         let (member, link) = next(&self.roster(), Bound::Included(*target));
         *target = member;
         link
@@ -110,7 +116,7 @@ impl Known {
 }
 
 /// The first member from there on, round and round.
-fn next(roster: &Roster, from: Bound<NodeId>) -> (NodeId, Link) {
+fn next(roster: &Roster, from: Bound<NodeId>) -> (NodeId, NodeClient) {
     let next = roster.range((from, Bound::Unbounded)).next().or(roster.first_key_value());
     let (id, link) = next.expect("no list and no group is empty");
     (*id, link.clone())

@@ -28,7 +28,7 @@ impl Seen {
     /// Takes in the place of an answer, or refuses the answer.
     pub(super) fn answered(&self, before: u64, at: u64) -> Result<(), CallError> {
         if at < before {
-            let error = CallError::FoundedAnew { before, now: at };
+            let error = CallError::ClusterRecreated { before, now: at };
             if !self.told.swap(true, Ordering::Relaxed) {
                 tracing::error!("{error}");
             }

@@ -17,17 +17,17 @@ use tokio::time::{Instant as Moment, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::budget::{Budget, Taken};
-use super::caller::{Caller, Origin};
-use super::door::{Door, Knock, Line};
+use super::caller::{ConnectionInfo, Principal};
+use super::door::{ConnectionLimiter, Line, PendingConnection};
 use super::frame::{self, FrameReader};
 use super::greeting::{Proof, expect_plaintext, expect_tls, hear};
 use super::limits::{self, GREETING, SILENCE};
 use super::listener::Listener;
 use super::outbox::Outbox;
-use super::refusal::{Failure, Refused};
+use super::refusal::{Failure, HandshakeError};
 use super::tls::{Held, LOOK_AGAIN, Security, Verdict};
-use super::wire::Boot;
-use super::wire::{Down, Hello, Item, Request, Response, Sender, Up};
+use super::wire::BootInfo;
+use super::wire::{ClientMessage, Hello, Item, Request, Response, Sender, ServerMessage};
 use crate::metrics;
 
 /// How long the last word of a connection may take to be sent.
@@ -53,30 +53,30 @@ pub trait Handler: Send + Sync + 'static {
     fn greet(
         &self,
         hello: &Hello,
-        origin: &Result<Origin, String>,
-    ) -> impl Future<Output = Result<Origin, Refused>> + Send;
+        origin: &Result<Principal, String>,
+    ) -> impl Future<Output = Result<Principal, HandshakeError>> + Send;
 
     /// This process, as it introduces itself.
-    fn boot(&self) -> Boot;
+    fn boot(&self) -> BootInfo;
 
     /// Serves a request.
-    fn handle(&self, caller: Arc<Caller>, request: Request) -> impl Future<Output = Answer> + Send;
+    fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> impl Future<Output = Answer> + Send;
 }
 
 /// Where callers arrive.
-pub struct Entrance<H> {
+pub struct ServerContext<H> {
     /// What answers.
     pub handler: Arc<H>,
     /// How connections are protected.
     pub security: Security,
     /// How many there may be.
-    pub door: Arc<Door>,
+    pub limiter: Arc<ConnectionLimiter>,
 }
 
 /// Accepts connections until `stop` is cancelled, then ends them all.
 pub async fn serve<H: Handler>(
     listener: impl Into<Listener> + Send,
-    entrance: Arc<Entrance<H>>,
+    context: Arc<ServerContext<H>>,
     stop: CancellationToken,
 ) {
     #[cfg_attr(
@@ -86,7 +86,7 @@ pub async fn serve<H: Handler>(
     let listener = match listener.into() {
         Listener::Tcp(listener) => listener,
         #[cfg(feature = "sim")]
-        Listener::Simulated(arrivals) => return super::listener::serve(arrivals, entrance, stop).await,
+        Listener::Simulated(arrivals) => return super::listener::serve(arrivals, context, stop).await,
     };
     let mut connections = JoinSet::new();
     loop {
@@ -97,19 +97,19 @@ pub async fn serve<H: Handler>(
         while connections.try_join_next().is_some() {}
         match accepted {
             // Always accepted, and closed if need be: what waits in the kernel's queue keeps others out of it.
-            Ok((stream, from)) => match entrance.door.knock(from.ip()) {
+            Ok((stream, from)) => match context.limiter.knock(from.ip()) {
                 Some(knock) => {
-                    connections.spawn(welcome(stream, from.ip(), knock, entrance.clone()).boxed());
+                    connections.spawn(welcome(stream, from.ip(), knock, context.clone()).boxed());
                 }
                 None => {
-                    if entrance.door.may_log(Line::Closed, from.ip()) {
+                    if context.limiter.may_log(Line::Closed, from.ip()) {
                         tracing::warn!(%from, "too many new connections: some are closed unheard");
                     }
                 }
             },
             Err(error) => {
                 // Too many open files, most likely: let some of them be closed.
-                if entrance.door.may_log(Line::Refused, Ipv4Addr::UNSPECIFIED.into()) {
+                if context.limiter.may_log(Line::Refused, Ipv4Addr::UNSPECIFIED.into()) {
                     tracing::warn!(%error, "cannot accept a connection");
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -119,20 +119,25 @@ pub async fn serve<H: Handler>(
 }
 
 /// Serves one connection until it ends, and logs why if that was not in good order.
-async fn welcome<H: Handler>(stream: TcpStream, from: IpAddr, knock: Knock, entrance: Arc<Entrance<H>>) {
+async fn welcome<H: Handler>(
+    stream: TcpStream,
+    from: IpAddr,
+    knock: PendingConnection,
+    context: Arc<ServerContext<H>>,
+) {
     stream.set_nodelay(true).ok();
     let until = Moment::now() + GREETING;
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, "it did not say who it is in time");
     let served = async {
-        match &entrance.security {
+        match &context.security {
             Security::Plaintext => {
                 let stream = timeout_at(until, expect_plaintext(stream)).await.map_err(late)??;
-                connection(stream, Proof::address(from), knock, until, &entrance).await
+                connection(stream, Proof::address(from), knock, until, &context).await
             }
             Security::Tls(credentials) => {
                 let begun = timeout_at(until, expect_tls(stream, credentials)).await.map_err(late)?;
                 let (stream, proof) = begun?;
-                connection(stream, proof, knock, until, &entrance).await
+                connection(stream, proof, knock, until, &context).await
             }
         }
     };
@@ -142,7 +147,7 @@ async fn welcome<H: Handler>(stream: TcpStream, from: IpAddr, knock: Knock, entr
             error.kind(),
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
         );
-        if !hung_up && entrance.door.may_log(Line::Refused, from) {
+        if !hung_up && context.limiter.may_log(Line::Refused, from) {
             tracing::warn!(%from, %error, "a connection was refused or ended");
         } else {
             tracing::debug!(%from, %error, "a connection ended");
@@ -154,9 +159,9 @@ async fn welcome<H: Handler>(stream: TcpStream, from: IpAddr, knock: Knock, entr
 pub(super) async fn connection<IO, H>(
     io: IO,
     proof: Proof,
-    knock: Knock,
+    knock: PendingConnection,
     until: Moment,
-    entrance: &Entrance<H>,
+    context: &ServerContext<H>,
 ) -> io::Result<()>
 where
     IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -164,7 +169,7 @@ where
 {
     let (read, mut write) = tokio::io::split(io);
     let mut reader = FrameReader::new(read, limits::MAX_HELLO);
-    let heard = timeout_at(until, hear(&mut reader, &mut write, &proof.origin, entrance)).await;
+    let heard = timeout_at(until, hear(&mut reader, &mut write, &proof.origin, context)).await;
     let heard = heard.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "it did not greet in time"))?;
     let Some((_place, caller)) = heard? else { return Ok(()) };
     drop(knock);
@@ -178,19 +183,19 @@ where
     });
     // Until the last answer is written: whoever comes back at once finds the limits as he left them.
     let _shares = caller.shares.clone();
-    let pong = frame::encode(&Down::Pong)?;
+    let pong = frame::encode(&ServerMessage::Pong)?;
     let mut writer = JoinSet::new();
     writer.spawn(frame::write_all(write, caller.sender, outgoing, Some((PONG_EVERY, pong))));
     // Dropping the set ends every request of this connection.
     let mut tasks = JoinSet::new();
     let ended = tokio::select! {
-        ended = read_requests(reader, Arc::new(caller), &entrance.handler, &outbox, &mut tasks) => ended,
+        ended = read_requests(reader, Arc::new(caller), &context.handler, &outbox, &mut tasks) => ended,
         error = distrust(proof.held) => Err(error),
         Some(written) = writer.join_next() => return written.map_err(io::Error::other)?,
     };
     drop(tasks);
     if let Err(error) = &ended {
-        outbox.try_send(&Down::Bye { why: error.to_string() })?;
+        outbox.try_send(&ServerMessage::Bye { why: error.to_string() })?;
     }
     drop(outbox);
     timeout(LAST_WORD, writer.join_next()).await.ok();
@@ -242,7 +247,7 @@ impl Streams {
 
 async fn read_requests<R, H>(
     mut reader: FrameReader<R>,
-    caller: Arc<Caller>,
+    caller: Arc<ConnectionInfo>,
     handler: &Arc<H>,
     outbox: &Outbox,
     tasks: &mut JoinSet<()>,
@@ -260,12 +265,12 @@ where
         // Many short messages may be in the buffer, and they are not to hold up what else this member does.
         consume_budget().await;
         match frame::decode(&frame)? {
-            Up::Ping => {
+            ClientMessage::Ping => {
                 // A full queue shows by itself that the connection lives.
-                outbox.try_send(&Down::Pong)?;
+                outbox.try_send(&ServerMessage::Pong)?;
             }
-            Up::Cancel { id } => streams.cancel(id),
-            Up::Call { id, request } => {
+            ClientMessage::Cancel { id } => streams.cancel(id),
+            ClientMessage::Call { id, request } => {
                 let is_stream = matches!(
                     request,
                     Request::WatchSession { .. } | Request::Observe { .. } | Request::WatchMembers
@@ -287,7 +292,7 @@ where
                 }
                 let stream = is_counted.then(|| caller.shares.stream());
                 if let Some(None) = stream {
-                    let (origin, most) = (&caller.origin, limits::STREAMS_PER_ORIGIN);
+                    let (origin, most) = (&caller.principal, limits::STREAMS_PER_ORIGIN);
                     let what = format!("{origin} has {most} streams, the most it may: end some");
                     refuse(id, "streams", what, outbox).await?;
                     continue;
@@ -314,7 +319,7 @@ where
                     };
                     let what = format!(
                         "{} has {what} under way, the most it may: send fewer at once",
-                        caller.origin
+                        caller.principal
                     );
                     refuse(id, limit, what, outbox).await?;
                     continue;
@@ -346,23 +351,23 @@ where
 /// Answers that a limit is reached.
 async fn refuse(id: u64, limit: &'static str, what: String, outbox: &Outbox) -> io::Result<()> {
     metrics::refused(limit);
-    answer(id, Answer::Once(Err(Failure::Full { what })), None, outbox).await
+    answer(id, Answer::Once(Err(Failure::LimitExceeded { what })), None, outbox).await
 }
 
 /// Sends an answer, and gives `list` back once all of a list, which is the answer or a stream's first item, is on its way.
 async fn answer(id: u64, answer: Answer, list: Option<Taken>, outbox: &Outbox) -> io::Result<()> {
     match answer {
-        Answer::Once(result) => outbox.send(Down::Reply { id, result }).await,
+        Answer::Once(result) => outbox.send(ServerMessage::Reply { id, result }).await,
         Answer::Stream(mut items) => {
-            outbox.send(Down::Reply { id, result: Ok(Response::Done) }).await?;
+            outbox.send(ServerMessage::Reply { id, result: Ok(Response::Done) }).await?;
             if let Some(item) = items.next().await {
-                outbox.send(Down::Item { id, item }).await?;
+                outbox.send(ServerMessage::Item { id, item }).await?;
             }
             drop(list);
             while let Some(item) = items.next().await {
-                outbox.send(Down::Item { id, item }).await?;
+                outbox.send(ServerMessage::Item { id, item }).await?;
             }
-            outbox.send(Down::End { id }).await
+            outbox.send(ServerMessage::End { id }).await
         }
     }
 }

@@ -7,17 +7,17 @@ use futures::{StreamExt, stream};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
-use super::caller::{Caller, Origin};
+use super::caller::{ConnectionInfo, Principal};
 use super::channel::{CallError, Channel};
-use super::door::Door;
+use super::door::ConnectionLimiter;
 use super::frame;
 use super::greeting::Proof;
 use super::key::SessionKey;
-use super::limits::{Connections, MAX_CLIENT, SILENCE};
-use super::refusal::{Failure, Refused};
-use super::server::{Answer, Entrance, Handler, connection};
+use super::limits::{ConnectionLimits, MAX_CLIENT, SILENCE};
+use super::refusal::{Failure, HandshakeError};
+use super::server::{Answer, Handler, ServerContext, connection};
 use super::tls::Security;
-use super::wire::{Down, Greeting, Hello, Item, Request, Response, Sender, Status, Up};
+use super::wire::{ClientMessage, Greeting, Hello, Item, Request, Response, Sender, ServerMessage, Status};
 use crate::state_machine::View;
 
 /// Answers `Read` with its name's length as a view, later the longer the name is; streams five views.
@@ -28,19 +28,23 @@ fn view(at: u64) -> View {
 }
 
 impl Handler for Fake {
-    async fn greet(&self, hello: &Hello, origin: &Result<Origin, String>) -> Result<Origin, Refused> {
+    async fn greet(
+        &self,
+        hello: &Hello,
+        origin: &Result<Principal, String>,
+    ) -> Result<Principal, HandshakeError> {
         if hello.cluster == "right" {
             Ok(origin.clone().unwrap())
         } else {
-            Err(Refused::Cluster { theirs: "right".into(), ours: hello.cluster.clone() })
+            Err(HandshakeError::Cluster { theirs: "right".into(), ours: hello.cluster.clone() })
         }
     }
 
-    fn boot(&self) -> super::wire::Boot {
+    fn boot(&self) -> super::wire::BootInfo {
         crate::testing::boot(7)
     }
 
-    async fn handle(&self, _caller: Arc<Caller>, request: Request) -> Answer {
+    async fn handle(&self, _caller: Arc<ConnectionInfo>, request: Request) -> Answer {
         match request {
             Request::Read { election } => {
                 tokio::time::sleep(Duration::from_millis(election.len() as u64)).await;
@@ -64,11 +68,11 @@ fn hello(cluster: &str) -> Hello {
 
 /// Serves [`Fake`] at one end of a pipe.
 async fn serve(theirs: DuplexStream) -> std::io::Result<()> {
-    let (handler, door) = (Arc::new(Fake), Door::new(Connections::default()));
-    let entrance = Entrance { handler, security: Security::Plaintext, door: door.clone() };
+    let (handler, limiter) = (Arc::new(Fake), ConnectionLimiter::new(ConnectionLimits::default()));
+    let context = ServerContext { handler, security: Security::Plaintext, limiter: limiter.clone() };
     let from = [127, 0, 0, 1].into();
     let until = tokio::time::Instant::now() + SILENCE;
-    connection(theirs, Proof::address(from), door.knock(from).unwrap(), until, &entrance).await
+    connection(theirs, Proof::address(from), limiter.knock(from).unwrap(), until, &context).await
 }
 
 /// A connection to [`Fake`]: our end of the pipe.
@@ -212,17 +216,17 @@ proptest! {
     fn no_bytes_make_a_decoder_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         postcard::from_bytes::<Hello>(&bytes).ok();
         postcard::from_bytes::<Greeting>(&bytes).ok();
-        postcard::from_bytes::<Up>(&bytes).ok();
-        postcard::from_bytes::<Down>(&bytes).ok();
+        postcard::from_bytes::<ClientMessage>(&bytes).ok();
+        postcard::from_bytes::<ServerMessage>(&bytes).ok();
     }
 
     #[test]
     fn what_is_encoded_is_decoded(id in any::<u64>(), applied in any::<u64>(), formed in any::<bool>()) {
         let status = Status { formed, leader: Some(id), applied, ..Status::default() };
-        let frame = frame::encode(&Down::Reply { id, result: Ok(Response::Status(status.clone())) }).unwrap();
+        let frame = frame::encode(&ServerMessage::Reply { id, result: Ok(Response::Status(status.clone())) }).unwrap();
         prop_assert_eq!(frame[..4].to_vec(), ((frame.len() - 4) as u32).to_be_bytes().to_vec());
         match postcard::from_bytes(&frame[4..]).unwrap() {
-            Down::Reply { id: found, result: Ok(Response::Status(read)) } => {
+            ServerMessage::Reply { id: found, result: Ok(Response::Status(read)) } => {
                 prop_assert_eq!(found, id);
                 prop_assert_eq!(read, status);
             }

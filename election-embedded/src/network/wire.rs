@@ -1,7 +1,7 @@
 //! The messages.
 //!
 //! Whatever else changes from version to version: [`Hello`] begins with [`MAGIC`] and [`VERSION`], and
-//! [`Refused::Version`] is the first of its kind. So every version can tell every other one that they differ.
+//! [`HandshakeError::Version`] is the first of its kind. So every version can tell every other one that they differ.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::key::SessionKey;
-use super::refusal::{Failure, Refused};
+use super::refusal::{Failure, HandshakeError};
 use crate::state_machine::{
     Command, ElectionSummary, Incarnation, Member, NodeId, Outcome, QueueEntry, SessionEvent, SessionId, View,
 };
@@ -28,7 +28,7 @@ pub enum Sender {
         /// Its id.
         id: NodeId,
         /// Which process on which data directory.
-        boot: Boot,
+        boot: BootInfo,
     },
     /// A process that campaigns or observes.
     Client,
@@ -60,15 +60,15 @@ impl Hello {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// Which process on which data directory: a member does not ask a node for its vote that has lost its disk.
-    pub boot: Boot,
+    pub boot: BootInfo,
 }
 
 /// The answer to [`Hello`].
-pub type Greeting = Result<Welcome, Refused>;
+pub type Greeting = Result<Welcome, HandshakeError>;
 
 /// A change of the members. Asked for twice it does no harm: what is the case already is answered as done.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum MembershipChange {
     /// Adds a node, which must be up and waiting to join.
     Add {
         /// Its id.
@@ -140,7 +140,7 @@ pub enum Request {
     /// Whether a quorum confirms the Raft leader now, and the node has applied all that was committed before.
     Confirm,
     /// Changes the members; answered when that is done.
-    Change(Change),
+    ChangeMembership(MembershipChange),
     /// A stream of who the members are; the first are those of now.
     WatchMembers,
     /// Elections by name, those after this one.
@@ -159,7 +159,7 @@ pub enum Request {
 
 /// One start of a member, as it introduces itself to the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Boot {
+pub struct BootInfo {
     /// That of its data directory.
     pub incarnation: Incarnation,
     /// Drawn at random at each start: it tells apart two processes that run on copies of one data directory.
@@ -179,7 +179,7 @@ pub struct Status {
     pub joins: bool,
     /// The life of its data directory.
     pub incarnation: Incarnation,
-    /// Which process it is: see [`Boot::nonce`].
+    /// Which process it is: see [`BootInfo::nonce`].
     pub nonce: u64,
     /// How many commits its data directory has.
     pub commits: u64,
@@ -229,7 +229,7 @@ pub enum Response {
     Status(Status),
     /// To `Confirm`: up to where the node has applied the log.
     Confirmed(u64),
-    /// To `Change`: the members now.
+    /// To `MembershipChange`: the members now.
     Members(Vec<Member>),
     /// To `Elections`.
     Elections(Vec<ElectionSummary>),
@@ -260,7 +260,7 @@ pub enum Item {
 
 /// From whoever opened the connection.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Up {
+pub enum ClientMessage {
     /// A request.
     Call {
         /// Names the answer. Counted up by the caller.
@@ -279,7 +279,7 @@ pub enum Up {
 
 /// From the listener.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Down {
+pub enum ServerMessage {
     /// The answer to a request.
     Reply {
         /// The request.

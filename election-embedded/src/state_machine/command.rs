@@ -210,17 +210,17 @@ pub enum Refusal {
     /// There are too many candidacies in one session.
     Candidacies,
     /// One client has too many sessions.
-    SessionsOfOne,
+    ClientSessions,
     /// There are too many records.
     Records,
     /// One client has too many records.
-    RecordsOfOne,
+    ClientRecords,
     /// There are too many candidates in one election.
     Candidates,
     /// The records are too long, taken together.
     Bytes,
     /// The records of one client are too long, taken together.
-    BytesOfOne,
+    ClientBytes,
     /// The id belongs to another data directory.
     IdTaken,
     /// The id was a member's that was removed.
@@ -235,12 +235,12 @@ impl fmt::Display for Refusal {
             Self::Ttl => "a session's TTL must lie between 20 ms and 1 h",
             Self::Sessions => "the group holds the most sessions it may (100,000): close some",
             Self::Candidacies => "the session holds the most candidacies it may (100,000): open another",
-            Self::SessionsOfOne => {
+            Self::ClientSessions => {
                 "this client (its certificate's name, or its address) has the most sessions it may (4,096): close \
                  some, or let the coordinators of a process share one"
             }
             Self::Records => "the group holds the most candidacies it may (200,000): withdraw some",
-            Self::RecordsOfOne => {
+            Self::ClientRecords => {
                 "this client (its certificate's name, or its address) has the most candidacies it may (100,000): \
                  withdraw some"
             }
@@ -258,7 +258,7 @@ impl fmt::Display for Refusal {
                 "its id was that of a member that was removed, and no id is ever used twice: start it under a new id, \
                  with an empty data directory"
             }
-            Self::BytesOfOne => {
+            Self::ClientBytes => {
                 "this client's records hold the most bytes they may (128 MiB): give shorter values, or withdraw some"
             }
         })

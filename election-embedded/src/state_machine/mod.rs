@@ -19,7 +19,7 @@ mod watchers;
 
 pub use command::{CandidacyId, Command, Outcome, Refusal, SessionId, TTL_BOUNDS_MS};
 pub use members::{Incarnation, MemberState, NodeId};
-pub use queries::{ElectionSummary, LeaderRecord, Member, Standing};
+pub use queries::{CandidacyState, ElectionSummary, LeaderRecord, Member};
 pub use replica::{Replica, Term};
 pub use state::{KEY_BITS, MAX_EPOCH, QueueEntry, State};
 pub use watchers::{SessionEvent, View};

@@ -28,7 +28,7 @@ pub struct LeaderRecord {
 
 /// A candidacy as its owner sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct CandidacyState {
     /// Its number within the session.
     pub number: u64,
     /// The token, if it leads.
@@ -118,13 +118,18 @@ impl State {
     }
 
     /// Adds the next candidacies of a session, from this number on, and tells where to go on; `None` if that was all.
-    pub(super) fn standings(&self, id: SessionId, from: u64, standings: &mut Vec<Standing>) -> Option<u64> {
+    pub(super) fn candidacies(
+        &self,
+        id: SessionId,
+        from: u64,
+        candidacies: &mut Vec<CandidacyState>,
+    ) -> Option<u64> {
         let standing = |(number, election): (&u64, &Arc<str>)| {
             let entry = self.elections.get(election)?.get(CandidacyId { session: id, number: *number })?;
-            Some(Standing { number: *number, token: entry.token })
+            Some(CandidacyState { number: *number, token: entry.token })
         };
-        let mut candidacies = self.sessions.get(&id)?.candidacies.range(from..);
-        standings.extend(candidacies.by_ref().take(STANDINGS_AT_ONCE).filter_map(standing));
-        candidacies.next().map(|(number, _)| *number)
+        let mut rest = self.sessions.get(&id)?.candidacies.range(from..);
+        candidacies.extend(rest.by_ref().take(STANDINGS_AT_ONCE).filter_map(standing));
+        rest.next().map(|(number, _)| *number)
     }
 }

@@ -52,7 +52,7 @@ impl Quotas {
             return Err(Refusal::Sessions);
         }
         if self.of(client).sessions >= SESSIONS.1 {
-            return Err(Refusal::SessionsOfOne);
+            return Err(Refusal::ClientSessions);
         }
         Ok(())
     }
@@ -63,13 +63,13 @@ impl Quotas {
             return Err(Refusal::Records);
         }
         if own.records >= RECORDS.1 {
-            return Err(Refusal::RecordsOfOne);
+            return Err(Refusal::ClientRecords);
         }
         if self.all.bytes + more > BYTES.0 {
             return Err(Refusal::Bytes);
         }
         if own.bytes + more > BYTES.1 {
-            return Err(Refusal::BytesOfOne);
+            return Err(Refusal::ClientBytes);
         }
         Ok(())
     }
@@ -129,12 +129,12 @@ mod tests {
     fn one_client_leaves_room_for_the_others() {
         let mut quotas = Quotas::default();
         (0..SESSIONS.1).for_each(|_| quotas.add_session(1));
-        assert_eq!(quotas.room_for_session(1), Err(Refusal::SessionsOfOne));
+        assert_eq!(quotas.room_for_session(1), Err(Refusal::ClientSessions));
         assert_eq!(quotas.room_for_session(2), Ok(()));
         quotas.drop_session(1);
         assert_eq!(quotas.room_for_session(1), Ok(()));
-        assert_eq!(fill(&mut quotas, 1, &LARGE).1, Refusal::BytesOfOne);
-        assert_eq!(fill(&mut quotas, 2, &[]), (RECORDS.1, Refusal::RecordsOfOne));
+        assert_eq!(fill(&mut quotas, 1, &LARGE).1, Refusal::ClientBytes);
+        assert_eq!(fill(&mut quotas, 2, &[]), (RECORDS.1, Refusal::ClientRecords));
         assert_eq!(quotas.room_for_record(3, "c", &[]), Ok(()));
     }
 
@@ -150,7 +150,7 @@ mod tests {
             }
         }
         assert_eq!(quotas.all.sessions, SESSIONS.0);
-        assert_eq!(fill(&mut quotas, 1, &[]), (RECORDS.1, Refusal::RecordsOfOne));
+        assert_eq!(fill(&mut quotas, 1, &[]), (RECORDS.1, Refusal::ClientRecords));
         assert_eq!(fill(&mut quotas, 2, &[]), (RECORDS.0 - RECORDS.1, Refusal::Records));
         (0..RECORDS.1).for_each(|_| quotas.drop_record(1, "c", &[]));
         (0..RECORDS.0 - RECORDS.1).for_each(|_| quotas.drop_record(2, "c", &[]));

@@ -214,17 +214,17 @@ impl Replica {
     /// What a session has, as of the entry at `at` or later.
     async fn session(&self, session: SessionId, at: u64) -> SessionEvent {
         // A few at a time: there may be a hundred thousand. What changes meanwhile is among the events as well.
-        let mut standings = Vec::new();
+        let mut candidacies = Vec::new();
         let mut next = Some(0);
         while let Some(from) = next {
-            next = self.lock().state.standings(session, from, &mut standings);
+            next = self.lock().state.candidacies(session, from, &mut candidacies);
             if next.is_some() {
                 tokio::task::yield_now().await;
             }
         }
         // What is left of one that has ended meanwhile says nothing about the rest.
         let is_there = self.nonce(session).is_some();
-        if is_there { SessionEvent::State { at, standings } } else { SessionEvent::Gone }
+        if is_there { SessionEvent::State { at, candidacies } } else { SessionEvent::Gone }
     }
 
     /// Watches an election. `None` if this node does not serve as leader.

@@ -111,7 +111,7 @@ fn what_is_beyond_a_limit_is_refused_and_changes_nothing() {
     // One client's sessions; another client has its own.
     let open = |client: u128, n: u128| Command::OpenSession { nonce: client << KEY_BITS | n, ttl_ms: 1000 };
     (0..4096).for_each(|n| assert!(matches!(machine.apply(open(1, n)), Outcome::Opened { .. })));
-    assert_eq!(machine.apply(open(1, 4096)), Outcome::Refused(Refusal::SessionsOfOne));
+    assert_eq!(machine.apply(open(1, 4096)), Outcome::Refused(Refusal::ClientSessions));
     assert!(matches!(machine.apply(open(1, 5)), Outcome::Opened { .. }), "a repetition opens nothing new");
     let Outcome::Opened { session } = machine.apply(open(2, 0)) else { panic!("no room for another client") };
     assert!(matches!(machine.campaign(session, 0, "f"), Outcome::Queued { token: Some(_), .. }));
@@ -384,11 +384,11 @@ proptest! {
                 prop_assert!(seats[1..].iter().all(|seat| seat.token.is_none()), "two leaders");
                 prop_assert!(seats.windows(2).all(|pair| pair[0].position < pair[1].position));
                 for seat in seats {
-                    let (mut standings, mut next) = (Vec::new(), Some(0));
+                    let (mut candidacies, mut next) = (Vec::new(), Some(0));
                     while let Some(from) = next {
-                        next = machine.state.standings(seat.candidacy.session, from, &mut standings);
+                        next = machine.state.candidacies(seat.candidacy.session, from, &mut candidacies);
                     }
-                    let known = standings.iter().any(|one| {
+                    let known = candidacies.iter().any(|one| {
                         one.number == seat.candidacy.number && one.token == seat.token
                     });
                     prop_assert!(known, "{} has a seat without a session in {}", seat.candidacy, name);

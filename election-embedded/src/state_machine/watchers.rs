@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 use super::command::{CandidacyId, Effect, SessionId};
-use super::queries::{LeaderRecord, Standing};
+use super::queries::{CandidacyState, LeaderRecord};
 use super::state::State;
 
 /// How many events a session's watcher may lag behind before its stream is ended. It then connects again and
@@ -21,7 +21,7 @@ pub enum SessionEvent {
         /// Position up to which it is true at least. Of later entries there may be a part.
         at: u64,
         /// The candidacies that are in a queue.
-        standings: Vec<Standing>,
+        candidacies: Vec<CandidacyState>,
     },
     /// A candidacy leads now.
     Granted {

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use crate::network::frame::{self, FrameReader};
 use crate::network::limits::{MAX_CLIENT, SILENCE};
 
-pub use crate::network::wire::{Up, VERSION};
+pub use crate::network::wire::{ClientMessage, VERSION};
 
 /// Reads a message.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
@@ -25,7 +25,7 @@ pub fn read_frames(bytes: &[u8]) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let read = async {
         let mut reader = FrameReader::new(bytes, MAX_CLIENT);
-        while reader.next::<Up>(SILENCE).await?.is_some() {}
+        while reader.next::<ClientMessage>(SILENCE).await?.is_some() {}
         io::Result::Ok(())
     };
     runtime.block_on(read).map_err(|error| error.to_string())

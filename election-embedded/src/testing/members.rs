@@ -6,29 +6,33 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::boot;
-use crate::network::limits::Connections;
+use crate::network::limits::ConnectionLimits;
 use crate::network::{
-    Answer, Boot, Caller, Door, Entrance, Failure, Handler, Hello, Origin, Refused, Request, Response,
-    Security, serve,
+    Answer, BootInfo, ConnectionInfo, ConnectionLimiter, Failure, Handler, HandshakeError, Hello, Principal,
+    Request, Response, Security, ServerContext, serve,
 };
 
 const ANYWHERE: &str = "127.0.0.1:0";
 
 struct Member<F> {
-    refuses: Option<Refused>,
+    refuses: Option<HandshakeError>,
     answers: F,
 }
 
 impl<F: Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static> Handler for Member<F> {
-    async fn greet(&self, _hello: &Hello, origin: &Result<Origin, String>) -> Result<Origin, Refused> {
+    async fn greet(
+        &self,
+        _hello: &Hello,
+        origin: &Result<Principal, String>,
+    ) -> Result<Principal, HandshakeError> {
         self.refuses.clone().map_or_else(|| Ok(origin.clone().unwrap()), Err)
     }
 
-    fn boot(&self) -> Boot {
+    fn boot(&self) -> BootInfo {
         boot(7)
     }
 
-    async fn handle(&self, _caller: Arc<Caller>, request: Request) -> Answer {
+    async fn handle(&self, _caller: Arc<ConnectionInfo>, request: Request) -> Answer {
         Answer::Once((self.answers)(request))
     }
 }
@@ -39,9 +43,10 @@ async fn listening(
 ) -> String {
     let listener = TcpListener::bind(address).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let door = Door::new(Connections::default());
-    let entrance = Arc::new(Entrance { handler: Arc::new(member), security: Security::Plaintext, door });
-    tokio::spawn(serve(listener, entrance, CancellationToken::new()));
+    let limiter = ConnectionLimiter::new(ConnectionLimits::default());
+    let context =
+        Arc::new(ServerContext { handler: Arc::new(member), security: Security::Plaintext, limiter });
+    tokio::spawn(serve(listener, context, CancellationToken::new()));
     address
 }
 
@@ -61,12 +66,12 @@ pub async fn answering_at(
 }
 
 /// The address of a member that turns everybody away.
-pub async fn refusing(refused: Refused) -> String {
+pub async fn refusing(refused: HandshakeError) -> String {
     refusing_at(ANYWHERE, refused).await
 }
 
 /// The same at this address.
-pub async fn refusing_at(address: &str, refused: Refused) -> String {
+pub async fn refusing_at(address: &str, refused: HandshakeError) -> String {
     let answers = |_| unreachable!("nobody gets in");
     listening(address, Member { refuses: Some(refused), answers }).await
 }

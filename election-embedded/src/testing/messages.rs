@@ -3,12 +3,13 @@
 use bytes::Bytes;
 
 use crate::network::wire::{
-    Boot, Change, Down, Greeting, Hello, Item, Request, Response, Sender, Status, Up, Welcome,
+    BootInfo, ClientMessage, Greeting, Hello, Item, MembershipChange, Request, Response, Sender,
+    ServerMessage, Status, Welcome,
 };
-use crate::network::{Failure, Refused, SessionKey};
+use crate::network::{Failure, HandshakeError, SessionKey};
 use crate::state_machine::{
-    CandidacyId, Command, ElectionSummary, LeaderRecord, Member, Outcome, QueueEntry, Refusal, SessionEvent,
-    Standing, State, View,
+    CandidacyId, CandidacyState, Command, ElectionSummary, LeaderRecord, Member, Outcome, QueueEntry,
+    Refusal, SessionEvent, State, View,
 };
 
 /// A candidacy.
@@ -18,8 +19,8 @@ pub fn text(text: &str) -> String {
     text.to_owned()
 }
 
-pub fn boot(incarnation: u128) -> Boot {
-    Boot { incarnation, nonce: u64::MAX / 3, commits: 300 }
+pub fn boot(incarnation: u128) -> BootInfo {
+    BootInfo { incarnation, nonce: u64::MAX / 3, commits: 300 }
 }
 
 /// A state with sessions, queues and numbers to be remembered.
@@ -77,10 +78,10 @@ pub fn commands() -> Vec<Command> {
     ]
 }
 
-pub fn changes() -> Vec<Change> {
+pub fn changes() -> Vec<MembershipChange> {
     vec![
-        Change::Add { node: 4, address: text("h4:1"), replaces: Some(2), incarnation: Some(7) },
-        Change::Remove { node: 2, force: false },
+        MembershipChange::Add { node: 4, address: text("h4:1"), replaces: Some(2), incarnation: Some(7) },
+        MembershipChange::Remove { node: 2, force: false },
     ]
 }
 
@@ -99,15 +100,15 @@ pub fn requests() -> Vec<Request> {
         Request::Elections { after: election.clone() },
         Request::Candidates { election, after: 300 },
     ];
-    requests.extend(changes().into_iter().map(Request::Change));
+    requests.extend(changes().into_iter().map(Request::ChangeMembership));
     requests.extend(commands().into_iter().map(|command| Request::Write { key, command }));
     requests.extend(commands().into_iter().map(Request::Administer));
     requests
 }
 
-pub fn ups() -> Vec<Up> {
-    let calls = requests().into_iter().map(|request| Up::Call { id: 300, request });
-    calls.chain([Up::Cancel { id: 300 }, Up::Ping]).collect()
+pub fn ups() -> Vec<ClientMessage> {
+    let calls = requests().into_iter().map(|request| ClientMessage::Call { id: 300, request });
+    calls.chain([ClientMessage::Cancel { id: 300 }, ClientMessage::Ping]).collect()
 }
 
 pub fn senders() -> Vec<Sender> {
@@ -118,20 +119,20 @@ pub fn hellos() -> Vec<Hello> {
     (1..).zip(senders()).map(|(target, sender)| Hello::new("election", sender, target)).collect()
 }
 
-pub fn refused() -> Vec<Refused> {
+pub fn refused() -> Vec<HandshakeError> {
     vec![
-        Refused::Version { theirs: 2 },
-        Refused::Cluster { theirs: text("a"), ours: text("b") },
-        Refused::Node { theirs: 2, ours: 3 },
-        Refused::Incarnation { id: 2 },
-        Refused::Removed { id: 2, free: 5 },
-        Refused::Lost { id: 2, commits: 300 },
-        Refused::Copy { id: 2, address: text("h2:1") },
-        Refused::Unreachable { id: 2, address: text("h2:1"), why: text("because") },
-        Refused::Unable { why: text("because") },
-        Refused::Plaintext,
-        Refused::Identity { shown: text("a"), claimed: text("b") },
-        Refused::Full { what: text("all") },
+        HandshakeError::Version { theirs: 2 },
+        HandshakeError::Cluster { theirs: text("a"), ours: text("b") },
+        HandshakeError::Node { theirs: 2, ours: 3 },
+        HandshakeError::Incarnation { id: 2 },
+        HandshakeError::Removed { id: 2, free: 5 },
+        HandshakeError::DataLost { id: 2, commits: 300 },
+        HandshakeError::DuplicateProcess { id: 2, address: text("h2:1") },
+        HandshakeError::Unreachable { id: 2, address: text("h2:1"), why: text("because") },
+        HandshakeError::Unavailable { why: text("because") },
+        HandshakeError::Plaintext,
+        HandshakeError::Identity { shown: text("a"), claimed: text("b") },
+        HandshakeError::TooManyConnections { what: text("all") },
     ]
 }
 
@@ -147,12 +148,12 @@ pub fn refusals() -> Vec<Refusal> {
         Refusal::Ttl,
         Refusal::Sessions,
         Refusal::Candidacies,
-        Refusal::SessionsOfOne,
+        Refusal::ClientSessions,
         Refusal::Records,
-        Refusal::RecordsOfOne,
+        Refusal::ClientRecords,
         Refusal::Candidates,
         Refusal::Bytes,
-        Refusal::BytesOfOne,
+        Refusal::ClientBytes,
         Refusal::IdTaken,
         Refusal::IdRemoved,
     ]
@@ -233,20 +234,20 @@ pub fn failures() -> Vec<Failure> {
         Failure::NotLeader { leader: Some(2) },
         Failure::NoQuorum,
         Failure::Unconfirmed { why: text("because") },
-        Failure::Unknown,
-        Failure::Embargo,
+        Failure::OutcomeUnknown,
+        Failure::VotingSuspended,
         Failure::Forbidden { why: text("because") },
         Failure::Stopped { why: text("because") },
-        Failure::Full { what: text("all") },
-        Failure::NotNow { why: text("because") },
-        Failure::Never { why: text("because") },
-        Failure::Removed(Refused::Removed { id: 2, free: 5 }),
+        Failure::LimitExceeded { what: text("all") },
+        Failure::ChangeNotPossibleNow { why: text("because") },
+        Failure::InvalidChange { why: text("because") },
+        Failure::Removed(HandshakeError::Removed { id: 2, free: 5 }),
     ]
 }
 
 pub fn session_events() -> Vec<SessionEvent> {
     vec![
-        SessionEvent::State { at: 9, standings: vec![Standing { number: 1, token: Some(8) }] },
+        SessionEvent::State { at: 9, candidacies: vec![CandidacyState { number: 1, token: Some(8) }] },
         SessionEvent::Granted { number: 1, token: 8 },
         SessionEvent::Deposed { number: 1 },
         SessionEvent::Gone,
@@ -258,10 +259,14 @@ pub fn items() -> Vec<Item> {
     session.chain([Item::View(view()), Item::Members(vec![member()])]).collect()
 }
 
-pub fn downs() -> Vec<Down> {
-    let mut downs = vec![Down::End { id: 300 }, Down::Pong, Down::Bye { why: text("because") }];
+pub fn downs() -> Vec<ServerMessage> {
+    let mut downs = vec![
+        ServerMessage::End { id: 300 },
+        ServerMessage::Pong,
+        ServerMessage::Bye { why: text("because") },
+    ];
     let results = responses().into_iter().map(Ok).chain(failures().into_iter().map(Err));
-    downs.extend(results.map(|result| Down::Reply { id: 300, result }));
-    downs.extend(items().into_iter().map(|item| Down::Item { id: 300, item }));
+    downs.extend(results.map(|result| ServerMessage::Reply { id: 300, result }));
+    downs.extend(items().into_iter().map(|item| ServerMessage::Item { id: 300, item }));
     downs
 }

@@ -46,7 +46,9 @@ async fn a_stream_too_many_is_refused_and_leaves_the_others() {
         .collect()
         .await;
     let refused = channel.stream(observe("e")).await.err().unwrap();
-    assert!(matches!(&refused, CallError::Failure(Failure::Full { what }) if what.contains("16384 streams")));
+    assert!(
+        matches!(&refused, CallError::Failure(Failure::LimitExceeded { what }) if what.contains("16384 streams"))
+    );
     channel.call(read(1)).await.unwrap();
     let session = Request::WatchSession { session: 1, key: SessionKey::of(1) };
     channel.stream(session).await.expect("a session is always heard of");
@@ -68,16 +70,16 @@ async fn a_caller_that_takes_no_answers_is_given_up() {
         // It goes on to show that it lives, but reads nothing.
         let asking = tokio::spawn(async move {
             for id in 0..count {
-                let call = Up::Call { id, request: request.clone() };
+                let call = ClientMessage::Call { id, request: request.clone() };
                 if ours.write_all(&frame::encode(&call).unwrap()).await.is_err() {
                     return;
                 }
             }
-            while ours.write_all(&frame::encode(&Up::Ping).unwrap()).await.is_ok() {
+            while ours.write_all(&frame::encode(&ClientMessage::Ping).unwrap()).await.is_ok() {
                 tokio::time::sleep(SILENCE / 4).await;
             }
         });
-        let ended = tokio::time::timeout(STALLED * 3, served).await.unwrap().unwrap().unwrap_err();
+        let ended = tokio::time::timeout(WRITE_TIMEOUT * 3, served).await.unwrap().unwrap().unwrap_err();
         assert!(ended.to_string().contains("takes nothing of what is sent"), "{ended}");
         asking.await.unwrap();
     }
@@ -90,7 +92,9 @@ async fn many_large_answers_to_one_slow_caller_all_arrive() {
     let (mut ours, _served) = pipe(&handler);
     ours.write_all(&frame::encode(&hello()).unwrap()).await.unwrap();
     for id in 0..STREAMS {
-        ours.write_all(&frame::encode(&Up::Call { id, request: observe("large") }).unwrap()).await.unwrap();
+        ours.write_all(&frame::encode(&ClientMessage::Call { id, request: observe("large") }).unwrap())
+            .await
+            .unwrap();
     }
     // It still reads nothing; others are served.
     let (other, _other_served) = pipe(&handler);
@@ -100,7 +104,7 @@ async fn many_large_answers_to_one_slow_caller_all_arrive() {
 
     let (read, mut write) = tokio::io::split(ours);
     let pings = tokio::spawn(async move {
-        while write.write_all(&frame::encode(&Up::Ping).unwrap()).await.is_ok() {
+        while write.write_all(&frame::encode(&ClientMessage::Ping).unwrap()).await.is_ok() {
             tokio::time::sleep(SILENCE / 4).await;
         }
     });
@@ -108,7 +112,7 @@ async fn many_large_answers_to_one_slow_caller_all_arrive() {
     reader.next::<Greeting>(PATIENCE).await.unwrap().unwrap().unwrap();
     let mut told = std::collections::BTreeSet::new();
     while (told.len() as u64) < STREAMS {
-        if let Down::Item { id, item } = reader.next(PATIENCE).await.unwrap().unwrap() {
+        if let ServerMessage::Item { id, item } = reader.next(PATIENCE).await.unwrap().unwrap() {
             assert_eq!(item, Item::View(large()));
             assert!(told.insert(id));
         }

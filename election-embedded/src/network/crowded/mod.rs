@@ -13,20 +13,21 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::caller::{Caller, Origin};
+use super::caller::{ConnectionInfo, Principal};
 use super::channel::{CallError, Channel};
-use super::door::Door;
+use super::door::ConnectionLimiter;
 use super::frame::{self, FrameReader};
 use super::greeting::Proof;
 use super::key::SessionKey;
 use super::limits::{
-    ANSWER_BYTES, ANSWER_BYTES_PER_ORIGIN, Connections, LISTS, LISTS_PER_ORIGIN, MAX_MEMBER,
-    RENEWALS_PER_ORIGIN, REQUEST_BYTES, REQUEST_BYTES_PER_ORIGIN, REQUESTS, SILENCE, STALLED, STREAMS, TASK,
+    ANSWER_BYTES, ANSWER_BYTES_PER_ORIGIN, ConnectionLimits, LISTS, LISTS_PER_ORIGIN, MAX_MEMBER,
+    RENEWALS_PER_ORIGIN, REQUEST_BYTES, REQUEST_BYTES_PER_ORIGIN, REQUESTS, SILENCE, STREAMS, TASK,
+    WRITE_TIMEOUT,
 };
-use super::refusal::{Failure, Refused};
-use super::server::{Answer, Entrance, Handler, connection, serve};
+use super::refusal::{Failure, HandshakeError};
+use super::server::{Answer, Handler, ServerContext, connection, serve};
 use super::tls::Security;
-use super::wire::{Down, Greeting, Hello, Item, Request, Response, Sender, Up};
+use super::wire::{ClientMessage, Greeting, Hello, Item, Request, Response, Sender, ServerMessage};
 use crate::state_machine::{LeaderRecord, View};
 
 /// How long anything may take before a test gives up.
@@ -43,15 +44,19 @@ struct Slow {
 }
 
 impl Handler for Slow {
-    async fn greet(&self, _hello: &Hello, origin: &Result<Origin, String>) -> Result<Origin, Refused> {
+    async fn greet(
+        &self,
+        _hello: &Hello,
+        origin: &Result<Principal, String>,
+    ) -> Result<Principal, HandshakeError> {
         Ok(origin.clone().unwrap())
     }
 
-    fn boot(&self) -> crate::network::Boot {
+    fn boot(&self) -> crate::network::BootInfo {
         crate::testing::boot(7)
     }
 
-    async fn handle(&self, _caller: Arc<Caller>, request: Request) -> Answer {
+    async fn handle(&self, _caller: Arc<ConnectionInfo>, request: Request) -> Answer {
         let election = match request {
             Request::Read { election } | Request::Candidates { election, .. } => election,
             Request::Renew { .. } => {
@@ -74,25 +79,29 @@ impl Handler for Slow {
     }
 }
 
-fn entrance(handler: &Arc<Slow>, limits: Connections) -> Entrance<Slow> {
-    Entrance { handler: handler.clone(), security: Security::Plaintext, door: Door::new(limits) }
+fn context(handler: &Arc<Slow>, limits: ConnectionLimits) -> ServerContext<Slow> {
+    ServerContext {
+        handler: handler.clone(),
+        security: Security::Plaintext,
+        limiter: ConnectionLimiter::new(limits),
+    }
 }
 
 type Served = tokio::task::JoinHandle<std::io::Result<()>>;
 
 /// Serves one end of a pipe and gives the other.
 fn pipe(handler: &Arc<Slow>) -> (tokio::io::DuplexStream, Served) {
-    pipe_from([127, 0, 0, 1], &Arc::new(entrance(handler, Connections::default())))
+    pipe_from([127, 0, 0, 1], &Arc::new(context(handler, ConnectionLimits::default())))
 }
 
 /// The same, from that address, through an entrance that others may use as well.
-fn pipe_from(address: [u8; 4], entrance: &Arc<Entrance<Slow>>) -> (tokio::io::DuplexStream, Served) {
+fn pipe_from(address: [u8; 4], context: &Arc<ServerContext<Slow>>) -> (tokio::io::DuplexStream, Served) {
     let (ours, theirs) = tokio::io::duplex(4096);
-    let entrance = entrance.clone();
+    let context = context.clone();
     let served = tokio::spawn(async move {
         let from = address.into();
-        let (knock, until) = (entrance.door.knock(from).unwrap(), tokio::time::Instant::now() + SILENCE);
-        connection(theirs, Proof::address(from), knock, until, &entrance).await
+        let (knock, until) = (context.limiter.knock(from).unwrap(), tokio::time::Instant::now() + SILENCE);
+        connection(theirs, Proof::address(from), knock, until, &context).await
     });
     (ours, served)
 }

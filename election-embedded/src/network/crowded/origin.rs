@@ -5,8 +5,8 @@ use super::*;
 /// So many connections of one origin, and one of another.
 async fn crowd(count: usize) -> (Arc<Slow>, Vec<Channel>, Channel) {
     let handler = Arc::new(Slow::default());
-    let entrance = Arc::new(entrance(&handler, Connections::default()));
-    let open = async |address| Channel::open(pipe_from(address, &entrance).0, &hello()).await.unwrap();
+    let context = Arc::new(context(&handler, ConnectionLimits::default()));
+    let open = async |address| Channel::open(pipe_from(address, &context).0, &hello()).await.unwrap();
     let mut crowd = Vec::new();
     for _ in 0..count {
         crowd.push(open([10, 0, 0, 1]).await);
@@ -47,7 +47,7 @@ async fn an_origin_with_too_many_renewals_is_told_so_and_the_others_renew() {
     let answers = calls.join_all().await;
     let refused: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
     assert_eq!(refused.len(), REQUESTS);
-    let CallError::Failure(Failure::Full { what }) = &refused[0] else { panic!("{}", refused[0]) };
+    let CallError::Failure(Failure::LimitExceeded { what }) = &refused[0] else { panic!("{}", refused[0]) };
     assert_eq!(what, "10.0.0.1 has 8192 renewals under way, the most it may: send fewer at once");
 }
 
@@ -64,7 +64,7 @@ async fn too_much(connections: usize, requests: usize, bytes: usize) -> usize {
     while let Some(answered) = calls.join_next().await {
         match answered.unwrap() {
             Ok(_) => served += 1,
-            Err(CallError::Failure(Failure::Full { what })) => {
+            Err(CallError::Failure(Failure::LimitExceeded { what })) => {
                 refused += 1;
                 assert_eq!(
                     what,
@@ -82,14 +82,14 @@ async fn too_much(connections: usize, requests: usize, bytes: usize) -> usize {
 #[tokio::test(start_paused = true)]
 async fn connections_that_read_nothing_take_no_more_together_than_their_origin_may() {
     let handler = Arc::new(Slow::default());
-    let entrance = Arc::new(entrance(&handler, Connections::default()));
+    let context = Arc::new(context(&handler, ConnectionLimits::default()));
     let count = 2 * ANSWER_BYTES_PER_ORIGIN / ANSWER_BYTES;
     let (mut crowd, mut served) = (Vec::new(), Vec::new());
     for _ in 0..count {
-        let (mut ours, ends) = pipe_from([10, 0, 0, 1], &entrance);
+        let (mut ours, ends) = pipe_from([10, 0, 0, 1], &context);
         ours.write_all(&frame::encode(&hello()).unwrap()).await.unwrap();
         for id in 0..100 {
-            ours.write_all(&frame::encode(&Up::Call { id, request: observe("large") }).unwrap())
+            ours.write_all(&frame::encode(&ClientMessage::Call { id, request: observe("large") }).unwrap())
                 .await
                 .unwrap();
         }
@@ -98,27 +98,27 @@ async fn connections_that_read_nothing_take_no_more_together_than_their_origin_m
     }
     tokio::time::sleep(Duration::from_millis(1)).await;
     let share = |last| {
-        let origin = Origin::address([10, 0, 0, last].into());
-        entrance.door.admit(Sender::Client, origin).unwrap().1.shares
+        let origin = Principal::address([10, 0, 0, last].into());
+        context.limiter.admit(Sender::Client, origin).unwrap().1.shares
     };
-    let large = frame::length(&Down::Item { id: 0, item: Item::View(large()) }).unwrap();
+    let large = frame::length(&ServerMessage::Item { id: 0, item: Item::View(large()) }).unwrap();
     assert!(share(1).answers().take(large).now_or_never().is_none(), "all of it is taken");
     assert!(share(2).answers().take(large).now_or_never().is_some());
     // They are given up, and so is what they have taken.
     for ends in served {
-        tokio::time::timeout(STALLED * 3, ends).await.unwrap().unwrap().unwrap_err();
+        tokio::time::timeout(WRITE_TIMEOUT * 3, ends).await.unwrap().unwrap().unwrap_err();
     }
     assert!(share(1).answers().take(large).now_or_never().is_some());
 }
 
 #[tokio::test]
 async fn many_connections_have_no_more_streams_than_their_origin_may() {
-    let entrance = Arc::new(entrance(&Arc::default(), Connections::default()));
-    let origin = Origin::address([10, 0, 0, 1].into());
-    let (_place, caller) = entrance.door.admit(Sender::Client, origin).unwrap();
+    let context = Arc::new(context(&Arc::default(), ConnectionLimits::default()));
+    let origin = Principal::address([10, 0, 0, 1].into());
+    let (_place, caller) = context.limiter.admit(Sender::Client, origin).unwrap();
     let others: Vec<_> = std::iter::from_fn(|| caller.shares.stream()).collect();
     let observed = async |last| {
-        let (ours, _served) = pipe_from([10, 0, 0, last], &entrance);
+        let (ours, _served) = pipe_from([10, 0, 0, last], &context);
         let channel = Channel::open(ours, &hello()).await.unwrap();
         channel.stream(observe("e")).await.map(drop)
     };
@@ -131,12 +131,12 @@ async fn many_connections_have_no_more_streams_than_their_origin_may() {
 
 #[tokio::test]
 async fn a_connection_too_many_is_told_its_limit_and_one_that_ends_makes_room() {
-    let limits = Connections { clients: 3, per_origin: 2, ..Connections::default() };
+    let limits = ConnectionLimits { clients: 3, per_origin: 2, ..ConnectionLimits::default() };
     let handler = Arc::new(Slow::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let stop = CancellationToken::new();
-    tokio::spawn(serve(listener, Arc::new(entrance(&handler, limits)), stop.clone()));
+    tokio::spawn(serve(listener, Arc::new(context(&handler, limits)), stop.clone()));
     let open = async || Channel::open(TcpStream::connect(address).await.unwrap(), &hello()).await;
     let first = open().await.unwrap();
     let _second = open().await.unwrap();
@@ -160,11 +160,11 @@ async fn a_connection_too_many_is_told_its_limit_and_one_that_ends_makes_room() 
 
 #[tokio::test]
 async fn a_connection_that_is_closed_unheard_says_what_it_may_be() {
-    let limits = Connections { burst: 1, per_second: 0, ..Connections::default() };
+    let limits = ConnectionLimits { burst: 1, per_second: 0, ..ConnectionLimits::default() };
     let handler = Arc::new(Slow::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(serve(listener, Arc::new(entrance(&handler, limits)), CancellationToken::new()));
+    tokio::spawn(serve(listener, Arc::new(context(&handler, limits)), CancellationToken::new()));
     let open = async || Channel::open(TcpStream::connect(address).await.unwrap(), &hello()).await;
     let first = open().await.unwrap();
     let error = open().await.err().unwrap();

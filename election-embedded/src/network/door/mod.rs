@@ -9,9 +9,9 @@ use std::time::Duration;
 use election_core::clock::Instant;
 
 use super::budget::Shares;
-use super::caller::{Caller, Origin};
-use super::limits::Connections;
-use super::refusal::Refused;
+use super::caller::{ConnectionInfo, Principal};
+use super::limits::ConnectionLimits;
+use super::refusal::HandshakeError;
 use super::wire::Sender;
 use crate::metrics;
 use crate::state_machine::NodeId;
@@ -29,8 +29,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 const LOG_EVERY: Duration = Duration::from_secs(1);
 
 /// The door of a node.
-pub struct Door {
-    limits: Connections,
+pub struct ConnectionLimiter {
+    limits: ConnectionLimits,
     inside: Mutex<Inside>,
 }
 
@@ -39,9 +39,9 @@ struct Inside {
     addresses: HashMap<IpAddr, Address>,
     ungreeted: usize,
     clients: usize,
-    per_origin: HashMap<Origin, usize>,
+    per_origin: HashMap<Principal, usize>,
     per_member: HashMap<NodeId, usize>,
-    shares: HashMap<Origin, Weak<Shares>>,
+    shares: HashMap<Principal, Weak<Shares>>,
     swept_at: Option<Instant>,
 }
 
@@ -65,21 +65,21 @@ pub enum Line {
 }
 
 /// A connection that has not said yet who it is.
-pub struct Knock {
-    door: Arc<Door>,
+pub struct PendingConnection {
+    limiter: Arc<ConnectionLimiter>,
     from: IpAddr,
 }
 
 /// A connection that was let in.
 pub struct Place {
-    door: Arc<Door>,
+    limiter: Arc<ConnectionLimiter>,
     sender: Sender,
-    origin: Origin,
+    origin: Principal,
 }
 
-impl Door {
+impl ConnectionLimiter {
     /// A door with these limits.
-    pub fn new(limits: Connections) -> Arc<Self> {
+    pub fn new(limits: ConnectionLimits) -> Arc<Self> {
         Arc::new(Self { limits, inside: Mutex::default() })
     }
 
@@ -88,9 +88,9 @@ impl Door {
     }
 
     /// A new connection from `from`; `None` if it must be closed at once, unheard.
-    pub fn knock(self: &Arc<Self>, from: IpAddr) -> Option<Knock> {
-        let Origin::Address(from) = Origin::address(from) else { return None };
-        let Connections { burst, per_second, ungreeted, ungreeted_per_address, .. } = self.limits;
+    pub fn knock(self: &Arc<Self>, from: IpAddr) -> Option<PendingConnection> {
+        let Principal::Address(from) = Principal::address(from) else { return None };
+        let ConnectionLimits { burst, per_second, ungreeted, ungreeted_per_address, .. } = self.limits;
         let mut inside = self.lock();
         let all = inside.ungreeted;
         let now = Instant::now();
@@ -107,12 +107,12 @@ impl Door {
         address.allowance -= 1.0;
         address.ungreeted += 1;
         inside.ungreeted += 1;
-        Some(Knock { door: self.clone(), from })
+        Some(PendingConnection { limiter: self.clone(), from })
     }
 
     /// Whether a line about this address may be logged now: a flood must not fill the disk.
     pub fn may_log(&self, line: Line, from: IpAddr) -> bool {
-        let Origin::Address(from) = Origin::address(from) else { return true };
+        let Principal::Address(from) = Principal::address(from) else { return true };
         let now = Instant::now();
         let mut inside = self.lock();
         let logged_at = &mut inside.address(from, self.limits.burst, now).logged_at;
@@ -129,7 +129,11 @@ impl Door {
     }
 
     /// Lets a caller in whose greeting was accepted.
-    pub fn admit(self: &Arc<Self>, sender: Sender, origin: Origin) -> Result<(Place, Caller), Refused> {
+    pub fn admit(
+        self: &Arc<Self>,
+        sender: Sender,
+        origin: Principal,
+    ) -> Result<(Place, ConnectionInfo), HandshakeError> {
         let mut inside = self.lock();
         match sender {
             Sender::Member { id, .. } => {
@@ -157,14 +161,14 @@ impl Door {
             inside.shares.insert(origin.clone(), Arc::downgrade(&shares));
             shares
         });
-        let place = Place { door: self.clone(), sender, origin: origin.clone() };
-        Ok((place, Caller { sender, origin, shares }))
+        let place = Place { limiter: self.clone(), sender, origin: origin.clone() };
+        Ok((place, ConnectionInfo { sender, principal: origin, shares }))
     }
 }
 
-fn full(what: String) -> Refused {
+fn full(what: String) -> HandshakeError {
     metrics::refused("connections");
-    Refused::Full { what }
+    HandshakeError::TooManyConnections { what }
 }
 
 /// Counts one more, unless there are `limit` already.
@@ -205,9 +209,9 @@ impl Inside {
     }
 }
 
-impl Drop for Knock {
+impl Drop for PendingConnection {
     fn drop(&mut self) {
-        let mut inside = self.door.lock();
+        let mut inside = self.limiter.lock();
         inside.ungreeted -= 1;
         if let Some(address) = inside.addresses.get_mut(&self.from) {
             address.ungreeted -= 1;
@@ -217,7 +221,7 @@ impl Drop for Knock {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut inside = self.door.lock();
+        let mut inside = self.limiter.lock();
         match self.sender {
             Sender::Member { id, .. } => discount(&mut inside.per_member, &id),
             Sender::Client => {

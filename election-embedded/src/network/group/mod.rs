@@ -15,9 +15,9 @@ use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::channel::{CallError, Items};
+use super::channel::{CallError, Subscription};
 use super::limits;
-use super::link::Link;
+use super::link::NodeClient;
 use super::roster::{Known, Roster};
 use super::seen::Seen;
 use super::server::Answer;
@@ -27,7 +27,7 @@ use crate::error as errors;
 use crate::spawn;
 use crate::state_machine::NodeId;
 use crate::state_machine::{Command, Member, QueueEntry};
-pub use error::GroupError;
+pub use error::ClusterError;
 
 /// How long the stream of the members may take to be opened before it is tried anew.
 const FOLLOW_PATIENCE: Duration = Duration::from_secs(10);
@@ -36,9 +36,9 @@ const FOLLOW_PATIENCE: Duration = Duration::from_secs(10);
 const COMPARE: Duration = Duration::from_millis(250);
 
 /// The member inside this very process.
-pub trait Local: Send + Sync {
+pub trait LocalNode: Send + Sync {
     /// Whether it is the Raft leader and serves: then no message need leave the process.
-    fn serves(&self) -> bool;
+    fn is_serving(&self) -> bool;
 
     /// Each Raft leader that it hears of from now on. Not the one that it knows: that one may be gone. It never ends.
     fn leaders(&self) -> BoxStream<'static, NodeId>;
@@ -48,7 +48,7 @@ pub trait Local: Send + Sync {
 }
 
 /// The members, and who of them was the Raft leader last.
-pub struct Group {
+pub struct ClusterClient {
     known: Known,
     /// The member to ask first. A guess; a wrong one costs a round trip.
     leader: AtomicU64,
@@ -56,7 +56,7 @@ pub struct Group {
     found: watch::Sender<NodeId>,
     has_answered: AtomicBool,
     /// The member in this process.
-    local: Option<(NodeId, Arc<dyn Local>)>,
+    local: Option<(NodeId, Arc<dyn LocalNode>)>,
     /// How long one member may take to answer before the next is asked.
     attempt: Duration,
     seen: Seen,
@@ -72,12 +72,12 @@ pub struct Group {
     reads: RequestLimiter,
 }
 
-impl Group {
+impl ClusterClient {
     /// The group as a client sees it, by the list that it was given; `local` is the member in this process.
     pub fn new(
         cluster: &str,
         members: &BTreeMap<NodeId, String>,
-        local: Option<(NodeId, Arc<dyn Local>)>,
+        local: Option<(NodeId, Arc<dyn LocalNode>)>,
         attempt: Duration,
         security: &Security,
     ) -> Self {
@@ -100,12 +100,12 @@ impl Group {
     }
 
     /// Every member and the connection to it.
-    pub fn roster(&self) -> Arc<Roster> {
+    pub fn members(&self) -> Arc<Roster> {
         self.known.roster()
     }
 
     /// Takes in who the members are now.
-    pub fn learn(&self, members: &[Member]) {
+    pub fn update_members(&self, members: &[Member]) {
         self.known.learn(members);
     }
 
@@ -124,7 +124,7 @@ impl Group {
                     };
                     let Some(Item::Members(members)) = item else { break };
                     backoff.reset();
-                    self.learn(&members);
+                    self.update_members(&members);
                 }
             }
             tokio::time::sleep(backoff.next_delay()).await;
@@ -133,13 +133,13 @@ impl Group {
 
     /// Asks each member of the list, until it has answered once, who its group's members are. Those of two groups would be two
     /// Raft leaders, and two leaders in each election. A member's own list was compared when the group was formed.
-    pub async fn compare_members(&self) {
+    pub async fn verify_single_cluster(&self) {
         let mut silent = if self.local.is_some() { Roster::new() } else { self.known.introductions() };
         // No member ever changes its address: where each one is, and who said so.
         let mut addresses = BTreeMap::<NodeId, (String, String)>::new();
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
         while !silent.is_empty() {
-            let ask = |(id, link): (&NodeId, &Link)| {
+            let ask = |(id, link): (&NodeId, &NodeClient)| {
                 let (id, link, attempt) = (*id, link.clone(), self.attempt);
                 async move { (id, link.call(Request::Status, attempt).await) }
             };
@@ -175,42 +175,42 @@ impl Group {
     }
 
     /// Waits until all members of the list that answer at once have been compared.
-    pub async fn compared(&self) {
+    pub async fn wait_verified(&self) {
         tokio::time::timeout(COMPARE, self.compared.cancelled()).await.ok();
     }
 
     /// # Errors
     ///
     /// When the list names members of two groups.
-    pub fn is_one(&self) -> Result<(), GroupError> {
-        let refused = |why: &Arc<str>| Err(self.failed(Duration::ZERO, CallError::TwoGroups(why.clone())));
+    pub fn check_single_cluster(&self) -> Result<(), ClusterError> {
+        let refused = |why: &Arc<str>| Err(self.failed(Duration::ZERO, CallError::TwoClusters(why.clone())));
         self.two_groups.get().map_or(Ok(()), refused)
     }
 
     /// The members' addresses, for messages.
     pub fn addresses(&self) -> String {
-        self.roster().values().map(Link::address).collect::<Vec<_>>().join(", ")
+        self.members().values().map(NodeClient::address).collect::<Vec<_>>().join(", ")
     }
 
     /// Asks the Raft leader, whoever that is, for no longer than `patience`, counted from its turn. The request may be sent
     /// several times, so it must do no harm twice.
-    pub async fn call(&self, request: Request, patience: Duration) -> Result<Response, GroupError> {
-        self.call_counted(request, patience, &mut false).await
+    pub async fn call(&self, request: Request, patience: Duration) -> Result<Response, ClusterError> {
+        self.call_tracking_retries(request, patience, &mut false).await
     }
 
     /// The same; sets `repeated` if an attempt before the one that was answered may have taken effect.
-    pub async fn call_counted(
+    pub async fn call_tracking_retries(
         &self,
         request: Request,
         patience: Duration,
         repeated: &mut bool,
-    ) -> Result<Response, GroupError> {
+    ) -> Result<Response, ClusterError> {
         // What ends a candidacy or a session is sent all the same.
         if !matches!(
             request,
             Request::Write { command: Command::Withdraw { .. } | Command::CloseSession { .. }, .. }
         ) {
-            self.is_one()?;
+            self.check_single_cluster()?;
         }
         let permit = self.permit(&request, patience).await?;
         let before = self.seen.newest();
@@ -224,8 +224,8 @@ impl Group {
         Ok(response)
     }
 
-    fn failed(&self, within: Duration, last: CallError) -> GroupError {
-        GroupError {
+    fn failed(&self, within: Duration, last: CallError) -> ClusterError {
+        ClusterError {
             members: self.addresses(),
             within,
             last,
@@ -234,7 +234,7 @@ impl Group {
     }
 
     /// Takes in how far the log is, as a stream has told.
-    pub fn heard(&self, at: u64) {
+    pub fn observe_position(&self, at: u64) {
         self.seen.learn(at);
     }
 
@@ -243,7 +243,7 @@ impl Group {
         &self,
         request: &Request,
         patience: Duration,
-    ) -> Result<Option<RequestPermit<'_>>, GroupError> {
+    ) -> Result<Option<RequestPermit<'_>>, ClusterError> {
         let (limiter, weight) = match request {
             Request::Write {
                 command: Command::Campaign { value, .. } | Command::SetValue { value, .. },
@@ -255,7 +255,7 @@ impl Group {
             _ => return Ok(None),
         };
         let permit = limiter.acquire_many(weight, patience).await;
-        permit.map(Some).map_err(|_| self.failed(patience, CallError::Unanswered(patience)))
+        permit.map(Some).map_err(|_| self.failed(patience, CallError::Stalled(patience)))
     }
 
     async fn ask(
@@ -263,7 +263,7 @@ impl Group {
         request: Request,
         patience: Duration,
         repeated: &mut bool,
-    ) -> Result<Response, GroupError> {
+    ) -> Result<Response, ClusterError> {
         self.search(patience, repeated, |target, link, attempt| {
             let request = request.clone();
             async move {
@@ -281,7 +281,7 @@ impl Group {
 
     /// The member in this process, if that is the target: no message leaves it, and there need be no connection, the first
     /// of which costs a process tens of milliseconds with TLS.
-    fn at_home(&self, target: NodeId) -> Option<Arc<dyn Local>> {
+    fn at_home(&self, target: NodeId) -> Option<Arc<dyn LocalNode>> {
         self.local.as_ref().filter(|(own, _)| *own == target).map(|(_, member)| member.clone())
     }
 
@@ -293,7 +293,7 @@ impl Group {
     /// The member to ask first.
     fn first(&self) -> NodeId {
         match &self.local {
-            Some((own, local)) if local.serves() => *own,
+            Some((own, local)) if local.is_serving() => *own,
             _ => self.leader.load(Ordering::Relaxed),
         }
     }
@@ -311,7 +311,7 @@ impl Group {
     }
 
     /// Lets the requests to come begin with another member: the one that is asked first is slow to answer.
-    pub fn doubt_leader(&self) {
+    pub fn suspect_leader(&self) {
         let target = self.leader.load(Ordering::Relaxed);
         self.doubt(target, self.known.after(target));
     }
@@ -345,10 +345,10 @@ impl Group {
     }
 
     /// Opens a stream from the Raft leader.
-    pub async fn stream(&self, request: Request, patience: Duration) -> Result<Items, GroupError> {
-        self.is_one()?;
+    pub async fn stream(&self, request: Request, patience: Duration) -> Result<Subscription, ClusterError> {
+        self.check_single_cluster()?;
         let permit = self.permit(&request, patience).await?;
-        let ask = |target, link: Link, attempt| {
+        let ask = |target, link: NodeClient, attempt| {
             let request = request.clone();
             async move {
                 let Some(member) = self.at_home(target) else {
@@ -369,12 +369,12 @@ impl Group {
     }
 }
 
-async fn ask(member: Arc<dyn Local>, request: Request, patience: Duration) -> Result<Answer, CallError> {
+async fn ask(member: Arc<dyn LocalNode>, request: Request, patience: Duration) -> Result<Answer, CallError> {
     tokio::time::timeout(patience, member.call(request)).await.map_err(|_| CallError::Timeout(patience))
 }
 
 /// Turns the stream of the member in this process into one that looks like a remote one.
-fn forward(mut stream: super::server::ItemStream) -> Items {
+fn forward(mut stream: super::server::ItemStream) -> Subscription {
     let (items, receiver) = mpsc::channel::<Item>(1);
     spawn(async move {
         loop {
@@ -388,7 +388,7 @@ fn forward(mut stream: super::server::ItemStream) -> Items {
             }
         }
     });
-    Items::local(receiver)
+    Subscription::local(receiver)
 }
 
 #[cfg(test)]
@@ -396,20 +396,20 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     use super::*;
-    use crate::network::{Failure, Refused, testing};
+    use crate::network::{Failure, HandshakeError, testing};
     use crate::state_machine::View;
 
     fn read() -> Request {
         Request::Read { election: "e".into() }
     }
 
-    fn elsewhere() -> Refused {
-        Refused::Cluster { theirs: "b".into(), ours: "a".into() }
+    fn elsewhere() -> HandshakeError {
+        HandshakeError::Cluster { theirs: "b".into(), ours: "a".into() }
     }
 
-    fn group(members: Vec<String>) -> Group {
+    fn group(members: Vec<String>) -> ClusterClient {
         let members = (1..).zip(members).collect();
-        Group::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext)
+        ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext)
     }
 
     #[tokio::test]
@@ -436,7 +436,11 @@ mod tests {
             let is_last = is_last(&request);
             asked.send(is_last).ok();
             // "Not now, ask again", for ever.
-            if is_last { Ok(Response::Renewed(true)) } else { Err(Failure::Full { what: "busy".into() }) }
+            if is_last {
+                Ok(Response::Renewed(true))
+            } else {
+                Err(Failure::LimitExceeded { what: "busy".into() })
+            }
         };
         let group = Arc::new(group(vec![testing::answering(answers).await]));
         let crowd = (0..1000).map(|number| {
@@ -524,6 +528,6 @@ mod tests {
         let asked =
             tokio::time::timeout(Duration::from_secs(10), group.call(read(), Duration::from_secs(3600)));
         let error = asked.await.expect("it is hopeless").unwrap_err();
-        assert!(matches!(error.last, CallError::Refused(Refused::Cluster { .. })), "{error}");
+        assert!(matches!(error.last, CallError::Refused(HandshakeError::Cluster { .. })), "{error}");
     }
 }

@@ -7,8 +7,8 @@ use election_core::Backoff;
 use election_core::clock::Instant;
 use futures::StreamExt;
 
-use super::{Group, GroupError};
-use crate::network::{CallError, Failure, Link, Refused, Request, Response};
+use super::{ClusterClient, ClusterError};
+use crate::network::{CallError, Failure, HandshakeError, NodeClient, Request, Response};
 use crate::state_machine::NodeId;
 
 /// Instead of following every so manieth hint, a member is asked that was not yet.
@@ -36,38 +36,40 @@ impl Then {
         match error {
             CallError::Failure(failure) => match failure {
                 Failure::NotLeader { leader: Some(leader) } => Self::Named(*leader),
-                Failure::NotLeader { leader: None } | Failure::Embargo | Failure::Unconfirmed { .. } => {
-                    Self::Another
-                }
-                Failure::Full { .. } => Self::SameLater,
-                Failure::NoQuorum | Failure::Unknown | Failure::Stopped { .. } => Self::AnotherInDoubt,
+                Failure::NotLeader { leader: None }
+                | Failure::VotingSuspended
+                | Failure::Unconfirmed { .. } => Self::Another,
+                Failure::LimitExceeded { .. } => Self::SameLater,
+                Failure::NoQuorum | Failure::OutcomeUnknown | Failure::Stopped { .. } => Self::AnotherInDoubt,
                 Failure::Forbidden { .. }
-                | Failure::NotNow { .. }
-                | Failure::Never { .. }
+                | Failure::ChangeNotPossibleNow { .. }
+                | Failure::InvalidChange { .. }
                 | Failure::Removed(_) => Self::Hopeless,
             },
-            CallError::Connection(_) | CallError::OtherDirectory(_) | CallError::Timeout(_) => {
+            CallError::Connection(_) | CallError::WrongDataDirectory(_) | CallError::Timeout(_) => {
                 Self::AnotherInDoubt
             }
-            CallError::Refused(Refused::Unable { .. } | Refused::Full { .. }) => Self::Another,
+            CallError::Refused(
+                HandshakeError::Unavailable { .. } | HandshakeError::TooManyConnections { .. },
+            ) => Self::Another,
             CallError::Refused(_) | CallError::Tls(_) => Self::TurnedAway,
             // Not the answers of a member.
-            CallError::Unanswered(_) | CallError::FoundedAnew { .. } | CallError::TwoGroups(_) => {
+            CallError::Stalled(_) | CallError::ClusterRecreated { .. } | CallError::TwoClusters(_) => {
                 Self::Hopeless
             }
         }
     }
 }
 
-impl Group {
+impl ClusterClient {
     /// Asks one member after the other until one answers as leader, for no longer than `patience`. Sets `maybe_done` if an
     /// attempt before the one that was answered may have taken effect.
     pub(super) async fn search<T, F>(
         &self,
         patience: Duration,
         maybe_done: &mut bool,
-        ask: impl Fn(NodeId, Link, Duration) -> F,
-    ) -> Result<T, GroupError>
+        ask: impl Fn(NodeId, NodeClient, Duration) -> F,
+    ) -> Result<T, ClusterError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
@@ -103,7 +105,7 @@ impl Group {
             };
             visited.insert(target);
             let leaders = leaders.get_or_insert_with(|| self.leaders());
-            let members = self.roster().len();
+            let members = self.members().len();
             let (mut next, mut hopeless) = (self.known.after(target), false);
             let then = Then::after(&error);
             // Which limit is in the way says more than who does not lead, or that a last attempt was too short.
@@ -111,7 +113,8 @@ impl Group {
                 matches!(error, CallError::Failure(Failure::NotLeader { .. }) | CallError::Timeout(_))
                     && matches!(
                         passing,
-                        CallError::Refused(Refused::Full { .. }) | CallError::Failure(Failure::Full { .. })
+                        CallError::Refused(HandshakeError::TooManyConnections { .. })
+                            | CallError::Failure(Failure::LimitExceeded { .. })
                     );
             if then != Then::TurnedAway && !says_less {
                 passing = error.clone();
@@ -126,7 +129,7 @@ impl Group {
                     if hints % HINTS != 0 {
                         next = self.redirected(target, &link, leader, self.attempt.min(left())).await;
                     } else if let Some(member) =
-                        self.roster().keys().find(|member| !visited.contains(*member))
+                        self.members().keys().find(|member| !visited.contains(*member))
                     {
                         next = *member;
                     } else {
@@ -136,7 +139,7 @@ impl Group {
                 Then::SameLater => next = target,
                 Then::TurnedAway => {
                     refused.insert(target);
-                    hopeless = self.roster().keys().all(|member| refused.contains(member));
+                    hopeless = self.members().keys().all(|member| refused.contains(member));
                 }
                 Then::Hopeless => hopeless = true,
             }
@@ -165,12 +168,18 @@ impl Group {
 
     /// Whom to ask after `target` has named `leader`. If this process does not know that one, `target` says where
     /// it is.
-    async fn redirected(&self, target: NodeId, link: &Link, leader: NodeId, attempt: Duration) -> NodeId {
-        if !self.roster().contains_key(&leader)
+    async fn redirected(
+        &self,
+        target: NodeId,
+        link: &NodeClient,
+        leader: NodeId,
+        attempt: Duration,
+    ) -> NodeId {
+        if !self.members().contains_key(&leader)
             && let Ok(Response::Status(status)) = link.call(Request::Status, attempt).await
         {
-            self.learn(&status.members);
+            self.update_members(&status.members);
         }
-        if self.roster().contains_key(&leader) { leader } else { self.known.after(target) }
+        if self.members().contains_key(&leader) { leader } else { self.known.after(target) }
     }
 }
