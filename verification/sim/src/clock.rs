@@ -1,35 +1,34 @@
-//! [`MachineClock`]: the true time, and what a machine takes for it.
+//! [`MachineClock`]: the true time, and a machine's drifting view of it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use election_core::clock::{Clock, Instant};
 
-/// The clock of one machine, while one process runs on it.
+/// The clock of one machine.
 ///
-/// Each machine's own milliseconds are a little longer or shorter than the true ones, by its rate; a process runs from
-/// one of its milliseconds to the next, so what it does within one happens at one moment.
+/// A machine's milliseconds are slightly longer or shorter than true ones, according to its rate. The clock advances one
+/// millisecond at a time, so everything a process does within one millisecond happens at the same instant.
 #[derive(Debug)]
 pub(crate) struct MachineClock {
-    /// The true time, in nanoseconds from the beginning of the run.
-    truth: AtomicU64,
+    /// The true time, in nanoseconds since the start of the run.
+    true_time: AtomicU64,
     /// The machine's own time.
     own: AtomicU64,
 }
 
 impl MachineClock {
-    pub(crate) fn new(truth: u64, own: u64) -> Self {
-        Self { truth: AtomicU64::new(truth), own: AtomicU64::new(own) }
+    pub(crate) fn new(true_time: u64, own: u64) -> Self {
+        Self { true_time: AtomicU64::new(true_time), own: AtomicU64::new(own) }
     }
 
-    /// Sets both.
-    pub(crate) fn set(&self, truth: u64, own: u64) {
-        self.truth.store(truth, Ordering::SeqCst);
+    pub(crate) fn set(&self, true_time: u64, own: u64) {
+        self.true_time.store(true_time, Ordering::SeqCst);
         self.own.store(own, Ordering::SeqCst);
     }
 
     /// The true time.
     pub(crate) fn now(&self) -> u64 {
-        self.truth.load(Ordering::SeqCst)
+        self.true_time.load(Ordering::SeqCst)
     }
 
     /// The machine's own time.

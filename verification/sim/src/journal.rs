@@ -1,4 +1,4 @@
-//! [`Journal`]: what happened in a run, as the checker and a person read it.
+//! [`Journal`]: the events of a run, for the history checker and for printing.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,11 +19,11 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Stamps the event and writes it down.
+    /// Stamps and records an event.
     pub(crate) fn record(&self, election: &str, event: Event) {
         let (pid, incarnation, id) = (self.pid, self.incarnation, self.id.clone());
-        // The checker learns a process's clock from its checks, and knows nothing of one that was killed after the
-        // first (seed 324). Told from the true time, by how much the deadline is ahead or behind stays what it was.
+        // The checker infers a process's clock from its checks, which it cannot do for a process killed after its first
+        // check (seed 324). So convert clock readings to true time; the distance to the deadline stays the same.
         let shift =
             |at: u64| (u128::from(at) + u128::from(self.time.now())).saturating_sub(self.time.own().into());
         let shift = |at: Option<u64>| at.map(|at| u64::try_from(shift(at)).unwrap_or(u64::MAX));
@@ -33,12 +33,12 @@ impl Recorder {
         self.journal.enter(self.time.now(), event);
     }
 
-    /// For what happens in that election alone.
+    /// A recorder for the events of one election.
     pub(crate) fn of(&self, election: &ElectionName) -> ElectionRecorder {
         ElectionRecorder(self.clone(), election.clone())
     }
 
-    /// A line for a person.
+    /// Records a line of text that the checker ignores.
     pub(crate) fn note(&self, line: &str) {
         self.journal
             .note(self.time.now(), &format!("{:<12} {line}", format!("{}/{}", self.id, self.incarnation)));
@@ -65,17 +65,17 @@ struct Inner {
     digest: u64,
     violations: Vec<String>,
     faults: u64,
-    loud: bool,
+    verbose: bool,
 }
 
-/// All that was recorded. Clones are the same.
+/// Everything recorded in a run. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct Journal(Arc<Mutex<Inner>>);
 
 impl Journal {
-    /// One that is printed as it grows, if `loud`.
-    pub(crate) fn new(loud: bool) -> Self {
-        Self(Arc::new(Mutex::new(Inner { loud, ..Inner::default() })))
+    /// If `verbose`, events are printed as they are recorded.
+    pub(crate) fn new(verbose: bool) -> Self {
+        Self(Arc::new(Mutex::new(Inner { verbose, ..Inner::default() })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -89,58 +89,58 @@ impl Journal {
         event.seq = inner.events.len() as u64;
         let line = serde_json::to_string(&event).unwrap_or_default();
         inner.mix(&line);
-        if inner.loud && !(event.op == Op::Check && event.phase == Phase::Ok) && event.op != Op::Records {
+        if inner.verbose && !(event.op == Op::Check && event.phase == Phase::Ok) && event.op != Op::Records {
             println!("{} {}", stamp(now), describe(&event));
         }
         inner.events.push(event);
     }
 
     /// The number of the next fault.
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn next_fault_number(&self) -> u64 {
         let mut inner = self.lock();
         inner.faults += 1;
         inner.faults
     }
 
-    /// Writes down a phase of a fault that concerns every election.
+    /// Records a phase of a fault that affects every election.
     pub(crate) fn fault(&self, now: u64, fault: &Fault, phase: Phase) {
         self.fault_in("", now, fault, phase);
     }
 
-    /// Writes down a phase of a fault that concerns that election.
+    /// Records a phase of a fault that affects one election.
     pub(crate) fn fault_in(&self, election: &str, now: u64, fault: &Fault, phase: Phase) {
         let election = election.to_owned();
         let (fault, id) = (Some(fault.clone()), "harness".into());
         self.enter(now, Event { fault, id, election, ..Event::new(Op::Fault, phase) });
     }
 
-    /// Something that the simulation itself finds wrong.
-    pub(crate) fn violation(&self, now: u64, says: String) {
+    /// Records a violation found by the simulation itself, not by the history checker.
+    pub(crate) fn violation(&self, now: u64, message: String) {
         let mut inner = self.lock();
-        inner.mix(&says);
-        if inner.loud {
-            println!("{} VIOLATION {says}", stamp(now));
+        inner.mix(&message);
+        if inner.verbose {
+            println!("{} VIOLATION {message}", stamp(now));
         }
-        inner.violations.push(says);
+        inner.violations.push(message);
     }
 
-    /// A line for a person, which counts for the sum as well.
+    /// Records a line of text. It counts towards the digest.
     pub(crate) fn note(&self, now: u64, line: &str) {
         let mut inner = self.lock();
         inner.mix(line);
-        if inner.loud {
+        if inner.verbose {
             println!("{} {line}", stamp(now));
         }
     }
 
-    /// The events, what was found wrong, and a sum over all.
+    /// Takes the events, the violations and the digest.
     pub(crate) fn take(&self) -> (Vec<Event>, Vec<String>, u64) {
         let mut inner = self.lock();
         (std::mem::take(&mut inner.events), std::mem::take(&mut inner.violations), inner.digest)
     }
 
-    /// Who has claimed last, by its last check that went well.
-    pub(crate) fn claimant(&self) -> Option<Event> {
+    /// The recent successful check with the highest token: it identifies the current leader.
+    pub(crate) fn last_leader_check(&self) -> Option<Event> {
         let inner = self.lock();
         let recent = inner.events.iter().rev().take(200);
         recent

@@ -1,7 +1,7 @@
-//! Deterministic simulation of the embedded Raft group: `cargo xtask sim`; never published.
+//! Deterministic simulation of the embedded Raft group: `cargo xtask sim`. Never published.
 //!
-//! Members, clients and observers run their real code, each in a runtime of its own, on one thread; their machines, disks,
-//! clocks and network are simulated. A run is a function of its seed. [`runner`] starts many of them.
+//! Members, clients and observers run the production code, each in its own runtime, all on one thread. Their machines,
+//! disks, clocks and network are simulated. A run is a function of its seed; [`runner`] starts many runs.
 
 pub mod args;
 mod clock;
@@ -9,17 +9,18 @@ mod journal;
 mod machine;
 mod net;
 mod outcome;
-mod plan;
 mod roles;
 pub mod runner;
+mod scenario;
+mod shared;
 mod sink;
 mod world;
 
 pub use outcome::Outcome;
 pub use world::steps;
 
-/// The run of a seed, in this process; with `loud`, it is told as it happens.
+/// Runs one seed in this process, which must have been started by [`runner`]. With `verbose`, prints the events.
 #[must_use]
-pub fn run(seed: u64, loud: bool) -> Outcome {
-    world::World::new(seed, loud).run()
+pub fn run(seed: u64, verbose: bool) -> Outcome {
+    world::World::new(seed, verbose).run()
 }

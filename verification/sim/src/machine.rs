@@ -1,4 +1,4 @@
-//! [`Machine`]: one machine with one process on it, which can crash, stop and start anew.
+//! [`Machine`]: a simulated machine with one process, which can be paused, killed and restarted.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -10,22 +10,11 @@ use rand::{Rng, SeedableRng};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::clock::MachineClock;
-use crate::journal::{Journal, Recorder};
-use crate::net::{MILLI, Net};
-use crate::roles::{self, Exit, Role};
-
-/// What all machines of a run share.
-#[derive(Clone)]
-pub(crate) struct Shared {
-    pub(crate) net: Net,
-    pub(crate) journal: Journal,
-    pub(crate) ledger: Arc<Ledger>,
-    pub(crate) sink: crate::sink::Sink,
-    pub(crate) settings: Arc<crate::plan::Settings>,
-    pub(crate) tasks: roles::administrator::Tasks,
-    /// Whether everybody is to end.
-    pub(crate) stop: tokio::sync::watch::Receiver<roles::Orders>,
-}
+use crate::journal::Recorder;
+use crate::net::MILLI;
+use crate::roles::{self, Exit};
+use crate::scenario::Role;
+use crate::shared::Shared;
 
 /// The machine as the member in it sees it: its network, disk and clock.
 pub(crate) struct MachineHost {
@@ -69,13 +58,13 @@ impl Host for MachineHost {
     fn votes(&self) {
         *self.voted.lock().unwrap_or_else(PoisonError::into_inner) = true;
         if self.votes_from.is_some_and(|from| self.time.own() < from) {
-            let says = format!("member {} votes right after its restart", self.machine + 1);
-            self.shared.journal.violation(self.time.now(), says);
+            let message = format!("member {} votes right after its restart", self.machine + 1);
+            self.shared.journal.violation(self.time.now(), message);
         }
     }
 }
 
-/// A process that runs.
+/// A running process.
 struct Process {
     runtime: Runtime,
     host: Arc<MachineHost>,
@@ -86,13 +75,12 @@ struct Process {
 /// How a process is ended from outside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// SIGKILL: the machine goes on.
+    /// SIGKILL: the machine keeps running.
     Kill,
-    /// The machine loses its power.
+    /// The machine loses power.
     PowerLoss,
 }
 
-/// A machine.
 pub(crate) struct Machine {
     pub(crate) index: usize,
     pub(crate) role: Role,
@@ -100,27 +88,27 @@ pub(crate) struct Machine {
     shared: Shared,
     time: Arc<MachineClock>,
     disk: Disk,
-    /// How fast its clock goes.
+    /// Its clock's speed relative to true time.
     rate: f64,
     /// When its next millisecond begins, in true time and in its own.
     next: (f64, u64),
-    /// It runs no process before.
+    /// While the process is paused: when it resumes, and whether the whole machine is suspended.
     resumes: Option<(u64, bool)>,
     process: Option<Process>,
     incarnation: u32,
     write: (u64, u64),
-    /// How many writes its disk had no room for before the last process.
+    /// How many writes the full disk had refused when the last process started.
     refusals: u64,
-    /// Whether an earlier process of it has voted.
+    /// Whether an earlier process on this disk has granted a vote.
     voted: bool,
-    /// Whether it was a member once, and is to become one again with another disk.
-    pub(crate) comes_back: bool,
+    /// Whether it was removed and has tried to rejoin with an empty disk.
+    pub(crate) tried_to_rejoin: bool,
     seed: u64,
 }
 
 impl Machine {
     pub(crate) fn new(index: usize, role: Role, shared: Shared, rate: f64, rng: &mut StdRng) -> Self {
-        // No two machines were booted at the same moment.
+        // Machines have different boot times.
         let own = rng.random_range(1_000_000..100_000_000) * MILLI;
         let phase = rng.random_range(0.0..1e6);
         let name = role.name(index);
@@ -139,51 +127,50 @@ impl Machine {
             write: (MILLI / 10, MILLI),
             refusals: 0,
             voted: false,
-            comes_back: false,
+            tried_to_rejoin: false,
             seed: rng.random(),
         }
     }
 
-    /// Whether it never had a process.
+    /// Whether it has never run a process.
     pub(crate) fn is_new(&self) -> bool {
         self.incarnation == 0
     }
 
-    /// When its next millisecond begins; `None` while nothing runs.
+    /// When its next millisecond begins; `None` without a process.
     pub(crate) fn next(&self) -> Option<u64> {
         self.process.as_ref()?;
         Some((self.next.0 as u64).max(self.resumes.map_or(0, |(at, _)| at)))
     }
 
-    /// The process that runs.
+    /// The id of the running process.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(|process| process.pid)
     }
 
-    /// How fast its disk is.
-    pub(crate) fn set_disk(&mut self, write: (u64, u64)) {
+    /// Sets the shortest and longest duration of a disk write.
+    pub(crate) fn set_disk_latency(&mut self, write: (u64, u64)) {
         self.write = write;
         if let Some(process) = &self.process {
             *process.host.write.lock().unwrap_or_else(PoisonError::into_inner) = write;
         }
     }
 
-    /// Lets its clock go at this rate from now on.
+    /// Sets the clock's speed.
     pub(crate) fn set_rate(&mut self, rate: f64) {
         self.rate = rate;
     }
 
-    /// Its disk.
     pub(crate) fn disk(&self) -> &Disk {
         &self.disk
     }
 
-    /// Whether the disk had no room for a write of the last process: that one ends, when it comes to it.
+    /// Whether the full disk refused a write of the last process, which then has good reason to stop.
     pub(crate) fn has_refused(&self) -> bool {
         self.disk.refusals() > self.refusals
     }
 
-    /// Brings its clock up to the true time `now`: it goes on while nothing runs.
+    /// Advances the clock to the true time `now`, and returns the milliseconds skipped.
     fn catch_up(&mut self, now: u64) -> u64 {
         let length = 1e6 / self.rate;
         let behind = ((now as f64 - self.next.0) / length).ceil().max(0.0);
@@ -192,7 +179,7 @@ impl Machine {
         behind as u64
     }
 
-    /// Gives it a new disk: nothing of what was on the old one is left.
+    /// Replaces the disk with an empty one.
     pub(crate) fn replace_disk(&mut self) {
         self.disk = Disk::default();
         self.voted = false;
@@ -217,7 +204,7 @@ impl Machine {
             voted: Mutex::new(false),
         });
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
-        // Without I/O there is nothing that can fail.
+        // Cannot fail without the I/O driver.
         let runtime = runtime.expect("a runtime");
         let recorder = Recorder {
             journal: self.shared.journal.clone(),
@@ -228,14 +215,14 @@ impl Machine {
         };
         let exit = Arc::new(Mutex::new(None));
         let (done, seed) = (exit.clone(), self.seed.wrapping_add(u64::from(self.incarnation)));
-        let life =
-            roles::live(self.role, self.index, self.shared.clone(), recorder, StdRng::seed_from_u64(seed));
+        let main =
+            roles::run(self.role, self.index, self.shared.clone(), recorder, StdRng::seed_from_u64(seed));
         let clock: Arc<dyn Clock> = self.time.clone();
         let seams: Arc<dyn Host> = host.clone();
         election_core::sim::with_clock(clock, || {
             sim::within(seams, || {
                 runtime.spawn(async move {
-                    let how = life.await;
+                    let how = main.await;
                     *done.lock().unwrap_or_else(PoisonError::into_inner) = Some(how);
                 });
             });
@@ -244,12 +231,12 @@ impl Machine {
         self.refusals = self.disk.refusals();
     }
 
-    /// Runs the process for one of the machine's milliseconds; says how it has ended, if it has.
+    /// Runs the process for one of the machine's milliseconds. Returns its exit status if it has ended.
     pub(crate) fn run(&mut self) -> Option<Exit> {
         let mut leap = 0;
-        if let Some((at, asleep)) = self.resumes.take() {
+        if let Some((at, suspended)) = self.resumes.take() {
             leap = self.catch_up(at);
-            if asleep {
+            if suspended {
                 leap = 0;
             }
         }
@@ -272,42 +259,41 @@ impl Machine {
         self.next.1 += MILLI;
         let exit = process.exit.lock().unwrap_or_else(PoisonError::into_inner).take();
         if exit.is_some() {
-            self.bury(true);
+            self.drop_process(true);
         }
         exit
     }
 
-    /// Lets the process do nothing before the true time `until`; `asleep` with the whole machine, so that only its
-    /// suspend-aware clock goes on.
-    pub(crate) fn pause(&mut self, until: u64, asleep: bool) {
-        self.resumes = Some((until, asleep));
+    /// Pauses the process until the true time `until`. With `suspended` the whole machine is suspended, so only the
+    /// suspend-aware clock advances.
+    pub(crate) fn pause(&mut self, until: u64, suspended: bool) {
+        self.resumes = Some((until, suspended));
     }
 
-    /// Whether the process is stopped at the moment.
     pub(crate) fn is_paused(&self) -> bool {
         self.resumes.is_some()
     }
 
-    /// Ends the process, if one runs; a power loss is one for the disk all the same.
+    /// Ends the process, if any. A power loss affects the disk even if no process runs.
     pub(crate) fn end(&mut self, how: End, now: u64) {
         self.time.set(now.max(self.time.now()), self.time.own());
         match how {
             End::Kill => {
                 self.disk = self.disk.killed();
-                self.bury(true);
+                self.drop_process(true);
             }
             End::PowerLoss => {
                 self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 self.disk = self.disk.after_power_loss(self.seed);
-                self.bury(false);
+                self.drop_process(false);
             }
         }
     }
 
-    fn bury(&mut self, powered: bool) {
+    fn drop_process(&mut self, powered: bool) {
         let Some(process) = self.process.take() else { return };
         self.resumes = None;
-        self.shared.net.gone(self.index, powered, self.time.now());
+        self.shared.net.process_ended(self.index, powered, self.time.now());
         self.voted |= *process.host.voted.lock().unwrap_or_else(PoisonError::into_inner);
         let clock: Arc<dyn Clock> = self.time.clone();
         let host: Arc<dyn Host> = process.host.clone();

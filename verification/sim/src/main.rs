@@ -1,4 +1,4 @@
-//! The simulation's program: see [`sim`].
+//! The simulation's executable: see [`sim`].
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
@@ -10,14 +10,14 @@ use clap::Parser;
 use history::checker::Verdict;
 use indicatif::{ProgressBar, ProgressStyle};
 use sim::args::Args;
-use sim::runner::{SeedRunner, Summary, again};
+use sim::runner::{SeedRunner, Summary, replay_hint};
 use tracing_subscriber::EnvFilter;
 
-/// A simulated millisecond takes microseconds. One that takes so long never ends, even where others come first.
+/// A simulated millisecond takes microseconds. One that takes this long is stuck, even on an overloaded host.
 const STUCK: Duration = Duration::from_secs(60);
 
-/// Ends a run in which some task never waits, so that simulated time stands still.
-fn watch() {
+/// Aborts the run if a task never yields, which stops simulated time.
+fn watchdog() {
     loop {
         let before = sim::steps();
         thread::sleep(STUCK);
@@ -41,14 +41,14 @@ fn main() -> ExitCode {
 
 fn perform(args: &Args) -> Result<ExitCode> {
     if let Some(seed) = args.child {
-        // A task that panics is a defect wherever it is, and tokio would only end it.
-        let tell = std::panic::take_hook();
+        // A panic in any task is a defect, and tokio would swallow it.
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            tell(panic);
+            default_hook(panic);
             std::process::abort();
         }));
-        thread::spawn(watch);
-        if args.loud {
+        thread::spawn(watchdog);
+        if args.verbose {
             // What the members log, between the lines of the journal, which have the time. Made on another thread: what is
             // drawn at random there is not missing here, and the run is the same as the quiet one.
             let log = || {
@@ -56,14 +56,14 @@ fn perform(args: &Args) -> Result<ExitCode> {
             };
             thread::spawn(log).join().expect("nobody logs yet");
         }
-        println!("{}", serde_json::to_string(&sim::run(seed, args.loud))?);
+        println!("{}", serde_json::to_string(&sim::run(seed, args.verbose))?);
         return Ok(ExitCode::SUCCESS);
     }
     let runner = SeedRunner::new(&std::env::current_exe()?)?;
     if let Some(seed) = args.seed {
-        let outcome = runner.tell(seed)?;
+        let outcome = runner.replay(seed)?;
         println!("\n{}", serde_json::to_string_pretty(&outcome)?);
-        outcome.violations.iter().for_each(|says| println!("violation: {says}"));
+        outcome.violations.iter().for_each(|message| println!("violation: {message}"));
         return Ok(ExitCode::from(match outcome.verdict() {
             Verdict::Passed => 0,
             Verdict::Violated => 1,
@@ -74,7 +74,7 @@ fn perform(args: &Args) -> Result<ExitCode> {
     println!("{summary}");
     for (seed, violations) in &summary.violated {
         println!("seed {seed}: {}", violations[0]);
-        println!("{}", again(*seed));
+        println!("{}", replay_hint(*seed));
     }
     let missing = summary.missing();
     missing.iter().for_each(|what| println!("{what}: this proves nothing about it"));
@@ -90,7 +90,6 @@ fn perform(args: &Args) -> Result<ExitCode> {
 fn many(args: &Args, runner: &SeedRunner) -> Result<Summary> {
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let bar = ProgressBar::new(args.seeds);
-    // The template is a constant, and right.
     let style = ProgressStyle::with_template("{elapsed_precise} {wide_bar} {pos}/{len} {per_sec} {msg}");
     bar.set_style(style.expect("a template"));
     let mut violated = 0;

@@ -1,27 +1,27 @@
-//! [`Net`]: the simulated network. Connections are streams, as TCP's are.
+//! [`Net`]: the simulated network, with TCP-like byte streams.
 //!
-//! What a process writes travels as segments, each with a delay of its own, in order. A lost segment is sent again, as TCP
-//! does: it and all behind it are late. So what loss, duplication and reordering of packets come to here is stalls; whole
-//! requests are repeated and overtake one another because the client sends them again over another connection. While a
-//! link is cut segments are sent again and again, and pass once it is mended. A machine without power says nothing; a
-//! process that was killed is answered for by its machine, with a reset.
+//! Written bytes travel as segments, in order, each with its own delay. A lost segment is retransmitted, which delays it
+//! and all that follow. So packet loss, duplication and reordering show up as stalls; whole requests are duplicated and
+//! reordered when a client retries over another connection. Segments on a cut link are retransmitted until it heals. A
+//! machine without power is silent; a machine whose process was killed answers with a reset.
 
-mod conn;
-mod stream;
+mod connection;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 
+use bytes::{Buf, Bytes};
 use election_raft::sim::{Arrivals, Connecting, Stream};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 
-use conn::{Conn, End, Segment};
-use stream::Socket;
+use connection::{Connection, End, Segment};
 
 use crate::clock::MachineClock;
 
@@ -35,7 +35,7 @@ pub(crate) struct LinkState {
     pub(crate) cut: bool,
     /// The shortest and the longest delay.
     pub(crate) delay: (u64, u64),
-    /// How much is lost and sent again.
+    /// The probability that a segment is lost and retransmitted.
     pub(crate) loss: f64,
 }
 
@@ -55,37 +55,36 @@ impl LinkState {
     }
 }
 
-/// How long it takes until what was lost is sent again.
 fn retransmission_delay(rng: &mut StdRng) -> u64 {
     rng.random_range(10 * MILLI..=60 * MILLI)
 }
 
-/// A port, and where its callers go.
+/// The accept queues of a machine, by address.
 type Listeners = BTreeMap<String, mpsc::UnboundedSender<(Stream, IpAddr)>>;
 
 #[derive(Default)]
 struct Machine {
-    /// Counts its processes, so that a connection of an earlier one is known as such.
-    life: u32,
+    /// Changes with each process, to recognise the connections of an earlier one.
+    generation: u32,
     powered: bool,
     listeners: Listeners,
-    /// No segment for it is due before.
+    /// No segment arrives at this machine before this time.
     due: u64,
 }
 
 struct Inner {
     rng: StdRng,
     machines: Vec<Machine>,
-    conns: BTreeMap<u64, Conn>,
+    connections: BTreeMap<u64, Connection>,
     next: u64,
-    /// From whom, to whom.
+    /// Indexed by sender, then receiver.
     links: Vec<Vec<LinkState>>,
     digest: u64,
     delivered: u64,
     stalled: u64,
 }
 
-/// The network. Clones are the same.
+/// The network. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Net(Arc<Mutex<Inner>>);
 
@@ -94,7 +93,7 @@ impl Net {
         Self(Arc::new(Mutex::new(Inner {
             rng: StdRng::seed_from_u64(seed),
             machines: (0..machines).map(|_| Machine { due: u64::MAX, ..Machine::default() }).collect(),
-            conns: BTreeMap::new(),
+            connections: BTreeMap::new(),
             next: 0,
             links: vec![vec![LinkState::default(); machines]; machines],
             digest: 0,
@@ -107,33 +106,33 @@ impl Net {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the machine `from` finds on its way to `to` from now on.
+    /// Changes the link from one machine to another.
     pub(crate) fn links(&self, from: usize, to: usize, change: impl FnOnce(&mut LinkState)) {
         change(&mut self.lock().links[from][to]);
     }
 
-    /// How many segments arrived, how many were lost once, and a sum over all of them.
+    /// The segments delivered, the retransmissions, and a digest of all traffic.
     pub(crate) fn counts(&self) -> (u64, u64, u64) {
         let inner = self.lock();
         (inner.delivered, inner.stalled, inner.digest)
     }
 
-    /// A process begins on that machine.
+    /// A process starts on the machine.
     pub(crate) fn boot(&self, machine: usize) {
         let machine = &mut self.lock().machines[machine];
-        machine.life += 1;
+        machine.generation += 1;
         machine.powered = true;
         machine.listeners.clear();
     }
 
-    /// The process on that machine is gone; with its power, or killed at `now`.
-    pub(crate) fn gone(&self, machine: usize, powered: bool, now: u64) {
+    /// The machine's process has ended. If the machine is still `powered`, it resets the connections.
+    pub(crate) fn process_ended(&self, machine: usize, powered: bool, now: u64) {
         let mut inner = self.lock();
         let inner = &mut *inner;
         inner.machines[machine].powered = powered;
         inner.machines[machine].listeners.clear();
-        inner.machines[machine].life += 1;
-        for id in inner.conns.keys().copied().collect::<Vec<_>>() {
+        inner.machines[machine].generation += 1;
+        for id in inner.connections.keys().copied().collect::<Vec<_>>() {
             for side in [0, 1] {
                 let end = &mut inner.conn(id).ends[side];
                 if end.machine == machine && !end.dropped {
@@ -166,12 +165,12 @@ impl Net {
             let mut inner = self.lock();
             inner.next += 1;
             let id = inner.next;
-            let lives = [inner.machines[from].life, inner.machines[to].life];
-            let mut ends = [End::new(from, lives[0]), End::new(to, lives[1])];
+            let generations = [inner.machines[from].generation, inner.machines[to].generation];
+            let mut ends = [End::new(from, generations[0]), End::new(to, generations[1])];
             ends[0].connecting = Some(connected);
-            // Nobody has it before the call arrives.
+            // The server has no socket until the SYN arrives.
             ends[1].dropped = true;
-            inner.conns.insert(id, Conn { address: address.to_owned(), ends });
+            inner.connections.insert(id, Connection { address: address.to_owned(), ends });
             inner.send(id, 0, Segment::Syn, time.now());
             id
         };
@@ -184,7 +183,7 @@ impl Net {
         })
     }
 
-    /// Hands over what has arrived at that machine by `now`.
+    /// Delivers the segments that have reached the machine by `now`.
     pub(crate) fn deliver(&self, machine: usize, now: u64, time: &Arc<MachineClock>) {
         let mut woken = Vec::new();
         {
@@ -193,17 +192,17 @@ impl Net {
                 return;
             }
             inner.machines[machine].due = u64::MAX;
-            for (id, side) in inner.under_way_to(machine) {
+            for (id, side) in inner.in_flight_to(machine) {
                 inner.arrive(self, id, side, now, time, &mut woken);
             }
-            inner.conns.retain(|_, conn| !conn.is_over());
+            inner.connections.retain(|_, conn| !conn.is_over());
         }
-        // Outside of the lock: whoever is woken may write at once.
+        // Outside the lock: a woken task may write at once.
         woken.into_iter().for_each(Waker::wake);
     }
 }
 
-/// Where an address is: the machines are 10.0.0.1 and so on.
+/// The machine with this address. Machines are 10.0.0.1, 10.0.0.2 and so on.
 pub(crate) fn machine_of(address: &str) -> Option<usize> {
     let (ip, _) = address.strip_prefix("10.0.0.")?.split_once(':')?;
     ip.parse::<usize>().ok()?.checked_sub(1)
@@ -225,22 +224,22 @@ pub(crate) fn address_of(machine: usize) -> String {
 }
 
 impl Inner {
-    fn conn(&mut self, id: u64) -> &mut Conn {
-        self.conns.get_mut(&id).expect("a connection stays while an end of it does")
+    fn conn(&mut self, id: u64) -> &mut Connection {
+        self.connections.get_mut(&id).expect("a connection stays while an end of it does")
     }
 
-    /// The connections on which something is under way to that machine, and the side that sent it.
-    fn under_way_to(&self, machine: usize) -> Vec<(u64, usize)> {
-        let sides = self.conns.iter().flat_map(|(id, conn)| [(*id, conn, 0), (*id, conn, 1)]);
+    /// The connections with segments in flight to the machine, each with the sending side.
+    fn in_flight_to(&self, machine: usize) -> Vec<(u64, usize)> {
+        let sides = self.connections.iter().flat_map(|(id, conn)| [(*id, conn, 0), (*id, conn, 1)]);
         let ours = sides.filter(|(_, conn, side)| {
             conn.ends[1 - side].machine == machine && !conn.ends[*side].outgoing.is_empty()
         });
         ours.map(|(id, _, side)| (id, side)).collect()
     }
 
-    /// Sends a segment off at `now`.
+    /// Sends a segment at `now`.
     fn send(&mut self, id: u64, side: usize, segment: Segment, now: u64) {
-        let Some(conn) = self.conns.get(&id) else { return };
+        let Some(conn) = self.connections.get(&id) else { return };
         let (from, to) = (conn.ends[side].machine, conn.ends[1 - side].machine);
         let links = self.links[from][to];
         let mut due = now + links.delay(&mut self.rng);
@@ -252,7 +251,7 @@ impl Inner {
         self.machines[to].due = self.machines[to].due.min(due);
     }
 
-    /// Lets what one side of a connection sent arrive at the other.
+    /// Delivers the due segments that one side of a connection has sent.
     fn arrive(
         &mut self,
         net: &Net,
@@ -280,7 +279,7 @@ impl Inner {
             }
             let Some((_, segment)) = self.conn(id).ends[side].outgoing.pop_front() else { return };
             self.delivered += 1;
-            self.digest = conn::digest(self.digest, id, side, due, &segment);
+            self.digest = connection::digest(self.digest, id, side, due, &segment);
             self.take(net, id, side, segment, now, time, woken);
         }
     }
@@ -297,7 +296,7 @@ impl Inner {
         woken: &mut Vec<Waker>,
     ) {
         let (from, to) = (self.conn(id).ends[side].machine, self.conn(id).ends[1 - side].machine);
-        let life = self.machines[to].life;
+        let generation = self.machines[to].generation;
         if let Segment::Syn = segment {
             let address = self.conn(id).address.clone();
             let from = IpAddr::from([10, 0, 0, u8::try_from(from + 1).unwrap_or(u8::MAX)]);
@@ -308,22 +307,106 @@ impl Inner {
             }
             let accepted = listener.is_some();
             let end = &mut self.conn(id).ends[1 - side];
-            end.life = life;
+            end.generation = generation;
             end.dropped = !accepted;
             let answer = if accepted { Segment::Accepted } else { Segment::Reset };
             self.send(id, 1 - side, answer, now);
             return;
         }
         let conn = self.conn(id);
-        conn.ends[side].taken(&segment, woken);
+        conn.ends[side].acknowledge(&segment, woken);
         let end = &mut conn.ends[1 - side];
-        if end.dropped || end.life != life {
+        if end.dropped || end.generation != generation {
             end.dropped = true;
             if !matches!(segment, Segment::Reset | Segment::Fin) {
                 self.send(id, 1 - side, Segment::Reset, now);
             }
             return;
         }
-        end.hear(segment, woken);
+        end.receive(segment, woken);
+    }
+}
+
+/// The most bytes in flight in one direction, like a socket's buffers.
+const WINDOW: usize = 256 * 1024;
+
+/// One end of a connection, as a process sees it.
+struct Socket {
+    net: Net,
+    id: u64,
+    side: usize,
+    time: Arc<MachineClock>,
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut inner = self.net.lock();
+        let end = &mut inner.conn(self.id).ends[self.side];
+        if let Some(bytes) = end.received.front_mut() {
+            let some = bytes.len().min(buf.remaining());
+            buf.put_slice(&bytes[..some]);
+            bytes.advance(some);
+            if bytes.is_empty() {
+                end.received.pop_front();
+            }
+            return Poll::Ready(Ok(()));
+        }
+        if end.reset {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        if end.ended {
+            return Poll::Ready(Ok(()));
+        }
+        end.reader = Some(cx.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let mut inner = self.net.lock();
+        let end = &mut inner.conn(self.id).ends[self.side];
+        if end.reset || end.shut {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+        let room = WINDOW - end.in_flight;
+        if room == 0 {
+            end.writer = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let some = buf.len().min(room);
+        end.in_flight += some;
+        let segment = Segment::Data(Bytes::copy_from_slice(&buf[..some]));
+        inner.send(self.id, self.side, segment, self.time.now());
+        Poll::Ready(Ok(some))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut inner = self.net.lock();
+        let end = &mut inner.conn(self.id).ends[self.side];
+        if !std::mem::replace(&mut end.shut, true) {
+            inner.send(self.id, self.side, Segment::Fin, self.time.now());
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let mut inner = self.net.lock();
+        // The connection may have been removed when its process ended.
+        let Some(conn) = inner.connections.get_mut(&self.id) else { return };
+        let end = &mut conn.ends[self.side];
+        if end.dropped {
+            return;
+        }
+        end.dropped = true;
+        if !std::mem::replace(&mut end.shut, true) {
+            inner.send(self.id, self.side, Segment::Fin, self.time.now());
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! [`Outcome`]: what a run has shown.
+//! [`Outcome`]: the result of one run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,58 +7,58 @@ use history::checker::{Bounds, LeftoverRecord, Report, RunMetadata, Verdict, che
 use history::{History, Op, Phase};
 use serde::{Deserialize, Serialize};
 
-use crate::machine::Shared;
-use crate::plan::Settings;
+use crate::scenario::Settings;
+use crate::shared::Shared;
 
-/// What a run has shown, in one line of JSON.
+/// The result of one run, printed as one line of JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
-    /// What it was made from.
+    /// The run's seed.
     pub seed: u64,
-    /// The laws that were broken, in words.
+    /// A message for each violation.
     pub violations: Vec<String>,
-    /// Why it shows nothing, if it does not.
+    /// Why the run exercised too little to prove anything; empty otherwise.
     pub idle: Vec<String>,
-    /// The true time that passed in it, in milliseconds.
+    /// The simulated duration, in milliseconds.
     pub virtual_ms: u64,
-    /// How many elections were judged.
+    /// How many elections were checked.
     pub elections: usize,
-    /// In how many of them a law could not be.
+    /// For each law, the number of elections in which it could not be decided.
     pub undecided: BTreeMap<String, usize>,
     /// Leaderships claimed.
     pub leaderships: usize,
-    /// Those that another process claimed than the one before.
+    /// Leaderships claimed by a different process than the previous one.
     pub takeovers: usize,
-    /// Leaderships that were lost, and not given up.
+    /// Leaderships that were lost rather than resigned.
     pub lost: usize,
     /// Checks made.
     pub checks: usize,
-    /// Units of work committed, and requests refused by the fence, also of leaders that no longer waited for the answer.
+    /// Units of work committed, and requests refused by the fence (even if their sender no longer waited).
     pub units: (usize, usize),
     /// Times a member began to serve as Raft leader.
     pub raft_leaders: u64,
-    /// Members that came after the group was formed, and that went.
+    /// Members added after the group was formed, and members removed.
     pub members: (u64, u64),
-    /// Entries applied, and how often a member's were compared with the first's.
+    /// Distinct entries applied, and comparisons of one member's entry with another's.
     pub entries: (usize, u64),
-    /// Segments delivered, and those that were lost once or waited.
+    /// Segments delivered, and retransmissions.
     pub segments: (u64, u64),
     /// Faults by kind.
     pub faults: BTreeMap<String, usize>,
     /// The smallest time between an old leader's last valid check and the new one's first, in nanoseconds.
     pub margin_ns: Option<i64>,
-    /// A sum over every event, every segment and every entry: the same for the same seed.
+    /// A digest of every event, segment and entry. Equal for equal seeds.
     pub digest: String,
 }
 
-/// What the group is held to, once faults are over. There are no busy machines here: that leaves a segment that is sent again,
-/// and the group's own failover. All of it fits into the calm at the end of a run, or some laws would never be judged.
+/// The liveness bounds that apply once faults are over. Simulated machines are never busy, so the allowance only covers a
+/// retransmission and a Raft failover. The bounds must fit into the run's calm phase, or some laws are never decided.
 fn bounds(settings: &Settings) -> Bounds {
     Bounds::with_allowance(settings.config.session.ttl, Duration::from_millis(300))
 }
 
 /// The records of every election at this moment.
-pub(crate) fn what_is_left(shared: &Shared) -> Vec<Vec<LeftoverRecord>> {
+pub(crate) fn leftover_records(shared: &Shared) -> Vec<Vec<LeftoverRecord>> {
     let left = |election: &election_core::ElectionName| {
         let records = shared.ledger.records(election.as_str());
         let left = |(token, _, value): (Option<u64>, String, Vec<u8>)| LeftoverRecord {
@@ -70,17 +70,17 @@ pub(crate) fn what_is_left(shared: &Shared) -> Vec<Vec<LeftoverRecord>> {
     shared.settings.elections.iter().map(left).collect()
 }
 
-/// Has every election checked.
-pub(crate) fn judge(seed: u64, shared: &Shared, left: Vec<Vec<LeftoverRecord>>, now: u64) -> Outcome {
+/// Runs the history checker on every election.
+pub(crate) fn evaluate(seed: u64, shared: &Shared, left: Vec<Vec<LeftoverRecord>>, now: u64) -> Outcome {
     let (events, own, journal) = shared.journal.take();
     let (delivered, stalled, net) = shared.net.counts();
-    let (entries, compared, offices) = shared.ledger.counts();
+    let (entries, compared, raft_leaderships) = shared.ledger.counts();
     let mut outcome = Outcome {
         seed,
         violations: own,
         virtual_ms: now / crate::net::MILLI,
         units: (0, shared.sink.fenced()),
-        raft_leaders: offices,
+        raft_leaders: raft_leaderships,
         members: shared.ledger.changes(),
         entries: (entries, compared),
         segments: (delivered, stalled),
@@ -103,19 +103,19 @@ pub(crate) fn judge(seed: u64, shared: &Shared, left: Vec<Vec<LeftoverRecord>>, 
         outcome.add(&check(&history, &metadata));
     }
     if outcome.faults.is_empty() {
-        outcome.idle.push("no fault count_of".into());
+        outcome.idle.push("no fault was injected".into());
     }
     if outcome.takeovers == 0 {
-        outcome.idle.push("nobody took over".into());
+        outcome.idle.push("no process took over a leadership".into());
     }
     outcome
 }
 
 impl Outcome {
     fn add(&mut self, report: &Report) {
-        let says = |it: &history::checker::Violation| format!("{:?}: {}", it.law, it.message);
+        let message = |it: &history::checker::Violation| format!("{:?}: {}", it.law, it.message);
         self.elections += 1;
-        self.violations.extend(report.violations.iter().map(says));
+        self.violations.extend(report.violations.iter().map(message));
         self.idle.extend(report.not_exercised.iter().cloned());
         for law in &report.undecided {
             *self.undecided.entry(format!("{law:?}")).or_default() += 1;

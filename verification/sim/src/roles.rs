@@ -1,6 +1,6 @@
-//! What the processes of a run do.
+//! The main function of each simulated process.
 
-pub(crate) mod administrator;
+mod administrator;
 mod candidate;
 mod observer;
 
@@ -17,77 +17,24 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::journal::Recorder;
-use crate::machine::Shared;
 use crate::net::{address_of, id_of, machine_of_id};
+use crate::scenario::Role;
+use crate::shared::{Shared, StopSignal, must_stop, wait_for_stop};
 
-/// How long a coordinator may take to close before its process ends all the same.
+/// How long a process waits for its coordinator to close.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
-/// What a process is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// A member of the group; perhaps it also campaigns.
-    Member {
-        /// Whether it does.
-        campaigns: bool,
-        /// How it comes into the group.
-        join: Join,
-    },
-    /// A client that campaigns.
-    Candidate,
-    /// A client that observes.
-    Observer,
-    /// Who changes the members and removes records.
-    Administrator,
-}
-
-impl Role {
-    pub(crate) fn name(self, machine: usize) -> String {
-        let what = match self {
-            Self::Member { .. } => "member",
-            Self::Candidate => "candidate",
-            Self::Observer => "observer",
-            Self::Administrator => "admin",
-        };
-        format!("{what}-{}", machine + 1)
-    }
-
-    pub(crate) fn is_member(self) -> bool {
-        matches!(self, Self::Member { .. })
-    }
-
-    /// Whether it is not there from the beginning.
-    pub(crate) fn comes_later(self) -> bool {
-        matches!(self, Self::Administrator | Self::Member { join: Join::Ask | Join::Replace(_), .. })
-    }
-
-    pub(crate) fn campaigns(self) -> bool {
-        matches!(self, Self::Candidate | Self::Member { campaigns: true, .. })
-    }
-}
-
-/// Who is to end by now.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Orders {
-    /// Whoever campaigns is to resign and, if it is not a member, to end.
-    pub(crate) candidates: bool,
-    /// Everybody else.
-    pub(crate) all: bool,
-    /// That machine's process alone is to end in good order.
-    pub(crate) drain: Option<usize>,
-}
-
-/// How a process has ended by itself.
+/// How a process exited by itself.
 #[derive(Clone, Debug)]
 pub(crate) enum Exit {
-    /// In good order.
+    /// Gracefully.
     Done,
-    /// It could not go on.
+    /// With this error.
     Failed(String),
 }
 
-/// One process's life.
-pub(crate) async fn live(
+/// Runs one process from start to exit.
+pub(crate) async fn run(
     role: Role,
     machine: usize,
     shared: Shared,
@@ -98,14 +45,14 @@ pub(crate) async fn live(
         recorder.record(election.as_str(), Event::new(Op::Run, Phase::Invoke));
     }
     let config = config(role, machine, &shared);
-    let mut orders = shared.stop.clone();
+    let mut stop = shared.stop.clone();
     if role == Role::Administrator {
         return match administrator::run(&config, machine, &shared, &recorder, rng).await {
             Ok(()) => end(&shared, &recorder, true),
             Err(error) => fail(&shared, &recorder, &error),
         };
     }
-    let Some(coordinator) = connect(&config, role, machine, &orders, &recorder, &mut rng).await else {
+    let Some(coordinator) = connect(&config, role, machine, &stop, &recorder, &mut rng).await else {
         return end(&shared, &recorder, true);
     };
     let coordinator = match coordinator {
@@ -131,7 +78,7 @@ pub(crate) async fn live(
         let works: Vec<_> = works.collect();
         let rest = async {
             if role.is_member() {
-                told(&mut orders, |orders| orders.all || orders.drain == Some(machine)).await;
+                wait_for_stop(&mut stop, |stop| stop.all || stop.drain == Some(machine)).await;
             }
         };
         join(join_all(works), rest).await;
@@ -140,28 +87,28 @@ pub(crate) async fn live(
         () = works => None,
         error = coordinator.member_failed() => Some(error),
     };
-    // Without its member it has nobody to wait for: it ends at once.
-    let patience = if failure.is_none() { CLOSE_WITHIN } else { Duration::ZERO };
-    close(&coordinator, patience, &shared, &recorder).await;
+    // After its member has failed the process exits at once.
+    let wait = if failure.is_none() { CLOSE_WITHIN } else { Duration::ZERO };
+    close(&coordinator, wait, &shared, &recorder).await;
     match failure {
         None => end(&shared, &recorder, !role.campaigns()),
         Some(error) => fail(&shared, &recorder, &error),
     }
 }
 
-/// Closes the coordinator; what was led through it has been dropped, or is given up with it.
-async fn close(coordinator: &RaftCoordinator, patience: Duration, shared: &Shared, recorder: &Recorder) {
-    let say = |phase| {
+/// Closes the coordinator, which resigns any leadership that is still held.
+async fn close(coordinator: &RaftCoordinator, wait: Duration, shared: &Shared, recorder: &Recorder) {
+    let record = |phase| {
         let elections = shared.settings.elections.iter();
         elections.for_each(|election| recorder.record(election.as_str(), Event::new(Op::Close, phase)));
     };
-    say(Phase::Invoke);
-    let closed = timeout(patience, coordinator.close()).await;
-    say(if matches!(closed, Ok(Ok(()))) { Phase::Ok } else { Phase::Fail });
+    record(Phase::Invoke);
+    let closed = timeout(wait, coordinator.close()).await;
+    record(if matches!(closed, Ok(Ok(()))) { Phase::Ok } else { Phase::Fail });
 }
 
-/// What a process is told. Those who form the group have the same list all their lives; others know who the members
-/// were when they were started.
+/// The configuration of a process. Initial members always get the initial member list; all others get the membership at
+/// the time they start.
 fn config(role: Role, machine: usize, shared: &Shared) -> RaftConfig {
     let (mut config, own) = (shared.settings.config.clone(), id_of(machine));
     let known = shared.ledger.members();
@@ -192,28 +139,28 @@ fn fail(shared: &Shared, recorder: &Recorder, error: &Error) -> Exit {
     Exit::Failed(error.to_string())
 }
 
-/// Ends in good order. Who contended has said so already, when it was done with it: a member goes on as one.
-fn end(shared: &Shared, recorder: &Recorder, say: bool) -> Exit {
-    for election in shared.settings.elections.iter().filter(|_| say) {
+/// Exits gracefully. `record` is false for candidates, which recorded their end when they stopped campaigning.
+fn end(shared: &Shared, recorder: &Recorder, record: bool) -> Exit {
+    for election in shared.settings.elections.iter().filter(|_| record) {
         recorder.record(election.as_str(), Event::new(Op::Run, Phase::Ok));
     }
     Exit::Done
 }
 
-/// Connects, however long the group is away; `None` if the process is to end before.
+/// Connects, retrying while the group is unavailable. `None` if the process must stop first.
 async fn connect(
     config: &RaftConfig,
     role: Role,
     machine: usize,
-    orders: &watch::Receiver<Orders>,
+    stop: &watch::Receiver<StopSignal>,
     recorder: &Recorder,
     rng: &mut StdRng,
 ) -> Option<Result<RaftCoordinator, Error>> {
-    let mut orders = orders.clone();
+    let mut stop = stop.clone();
     loop {
         let connected = tokio::select! {
             connected = RaftCoordinator::connect(config.clone()) => connected,
-            () = told(&mut orders, |orders| is_over(role, machine, orders)) => return None,
+            () = wait_for_stop(&mut stop, |stop| must_stop(role, machine, stop)) => return None,
         };
         match connected {
             Err(error) if !role.is_member() && error.kind() != Kind::InvalidConfig => {
@@ -223,15 +170,4 @@ async fn connect(
             other => return Some(other),
         }
     }
-}
-
-/// Waits for orders.
-async fn told(orders: &mut watch::Receiver<Orders>, which: impl Fn(&Orders) -> bool) {
-    // The sender outlives every process.
-    orders.wait_for(|orders| which(orders)).await.ok();
-}
-
-/// Whether whoever campaigns or observes there is to end.
-fn is_over(role: Role, machine: usize, orders: &Orders) -> bool {
-    orders.all || orders.drain == Some(machine) || role.campaigns() && orders.candidates
 }

@@ -1,4 +1,4 @@
-//! [`SeedRunner`]: runs many seeds, each in a process of its own, so that nothing of one is left for the next.
+//! [`SeedRunner`]: runs many seeds, each in its own process so that no state leaks between them.
 
 mod summary;
 
@@ -14,27 +14,27 @@ use tempfile::TempDir;
 
 pub use summary::Summary;
 
-use crate::Outcome;
+use crate::outcome::Outcome;
 
 /// What the runs draw their randomness from, in front of libc's.
 const GETRANDOM: &str = include_str!("getrandom.c");
 
-/// Of that many seeds one is run twice, to see that it has the same bytes.
-const REPEATED: u64 = 100;
+/// One seed in this many is run twice, to check determinism.
+const REPEAT_EVERY: u64 = 100;
 
-/// Starts the processes of runs.
+/// Starts a child process for each seed.
 #[derive(Debug)]
 pub struct SeedRunner {
     program: PathBuf,
-    /// The planted defect that is alive in the runs.
+    /// The planted defect to enable in the children.
     defect: Option<&'static str>,
     library: PathBuf,
-    /// Goes with it.
+    /// Holds `library`, and is deleted on drop.
     _folder: TempDir,
 }
 
 impl SeedRunner {
-    /// Of this program.
+    /// A runner that starts `program`. Compiles the preloaded library.
     ///
     /// # Errors
     /// When there is no C compiler.
@@ -50,7 +50,7 @@ impl SeedRunner {
         Ok(Self { program, defect: None, library, _folder: folder })
     }
 
-    /// The same, with a planted defect alive in the runs, if the program was built for it.
+    /// Enables a planted defect in the runs, if the program was built with it.
     #[must_use]
     pub fn with_defect(mut self, defect: &'static str) -> Self {
         self.defect = Some(defect);
@@ -60,30 +60,30 @@ impl SeedRunner {
     fn command(&self, seed: u64) -> Command {
         let mut command = Command::new(&self.program);
         command.args(["--child", &seed.to_string()]).stdin(Stdio::null());
-        // The others on the machine are not the run's: what it inherits would be a part of what it does.
+        // A defect selected in this process's environment must not leak into the run.
         command.env_remove("ELECTION_ZOO").envs(self.defect.map(|defect| ("ELECTION_ZOO", defect)));
         command.env("LD_PRELOAD", &self.library).env("ELECTION_SIM_SEED", seed.to_string());
         command
     }
 
-    /// What the process of a run prints.
+    /// Runs a seed and returns its standard output.
     ///
     /// # Errors
     /// When it cannot be started or fails.
-    pub fn print(&self, seed: u64, loud: bool) -> Result<Vec<u8>> {
+    pub fn print(&self, seed: u64, verbose: bool) -> Result<Vec<u8>> {
         let mut command = self.command(seed);
-        command.args(loud.then_some("--loud"));
+        command.args(verbose.then_some("--loud"));
         let output = command.output().context("cannot start a run")?;
         if !output.status.success() {
-            // A loud run has told what led to it.
+            // Show the events that led to the failure, if the run was loud.
             std::io::stdout().write_all(&output.stdout)?;
-            let (status, said) = (output.status, last_lines(&output.stderr));
-            bail!("the run of seed {seed} failed ({status}): {said}\n{}", again(seed));
+            let (status, stderr) = (output.status, last_lines(&output.stderr));
+            bail!("the run of seed {seed} failed ({status}): {stderr}\n{}", replay_hint(seed));
         }
         Ok(output.stdout)
     }
 
-    /// The run of a seed.
+    /// Runs a seed.
     ///
     /// # Errors
     /// As [`print`](Self::print).
@@ -91,30 +91,33 @@ impl SeedRunner {
         serde_json::from_slice(&self.print(seed, false)?).context("a run prints its outcome")
     }
 
-    /// The run of a seed, made twice: the same events, segments and entries (see [`Outcome::digest`]).
+    /// Runs a seed twice and checks that the outputs are equal, including [`Outcome::digest`].
     pub(crate) fn run_twice(&self, seed: u64) -> Result<Outcome> {
         let first = self.print(seed, false)?;
-        ensure!(first == self.print(seed, false)?, "seed {seed} had other bytes the second time");
+        ensure!(
+            first == self.print(seed, false)?,
+            "seed {seed} is not deterministic: its second run gave different output"
+        );
         serde_json::from_slice(&first).context("a run prints its outcome")
     }
 
-    /// The run of a seed, told as it happens.
+    /// Runs a seed and prints its events.
     ///
     /// # Errors
     /// As [`print`](Self::print).
-    pub fn tell(&self, seed: u64) -> Result<Outcome> {
-        let story = self.print(seed, true)?;
-        let story = story.strip_suffix(b"\n").unwrap_or(&story);
-        let last = story.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        std::io::stdout().write_all(&story[..last])?;
-        serde_json::from_slice(&story[last..]).context("a run prints its outcome")
+    pub fn replay(&self, seed: u64) -> Result<Outcome> {
+        let output = self.print(seed, true)?;
+        let output = output.strip_suffix(b"\n").unwrap_or(&output);
+        let last = output.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        std::io::stdout().write_all(&output[..last])?;
+        serde_json::from_slice(&output[last..]).context("a run prints its outcome")
     }
 
-    /// The runs of many seeds, `jobs` at a time; `each` is told of every one. Stops early if it says so. Every hundredth
-    /// is [run twice](Self::run_twice).
+    /// Runs many seeds, `jobs` at a time. Calls `each` with every outcome, and stops early if it returns false. Every
+    /// hundredth seed is run twice.
     ///
     /// # Errors
-    /// When a run cannot be carried out, or is another one the second time.
+    /// When a run fails or is not deterministic.
     pub fn all(
         &self,
         seeds: std::ops::Range<u64>,
@@ -129,7 +132,7 @@ impl SeedRunner {
                 if seed >= seeds.end || enough.load(Ordering::SeqCst) {
                     return Ok(());
                 }
-                let outcome = if seed % REPEATED == 0 { self.run_twice(seed) } else { self.run(seed) };
+                let outcome = if seed % REPEAT_EVERY == 0 { self.run_twice(seed) } else { self.run(seed) };
                 let outcome = outcome.inspect_err(|_| enough.store(true, Ordering::SeqCst))?;
                 let mut guard = shared.lock().expect("no run panics while it is counted");
                 let (summary, each) = &mut *guard;
@@ -149,9 +152,9 @@ impl SeedRunner {
     }
 }
 
-/// How to run a seed once more, line by line.
+/// The command that replays a seed.
 #[must_use]
-pub fn again(seed: u64) -> String {
+pub fn replay_hint(seed: u64) -> String {
     format!("again: cargo xtask sim --seed {seed}")
 }
 

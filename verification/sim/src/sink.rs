@@ -1,4 +1,4 @@
-//! [`Sink`]: the resource that only the leader may write to, at the other end of a slow line.
+//! [`Sink`]: a fenced resource that only the leader may write to, behind a slow link.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,24 +12,24 @@ use tokio::sync::oneshot;
 
 use crate::net::MILLI;
 
-/// What a leader asks of the sink.
+/// A leader's request.
 struct Request {
     election: ElectionName,
     token: FencingToken,
-    /// The unit that is done; without it, which one is next is asked.
+    /// The unit of work to record as done; `None` asks for the next one.
     unit: Option<u64>,
     writer: String,
     answer: oneshot::Sender<Answer>,
 }
 
-/// The unit that is next or was written; or that a newer leader has written.
+/// The next or the written unit; `Err` if the fence refused the token.
 pub(crate) type Answer = Result<u64, ()>;
 
 #[derive(Default)]
 struct Table {
     fence: MemoryFence,
     rows: Vec<SinkRow>,
-    /// The highest token that was let in.
+    /// The highest token accepted.
     highest: u64,
     violations: Vec<String>,
 }
@@ -37,15 +37,15 @@ struct Table {
 struct Inner {
     rng: StdRng,
     tables: BTreeMap<String, Table>,
-    /// By when it arrives, and in which order it was sent.
-    under_way: BTreeMap<(u64, u64), Request>,
-    /// Answers, by when they arrive.
+    /// Requests, by arrival time and then by sequence number.
+    in_flight: BTreeMap<(u64, u64), Request>,
+    /// Responses, by arrival time.
     answers: BTreeMap<(u64, u64), (oneshot::Sender<Answer>, Answer)>,
     sent: u64,
     fenced: usize,
 }
 
-/// The sink. Clones are the same.
+/// The sink. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Sink(Arc<Mutex<Inner>>);
 
@@ -54,7 +54,7 @@ impl Sink {
         Self(Arc::new(Mutex::new(Inner {
             rng: StdRng::seed_from_u64(seed),
             tables: BTreeMap::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             answers: BTreeMap::new(),
             sent: 0,
             fenced: 0,
@@ -65,7 +65,7 @@ impl Sink {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a request off. It arrives, whatever becomes of the sender: effects in flight cannot be taken back.
+    /// Sends a request. It arrives even if the sender dies: a request in flight cannot be recalled.
     pub(crate) fn send(
         &self,
         now: u64,
@@ -79,14 +79,14 @@ impl Sink {
         inner.sent += 1;
         let key = (now + inner.delay(), inner.sent);
         let (election, writer) = (election.clone(), writer.to_owned());
-        inner.under_way.insert(key, Request { election, token, unit, writer, answer });
+        inner.in_flight.insert(key, Request { election, token, unit, writer, answer });
         receiver
     }
 
-    /// Does what has arrived by `now`, and delivers answers.
+    /// Serves the requests and delivers the responses that are due by `now`.
     pub(crate) fn work(&self, now: u64) {
         let mut inner = self.lock();
-        while let Some(first) = inner.under_way.first_entry().filter(|first| first.key().0 <= now) {
+        while let Some(first) = inner.in_flight.first_entry().filter(|first| first.key().0 <= now) {
             let ((at, number), request) = first.remove_entry();
             let table = inner.tables.entry(request.election.as_str().to_owned()).or_default();
             let answer = table.serve(&request);
@@ -104,24 +104,23 @@ impl Sink {
         }
     }
 
-    /// How many requests were too late.
+    /// How many requests the fence refused.
     pub(crate) fn fenced(&self) -> usize {
         self.lock().fenced
     }
 
-    /// What was found wrong, in words.
     pub(crate) fn violations(&self) -> Vec<String> {
         self.lock().tables.values().flat_map(|table| table.violations.clone()).collect()
     }
 
-    /// All that was accepted in that election, in that order.
+    /// The accepted writes of an election, in order.
     pub(crate) fn rows(&self, election: &str) -> Vec<SinkRow> {
         self.lock().tables.get(election).map(|table| table.rows.clone()).unwrap_or_default()
     }
 }
 
 impl Inner {
-    /// Mostly short, and now and then longer than a session.
+    /// Usually short, sometimes longer than a session's TTL.
     fn delay(&mut self) -> u64 {
         let longest = if self.rng.random_bool(0.03) { 400 } else { 3 };
         self.rng.random_range(MILLI / 10..=longest * MILLI)
@@ -132,7 +131,7 @@ impl Table {
     fn serve(&mut self, request: &Request) -> Answer {
         if let Err(error) = self.fence.check_token(&request.election, request.token) {
             debug_assert!(Fenced::cause_of(&error).is_some());
-            // That one too many is refused is as bad as that one too many is let in: the work stops.
+            // Refusing a valid token is a defect too: the work would stop.
             if request.token.get() >= self.highest {
                 let (token, highest) = (request.token, self.highest);
                 self.violations

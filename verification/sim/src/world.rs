@@ -1,7 +1,7 @@
-//! [`World`]: all machines of a run, and the order in which things happen to them.
+//! [`World`]: the event loop of a run, which schedules machines and faults.
 
 mod faults;
-mod members;
+mod membership;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,28 +15,27 @@ use tokio::sync::watch;
 
 use crate::clock::MachineClock;
 use crate::journal::{Journal, Recorder};
-use crate::machine::{Machine, Shared};
+use crate::machine::Machine;
 use crate::net::{MILLI, Net, id_of};
 use crate::outcome::{self, Outcome};
-use crate::plan::{self, FAULTS_UNTIL, Settings};
-use crate::roles::administrator::Tasks;
-use crate::roles::{Exit, Orders};
+use crate::roles::Exit;
+use crate::scenario::{self, FAULTS_UNTIL, Settings};
+use crate::shared::{Shared, StopSignal, Tasks};
 use crate::sink::Sink;
 use faults::Active;
 
-/// How long everybody goes on after the last fault.
+/// How long the run continues after the last fault.
 const CALM: u64 = 1_600 * MILLI;
-/// How long candidates are given to end; then all others.
-const LAST: u64 = 900 * MILLI;
-/// How often the group's records are noted.
-const LOOK_EVERY: u64 = 50 * MILLI;
-/// A process that has failed is started again after so long, as an init system does.
-const REVIVE: u64 = 40 * MILLI;
+/// How long candidates get to stop, and after them all other processes.
+const STOP_TIMEOUT: u64 = 900 * MILLI;
+/// How often the elections' records are sampled.
+const SAMPLE_INTERVAL: u64 = 50 * MILLI;
+/// The delay before a process that exited is restarted, as by an init system.
+const RESTART_DELAY: u64 = 40 * MILLI;
 
-/// How many milliseconds of machines this process has run.
 static STEPS: AtomicU64 = AtomicU64::new(0);
 
-/// How many milliseconds of simulated machines this process has run: it grows, or some task never waits.
+/// How many machine milliseconds this process has simulated. Stops growing if a task never yields.
 #[must_use]
 pub fn steps() -> u64 {
     STEPS.load(Ordering::Relaxed)
@@ -48,39 +47,39 @@ pub(crate) struct World {
     shared: Shared,
     machines: Vec<Machine>,
     rng: StdRng,
-    orders: watch::Sender<Orders>,
-    /// The harness's own.
+    stop: watch::Sender<StopSignal>,
+    /// Records the harness's own events.
     recorder: Recorder,
     now: u64,
     pids: u32,
     /// The faults that are active.
     active: Vec<Active>,
-    /// Members that were told to go.
+    /// Members whose removal was requested.
     leaving: BTreeSet<u64>,
     left: Vec<Vec<LeftoverRecord>>,
-    /// Which machines start a process, and when.
+    /// Scheduled process starts: the time and the machine.
     starts: Vec<(u64, usize)>,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, loud: bool) -> Self {
+    pub(crate) fn new(seed: u64, verbose: bool) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let settings = Arc::new(Settings::draw(&mut rng));
-        let (orders, stop) = watch::channel(Orders::default());
+        let (stop, stop_receiver) = watch::channel(StopSignal::default());
         let shared = Shared {
             net: Net::new(settings.roles.len(), rng.random()),
-            journal: Journal::new(loud),
+            journal: Journal::new(verbose),
             ledger: Arc::default(),
             sink: Sink::new(rng.random()),
             settings: settings.clone(),
             tasks: Tasks::new(),
-            stop,
+            stop: stop_receiver,
         };
         let machine =
             |(index, role)| Machine::new(index, role, shared.clone(), settings.rates[index], &mut rng);
         let machines: Vec<_> = settings.roles.iter().copied().enumerate().map(machine).collect();
-        // In any order, members and clients alike.
-        let from_the_beginning = machines.iter().filter(|machine| !machine.role.comes_later());
+        // Members and clients start in random order.
+        let from_the_beginning = machines.iter().filter(|machine| !machine.role.starts_on_demand());
         let starts = from_the_beginning.map(|it| (rng.random_range(0..100 * MILLI), it.index)).collect();
         let recorder = Recorder {
             journal: shared.journal.clone(),
@@ -94,7 +93,7 @@ impl World {
             shared,
             machines,
             rng,
-            orders,
+            stop,
             recorder,
             now: 0,
             pids: 1,
@@ -104,8 +103,8 @@ impl World {
             starts,
         };
         world.recorder.note(&format!(
-            "seed {seed}: {} founders, {} machines, session {:?}, drift {}, a snapshot every {} entries",
-            settings.founders(),
+            "seed {seed}: {} initial members, {} machines, session {:?}, drift {}, a snapshot every {} entries",
+            settings.initial_members(),
             settings.roles.len(),
             settings.config.session.ttl,
             settings.config.session.drift,
@@ -114,26 +113,30 @@ impl World {
         world
     }
 
-    /// The whole run.
+    /// Runs the simulation to its end and checks the result.
     pub(crate) fn run(mut self) -> Outcome {
-        let mut faults = plan::plan(&mut self.rng).into_iter().peekable();
-        let mut look = LOOK_EVERY;
+        let mut faults = scenario::draw_faults(&mut self.rng).into_iter().peekable();
+        let mut sample = SAMPLE_INTERVAL;
         self.harness(Phase::Invoke);
         let mut phase = 0;
-        let ends =
-            [FAULTS_UNTIL, FAULTS_UNTIL + CALM, FAULTS_UNTIL + CALM + LAST, FAULTS_UNTIL + CALM + 2 * LAST];
+        let ends = [
+            FAULTS_UNTIL,
+            FAULTS_UNTIL + CALM,
+            FAULTS_UNTIL + CALM + STOP_TIMEOUT,
+            FAULTS_UNTIL + CALM + 2 * STOP_TIMEOUT,
+        ];
         loop {
             let fault = faults.peek().map_or(u64::MAX, |fault| fault.at);
-            let (due, revival) = (self.due(), self.revival());
+            let (due, next_start) = (self.due(), self.next_start());
             let process = self.machines.iter().filter_map(|it| Some((it.next()?, it.index))).min();
             let window = process.map_or(u64::MAX, |(at, _)| at);
-            let next = [fault, due, revival, look, ends[phase], window].into_iter().min().unwrap_or(0);
+            let next = [fault, due, next_start, sample, ends[phase], window].into_iter().min().unwrap_or(0);
             self.now = next;
             self.recorder.time.set(next, 0);
             self.shared.sink.work(next);
             if next == ends[phase] {
                 phase += 1;
-                if !self.turn(phase) {
+                if !self.enter_phase(phase) {
                     break;
                 }
             } else if next == due {
@@ -142,36 +145,36 @@ impl World {
                 if let Some(fault) = faults.next() {
                     self.inject(&fault);
                 }
-            } else if next == revival {
-                self.revive();
-            } else if next == look {
-                self.look();
-                look += LOOK_EVERY;
+            } else if next == next_start {
+                self.start_due();
+            } else if next == sample {
+                self.sample();
+                sample += SAMPLE_INTERVAL;
             } else if let Some((_, index)) = process {
                 self.step(index);
             }
         }
         self.harness(Phase::Ok);
-        outcome::judge(self.seed, &self.shared, self.left, self.now)
+        outcome::evaluate(self.seed, &self.shared, self.left, self.now)
     }
 
-    /// What is to change when a phase of the run has ended; false at the end of the last.
-    fn turn(&mut self, phase: usize) -> bool {
+    /// Enters the next phase of the run. False after the last one.
+    fn enter_phase(&mut self, phase: usize) -> bool {
         match phase {
-            // Every fault ends by itself.
+            // Faults heal on their own schedule.
             1 => {}
-            2 => self.order(|orders| orders.candidates = true),
+            2 => self.signal_stop(|stop| stop.candidates = true),
             3 => {
-                self.left = outcome::what_is_left(&self.shared);
-                self.order(|orders| orders.all = true);
+                self.left = outcome::leftover_records(&self.shared);
+                self.signal_stop(|stop| stop.all = true);
             }
             _ => return false,
         }
         true
     }
 
-    fn order(&self, change: impl FnOnce(&mut Orders)) {
-        self.orders.send_modify(change);
+    fn signal_stop(&self, change: impl FnOnce(&mut StopSignal)) {
+        self.stop.send_modify(change);
     }
 
     fn harness(&self, phase: Phase) {
@@ -180,8 +183,8 @@ impl World {
         }
     }
 
-    /// Notes the records of every election.
-    fn look(&self) {
+    /// Records the tokens in every election's queue.
+    fn sample(&self) {
         for election in &self.shared.settings.elections {
             let records = self.shared.ledger.records(election.as_str());
             let tokens = records.into_iter().filter_map(|(token, ..)| token).collect();
@@ -194,11 +197,11 @@ impl World {
         }
     }
 
-    fn revival(&self) -> u64 {
+    fn next_start(&self) -> u64 {
         self.starts.iter().map(|(at, _)| *at).min().unwrap_or(u64::MAX)
     }
 
-    fn revive(&mut self) {
+    fn start_due(&mut self) {
         let now = self.now;
         let due: Vec<_> = self.starts.extract_if(.., |(at, _)| *at <= now).collect();
         for (_, index) in due {
@@ -209,40 +212,40 @@ impl World {
         }
     }
 
-    /// Lets one machine run for one of its milliseconds.
+    /// Runs one machine for one of its milliseconds.
     fn step(&mut self, index: usize) {
         STEPS.fetch_add(1, Ordering::Relaxed);
         let exit = self.machines[index].run();
         if self.machines[index].disk().is_dead() {
-            self.power_is_gone(index);
+            self.complete_power_loss(index);
             return;
         }
-        let orders = *self.orders.borrow();
+        let stop = *self.stop.borrow();
         match exit {
             None => {}
             Some(Exit::Done) => {
-                self.order(|orders| {
-                    orders.drain.take_if(|drained| *drained == index);
+                self.signal_stop(|stop| {
+                    stop.drain.take_if(|drained| *drained == index);
                 });
-                // Drained: another one takes its place.
-                if !orders.all && !orders.candidates && !self.is_down(index) {
-                    self.starts.push((self.now + REVIVE, index));
+                // It was drained: restart it.
+                if !stop.all && !stop.candidates && !self.is_down(index) {
+                    self.starts.push((self.now + RESTART_DELAY, index));
                 }
             }
             Some(Exit::Failed(why)) => {
                 let name = self.machines[index].name.clone();
                 if self.shared.ledger.has_left(id_of(index)) {
                     self.recorder.note(&format!("{name} was removed, and ends: {why}"));
-                    self.try_again_under_the_same_id(index);
+                    self.rejoin_under_old_id(index);
                     return;
                 }
                 if self.machines[index].has_refused() {
                     self.recorder.note(&format!("{name} ends: {why}"));
                 } else {
-                    self.shared.journal.violation(self.now, format!("{name} cannot go on: {why}"));
+                    self.shared.journal.violation(self.now, format!("{name} failed: {why}"));
                 }
                 if !self.is_down(index) {
-                    self.starts.push((self.now + REVIVE, index));
+                    self.starts.push((self.now + RESTART_DELAY, index));
                 }
             }
         }

@@ -9,21 +9,23 @@ use std::path::Path;
 use sim::Outcome;
 use sim::runner::SeedRunner;
 
-/// The most seeds that are tried. Each change of the code makes other runs of them.
+/// The most seeds to try. Any code change alters the runs, so the first seed that finds a defect moves.
 const SEEDS: u64 = 600;
 
-/// Runs seeds until one breaks that law.
+/// Runs seeds until one reports a violation that contains `law`.
 fn finds(defect: &'static str, law: &str) {
     let runner = SeedRunner::new(Path::new(env!("CARGO_BIN_EXE_election-sim"))).expect("a C compiler");
     let runner = runner.with_defect(defect);
-    let breaks = |outcome: &Outcome| outcome.violations.iter().any(|says| says.contains(law));
+    let breaks = |outcome: &Outcome| outcome.violations.iter().any(|message| message.contains(law));
     let summary = runner.all(1..SEEDS, 2, |outcome| !breaks(outcome)).unwrap();
-    let mut found =
-        summary.violated.iter().flat_map(|(seed, says)| says.iter().map(move |says| (seed, says)));
-    let found = found.find(|(_, says)| says.contains(law));
-    let (seed, says) =
+    let mut found = summary
+        .violated
+        .iter()
+        .flat_map(|(seed, message)| message.iter().map(move |message| (seed, message)));
+    let found = found.find(|(_, message)| message.contains(law));
+    let (seed, message) =
         found.unwrap_or_else(|| panic!("{defect} is not found: {summary}{:?}", summary.violated));
-    println!("{defect}: seed {seed}: {says}");
+    println!("{defect}: seed {seed}: {message}");
 }
 
 macro_rules! defects {

@@ -1,4 +1,4 @@
-//! A candidate, as `testkit::worker` is one, in a simulated process.
+//! A candidate: the simulated counterpart of `testkit::worker`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,10 +7,11 @@ use history::{Leave, Phase, RecordedHandle, RecordingElector};
 use rand::{Rng, rngs::StdRng};
 use tokio::time::sleep;
 
-use super::{Role, is_over, told};
-use crate::{journal::Recorder, machine::Shared};
+use crate::journal::Recorder;
+use crate::scenario::Role;
+use crate::shared::{Shared, must_stop, wait_for_stop};
 
-/// How long a resign may take, whatever the group does. Longer than any session of a run.
+/// The time limit of a resign. Longer than any session TTL in a run.
 const RESIGN_WITHIN: Duration = Duration::from_secs(5);
 
 /// One candidate in one election.
@@ -37,27 +38,28 @@ impl<'a> Participant<'a> {
         Duration::from_millis(self.rng.random_range(range))
     }
 
-    async fn over(&self) {
-        told(&mut self.shared.stop.clone(), |orders| is_over(Role::Candidate, self.machine, orders)).await;
+    async fn stopped(&self) {
+        wait_for_stop(&mut self.shared.stop.clone(), |stop| must_stop(Role::Candidate, self.machine, stop))
+            .await;
     }
 
-    fn is_over(&self) -> bool {
-        is_over(Role::Candidate, self.machine, &self.shared.stop.borrow())
+    fn must_stop(&self) -> bool {
+        must_stop(Role::Candidate, self.machine, &self.shared.stop.borrow())
     }
 
-    /// Campaign after campaign, until it is told to end. Nothing here can fail: the journal is in memory.
+    /// Campaigns repeatedly until it must stop. Never fails, because the journal is in memory.
     pub(super) async fn run(mut self, elector: &dyn Elector) -> anyhow::Result<()> {
         let id = format!("{}/{}", self.recorder.id, self.recorder.incarnation);
         let recorder = Arc::new(self.recorder.of(self.election));
         let elector = RecordingElector::new(elector, recorder, &id, RESIGN_WITHIN);
-        while !self.is_over() {
+        while !self.must_stop() {
             let cancel = self.rng.random_bool(0.2);
-            let patience = self.millis(0..300);
+            let wait = self.millis(0..300);
             let mut campaign = elector.campaign(Candidate::new(&self.recorder.id)?);
             let ended = tokio::select! {
                 ended = &mut campaign => Some(ended),
-                () = sleep(patience), if cancel => None,
-                () = self.over() => None,
+                () = sleep(wait), if cancel => None,
+                () = self.stopped() => None,
             };
             match ended {
                 Some(Ok(leadership)) => self.lead(&elector, leadership).await?,
@@ -71,7 +73,7 @@ impl<'a> Participant<'a> {
         Ok(())
     }
 
-    /// From the win to the end of one leadership.
+    /// Holds one leadership until it ends.
     async fn lead(&mut self, elector: &RecordingElector<'_>, leadership: Leadership) -> anyhow::Result<()> {
         let handle = elector.recorded(leadership.handle());
         let (hold, leave) = (self.millis(5..500), Leave::draw(&mut self.rng, 0.6, 0.2));
@@ -79,26 +81,26 @@ impl<'a> Participant<'a> {
         let end = async {
             tokio::select! {
                 () = sleep(hold), if leave != Leave::Stay => {}
-                () = self.over() => {}
+                () = self.stopped() => {}
             }
         };
         let is_lost = tokio::select! {
             held = handle.hold(checks, end) => held?.is_none(),
             worked = self.work(&handle, units) => worked.map(|()| true)?,
         };
-        // A lost leadership is given up, too: it must harm nobody.
+        // A lost leadership is also resigned or dropped, which must not affect its successor.
         let leave =
             if is_lost || leave == Leave::Stay { Leave::draw(&mut self.rng, 0.5, 0.5) } else { leave };
         if leave == Leave::Drop {
             return elector.abandon(leadership, "dropped");
         }
-        // The answer is recorded.
+        // The elector records the result.
         let _ = elector.resign(leadership).await;
         Ok(())
     }
 
-    /// Does one unit after the other. Reads which is next and writes it down as done: two requests, so that whatever
-    /// happens in between is caught by the fence and by nothing else.
+    /// Does units of work: reads the next number, then writes it as done. These are two requests, so only the fence can
+    /// catch a change of leader between them.
     async fn work(&self, handle: &RecordedHandle, every: Duration) -> anyhow::Result<()> {
         let (sink, time) = (&self.shared.sink, &self.recorder.time);
         let writer = format!("{}/{}", self.recorder.id, self.recorder.incarnation);

@@ -1,4 +1,4 @@
-//! Observing.
+//! An observer: records the events of an election.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
-use super::{Role, is_over, told};
 use crate::journal::Recorder;
-use crate::machine::Shared;
+use crate::scenario::Role;
+use crate::shared::{Shared, must_stop, wait_for_stop};
 
-/// Observes, with a new observation now and then, until it is told to end.
+/// Observes until it must stop, opening a new stream from time to time.
 pub(super) async fn run(
     elector: &dyn Elector,
     election: &str,
@@ -23,7 +23,7 @@ pub(super) async fn run(
     recorder: &Recorder,
     mut rng: StdRng,
 ) {
-    let mut orders = shared.stop.clone();
+    let mut stop = shared.stop.clone();
     for number in 1.. {
         let event = |phase| Event { number: Some(number), ..Event::new(Op::Observe, phase) };
         recorder.record(election, event(Phase::Invoke));
@@ -31,7 +31,7 @@ pub(super) async fn run(
         let broken = tokio::select! {
             why = follow(elector, election, number, recorder) => Some(why),
             () = sleep(lasts) => None,
-            () = told(&mut orders, |orders| is_over(Role::Observer, machine, orders)) => None,
+            () = wait_for_stop(&mut stop, |stop| must_stop(Role::Observer, machine, stop)) => None,
         };
         if let Some(why) = broken {
             recorder.record(election, Event { reason: Some(why), ..event(Phase::Fail) });
@@ -39,13 +39,13 @@ pub(super) async fn run(
         } else {
             recorder.record(election, event(Phase::Ok));
         }
-        if is_over(Role::Observer, machine, &orders.borrow()) {
+        if must_stop(Role::Observer, machine, &stop.borrow()) {
             return;
         }
     }
 }
 
-/// Writes down item after item; says why the stream has ended by itself.
+/// Records the events of one stream, and returns why it ended.
 async fn follow(elector: &dyn Elector, election: &str, number: u64, recorder: &Recorder) -> String {
     let mut events = pin!(elector.observe());
     loop {

@@ -1,4 +1,4 @@
-//! [`Summary`]: many runs in numbers.
+//! [`Summary`]: statistics over many runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use history::checker::Verdict;
 
-use crate::Outcome;
-use crate::plan::Kind;
+use crate::outcome::Outcome;
+use crate::scenario::Kind;
 
-/// That many runs have every fault: the rarest one is in one of ten.
-const ENOUGH: u64 = 400;
+/// This many runs should contain every kind of fault: the rarest occurs in one run of ten.
+const MIN_RUNS_FOR_COVERAGE: u64 = 400;
 
-/// Many runs in numbers.
+/// Statistics over many runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     /// Runs that passed.
     pub passed: u64,
-    /// Runs that exercised nothing: they show nothing.
+    /// Runs that exercised too little to prove anything.
     pub idle: u64,
-    /// The seeds of runs that broke a law, and how.
+    /// The seeds with violations, and their messages.
     pub violated: Vec<(u64, Vec<String>)>,
     virtual_ms: u64,
     sums: BTreeMap<&'static str, u64>,
@@ -71,11 +71,10 @@ impl Summary {
         self.passed + self.idle + self.violated.len() as u64
     }
 
-    /// What so many runs have to show and did not: every fault in some of them, and every law judged in some. A few
-    /// runs need not.
+    /// Coverage gaps: faults that no run had, and laws that no run decided. Empty if there were too few runs to tell.
     #[must_use]
     pub fn missing(&self) -> Vec<String> {
-        if self.runs() < ENOUGH {
+        if self.runs() < MIN_RUNS_FOR_COVERAGE {
             return Vec::new();
         }
         let faults = Kind::ALL.iter().map(|kind| kind.name()).filter(|name| self.count_of(name) == 0);
@@ -84,7 +83,7 @@ impl Summary {
         faults.chain(laws.map(|(law, _)| format!("{law} was judged in no run"))).collect()
     }
 
-    /// How often there was that fault.
+    /// How often this kind of fault was injected.
     pub(crate) fn count_of(&self, kind: &str) -> usize {
         self.faults.get(kind).copied().unwrap_or(0)
     }

@@ -1,4 +1,4 @@
-//! How faults are injected and healed.
+//! Injecting and healing faults.
 
 use history::{Effect, Fault, Phase};
 use rand::rngs::StdRng;
@@ -7,18 +7,18 @@ use rand::{Rng, SeedableRng};
 use super::World;
 use crate::machine::End;
 use crate::net::{LinkState, MILLI};
-use crate::plan::{Aim, FAULTS_UNTIL, Kind, PlannedFault, extreme};
+use crate::scenario::{FAULTS_UNTIL, Kind, PlannedFault, Target, draw_clock_rate};
 
-/// A disk's ordinary speed.
+/// The shortest and longest write to a healthy disk.
 const DISK: (u64, u64) = (MILLI / 10, MILLI);
 
-/// A fault that is active.
+/// A fault that has not healed yet.
 pub(super) struct Active {
     until: u64,
     fault: Fault,
     kind: Kind,
     machine: usize,
-    /// What it does to links: from whom, to whom, what.
+    /// Its effect on links: the sender, the receiver and the change.
     links: Vec<(usize, usize, Change)>,
 }
 
@@ -40,7 +40,7 @@ impl Change {
 }
 
 impl World {
-    /// When the next fault is to be healed.
+    /// When the next fault heals.
     pub(super) fn due(&self) -> u64 {
         self.active.iter().map(|active| active.until).min().unwrap_or(u64::MAX)
     }
@@ -53,13 +53,13 @@ impl World {
                 && machine.pid().is_some()
                 && !machine.is_paused()
         };
-        let found = match fault.aim {
-            Aim::RaftLeader => self.shared.ledger.leader().map(|(_, member)| member as usize - 1),
-            Aim::Claimant => {
-                let pid = self.shared.journal.claimant().map(|event| event.pid);
+        let found = match fault.target {
+            Target::RaftLeader => self.shared.ledger.leader().map(|(_, member)| member as usize - 1),
+            Target::ElectionLeader => {
+                let pid = self.shared.journal.last_leader_check().map(|event| event.pid);
                 self.machines.iter().position(|machine| pid.is_some() && machine.pid() == pid)
             }
-            Aim::Anybody(some) => {
+            Target::Any(some) => {
                 let all: Vec<usize> = (0..self.machines.len()).filter(fits).collect();
                 all.get(some % all.len().max(1)).copied()
             }
@@ -67,10 +67,9 @@ impl World {
         found.filter(fits)
     }
 
-    /// Lets a fault begin.
     pub(super) fn inject(&mut self, fault: &PlannedFault) {
-        if fault.kind.is_intended() {
-            return self.inject_intended(fault);
+        if fault.kind.is_administrative() {
+            return self.inject_administrative(fault);
         }
         let Some(index) = self.target(fault) else { return };
         let mut rng = StdRng::seed_from_u64(fault.seed);
@@ -91,29 +90,29 @@ impl World {
         }
     }
 
-    /// What a fault does to a machine.
+    /// Applies a fault to a machine.
     fn affect(&mut self, index: usize, kind: Kind, until: u64, rng: &mut StdRng) {
         let machine = &mut self.machines[index];
         match kind {
             Kind::Pause => machine.pause(until, false),
             Kind::Suspend => machine.pause(until, true),
-            Kind::Drain => self.order(|orders| orders.drain = Some(index)),
+            Kind::Drain => self.signal_stop(|stop| stop.drain = Some(index)),
             Kind::PowerLossInWrite => machine.disk().lose_power_at(rng.random_range(1..40)),
-            Kind::SlowDisk => machine.set_disk((5 * MILLI, rng.random_range(10..150) * MILLI)),
+            Kind::SlowDisk => machine.set_disk_latency((5 * MILLI, rng.random_range(10..150) * MILLI)),
             Kind::FullDisk => machine.disk().set_full(true),
             Kind::ClockRate => {
-                machine.set_rate(extreme(rng, self.shared.settings.config.session.drift / 2.0))
+                machine.set_rate(draw_clock_rate(rng, self.shared.settings.config.session.drift / 2.0))
             }
             _ => self.update_links(),
         }
     }
 
-    /// The links that a fault concerns, and what it does to them.
+    /// The links that a fault affects, and how.
     fn links(&self, index: usize, kind: Kind, rng: &mut StdRng) -> Vec<(usize, usize, Change)> {
         let all = self.machines.len();
         let members: Vec<usize> = (0..all).filter(|index| self.machines[*index].role.is_member()).collect();
         let peers: Vec<usize> = match kind {
-            // A member that is cut off from the others, and not from its clients, is the harder case.
+            // The harder case: a member that is partitioned from its peers but not from its clients.
             Kind::Isolate | Kind::OneWay if members.contains(&index) && rng.random_bool(0.5) => {
                 members.clone()
             }
@@ -159,7 +158,7 @@ impl World {
         }
     }
 
-    /// Gives every link the state that the active faults say.
+    /// Recomputes the state of every link from the active faults.
     fn update_links(&self) {
         let (all, net) = (self.machines.len(), &self.shared.net);
         (0..all * all).for_each(|link| net.links(link / all, link % all, |it| *it = LinkState::default()));
@@ -170,7 +169,7 @@ impl World {
 
     fn begin(&mut self, index: usize, kind: &str, effect: Effect) -> Fault {
         let fault = Fault {
-            number: self.shared.journal.number(),
+            number: self.shared.journal.next_fault_number(),
             kind: kind.to_owned(),
             target: self.machines[index].name.clone(),
             pid: self.machines[index].pid(),
@@ -182,25 +181,25 @@ impl World {
         fault
     }
 
-    /// Writes down that something disturbs the run until then, around that machine.
+    /// Records a disturbance of the machine that lasts until `until`.
     pub(super) fn disturb(&mut self, index: usize, kind: Kind, until: u64) {
         let fault = self.begin(index, kind.name(), Effect::Disturbs);
         self.active.push(Active { until, fault, kind, machine: index, links: Vec::new() });
     }
 
-    /// Ends a process from outside, and starts another one at `until`.
+    /// Kills a process and schedules its restart for `until`.
     fn crash(&mut self, index: usize, how: End, kind: &str, until: u64) {
         let fault = self.begin(index, kind, Effect::Kills);
         self.machines[index].end(how, self.now);
         self.shared.journal.fault(self.now, &fault, Phase::Ok);
         self.starts.push((until, index));
-        // The kill is over at once; what it does to the others is not.
+        // The kill is instantaneous, but the downtime disturbs the others.
         let fault = self.begin(index, "down", Effect::Disturbs);
         self.active.push(Active { until, fault, kind: Kind::Kill, machine: index, links: Vec::new() });
     }
 
-    /// The power that was to go in the middle of a write has gone.
-    pub(super) fn power_is_gone(&mut self, index: usize) {
+    /// Completes a power loss that was scheduled for the middle of a write.
+    pub(super) fn complete_power_loss(&mut self, index: usize) {
         let is_its = |active: &mut Active| active.kind == Kind::PowerLossInWrite && active.machine == index;
         let mut until = self.now;
         for active in self.active.extract_if(.., is_its) {
@@ -210,14 +209,14 @@ impl World {
         self.crash(index, End::PowerLoss, "power-loss", until);
     }
 
-    /// Heals what is due.
+    /// Heals the faults whose time is up.
     pub(super) fn heal_due(&mut self) {
         let now = self.now;
         let due: Vec<Active> = self.active.extract_if(.., |active| active.until <= now).collect();
         for active in due {
             self.shared.journal.fault(now, &active.fault, Phase::Info);
             match active.kind {
-                Kind::SlowDisk => self.machines[active.machine].set_disk(DISK),
+                Kind::SlowDisk => self.machines[active.machine].set_disk_latency(DISK),
                 Kind::FullDisk | Kind::PowerLossInWrite => {
                     self.machines[active.machine].disk().set_full(false);
                 }
@@ -227,7 +226,7 @@ impl World {
         }
     }
 
-    /// Whether a process is to start there anyhow.
+    /// Whether a start is already scheduled for the machine.
     pub(super) fn is_down(&self, index: usize) -> bool {
         self.starts.iter().any(|(_, machine)| *machine == index)
     }

@@ -1,4 +1,4 @@
-//! [`Conn`]: one connection, as the network sees it.
+//! [`Connection`]: one connection, as the network sees it.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -7,46 +7,46 @@ use std::task::Waker;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-/// What travels.
+/// A TCP segment.
 #[derive(Debug, Hash)]
 pub(super) enum Segment {
     Syn,
     Accepted,
     Data(Bytes),
-    /// Nothing more will come.
+    /// The end of the stream.
     Fin,
-    /// There is no such connection here.
+    /// The sender has no such connection.
     Reset,
 }
 
-/// One end.
+/// One end of a connection.
 pub(super) struct End {
     pub(super) machine: usize,
-    /// Which process of the machine has it.
-    pub(super) life: u32,
-    /// Whom to tell that the connection is made, or that it is refused.
+    /// The generation of the process that owns it.
+    pub(super) generation: u32,
+    /// Receives whether the connection was accepted.
     pub(super) connecting: Option<oneshot::Sender<bool>>,
-    /// What has arrived and is not read.
+    /// Received and not yet read.
     pub(super) received: VecDeque<Bytes>,
     pub(super) ended: bool,
     pub(super) reset: bool,
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
-    /// What this end has sent, and when it is due at the other one.
+    /// Segments in flight from this end, with their arrival times.
     pub(super) outgoing: VecDeque<(u64, Segment)>,
-    /// How many bytes of it.
-    pub(super) under_way: usize,
-    /// It has said that nothing more will come.
+    /// The bytes in `outgoing`.
+    pub(super) in_flight: usize,
+    /// Whether it has sent a FIN.
     pub(super) shut: bool,
-    /// Nobody has it any more.
+    /// Whether no process holds its socket.
     pub(super) dropped: bool,
 }
 
 impl End {
-    pub(super) fn new(machine: usize, life: u32) -> Self {
+    pub(super) fn new(machine: usize, generation: u32) -> Self {
         Self {
             machine,
-            life,
+            generation,
             connecting: None,
             received: VecDeque::new(),
             ended: false,
@@ -54,22 +54,22 @@ impl End {
             reader: None,
             writer: None,
             outgoing: VecDeque::new(),
-            under_way: 0,
+            in_flight: 0,
             shut: false,
             dropped: false,
         }
     }
 
-    /// A segment of this end has arrived at the other.
-    pub(super) fn taken(&mut self, segment: &Segment, woken: &mut Vec<Waker>) {
+    /// A segment sent by this end has arrived, which frees room in the send window.
+    pub(super) fn acknowledge(&mut self, segment: &Segment, woken: &mut Vec<Waker>) {
         if let Segment::Data(bytes) = segment {
-            self.under_way -= bytes.len();
+            self.in_flight -= bytes.len();
             woken.extend(self.writer.take());
         }
     }
 
     /// A segment arrives at this end.
-    pub(super) fn hear(&mut self, segment: Segment, woken: &mut Vec<Waker>) {
+    pub(super) fn receive(&mut self, segment: Segment, woken: &mut Vec<Waker>) {
         match segment {
             Segment::Syn => {}
             Segment::Accepted => self.connected(true),
@@ -84,27 +84,26 @@ impl End {
         woken.extend(self.reader.take());
     }
 
-    fn connected(&mut self, well: bool) {
+    fn connected(&mut self, accepted: bool) {
         if let Some(connecting) = self.connecting.take() {
-            connecting.send(well).ok();
+            connecting.send(accepted).ok();
         }
     }
 }
 
-/// A connection.
-pub(super) struct Conn {
+pub(super) struct Connection {
     pub(super) address: String,
-    /// Who called, and who was called.
+    /// The client's end and the server's.
     pub(super) ends: [End; 2],
 }
 
-impl Conn {
+impl Connection {
     pub(super) fn is_over(&self) -> bool {
         self.ends.iter().all(|end| end.dropped && end.outgoing.is_empty())
     }
 }
 
-/// A sum over what arrived, and when.
+/// Adds a delivered segment and its arrival time to the digest.
 pub(super) fn digest(sum: u64, id: u64, side: usize, due: u64, segment: &Segment) -> u64 {
     let mut hasher = DefaultHasher::new();
     (sum, id, side, due, segment).hash(&mut hasher);

@@ -1,4 +1,4 @@
-//! [`Settings`] and [`Plan`]: what a seed makes of a run.
+//! The scenario drawn from a seed: the [`Settings`] of the group, and the schedule of faults.
 
 use std::time::Duration;
 
@@ -8,23 +8,65 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use crate::net::{MILLI, address_of};
-use crate::roles::Role;
 
 /// How long faults go on.
 pub(crate) const FAULTS_UNTIL: u64 = 4_000 * MILLI;
-/// When the first one comes: the group may still be forming.
+/// When faults may begin. The group may still be forming then.
 const FAULTS_FROM: u64 = 150 * MILLI;
-/// How many machines there are for members to come.
-const NEWCOMERS: usize = 3;
+/// Spare machines for members that join later.
+const SPARE_MACHINES: usize = 3;
 
-/// What stays the same for a whole run.
+/// What a process does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// A member of the group.
+    Member {
+        /// Whether it is also a candidate.
+        campaigns: bool,
+        /// How it joins the group.
+        join: Join,
+    },
+    /// A client that campaigns.
+    Candidate,
+    /// A client that observes.
+    Observer,
+    /// A client that changes the membership and deletes records.
+    Administrator,
+}
+
+impl Role {
+    pub(crate) fn name(self, machine: usize) -> String {
+        let what = match self {
+            Self::Member { .. } => "member",
+            Self::Candidate => "candidate",
+            Self::Observer => "observer",
+            Self::Administrator => "admin",
+        };
+        format!("{what}-{}", machine + 1)
+    }
+
+    pub(crate) fn is_member(self) -> bool {
+        matches!(self, Self::Member { .. })
+    }
+
+    /// Whether it is started on demand rather than at the beginning of the run.
+    pub(crate) fn starts_on_demand(self) -> bool {
+        matches!(self, Self::Administrator | Self::Member { join: Join::Ask | Join::Replace(_), .. })
+    }
+
+    pub(crate) fn campaigns(self) -> bool {
+        matches!(self, Self::Candidate | Self::Member { campaigns: true, .. })
+    }
+}
+
+/// The settings that are fixed for a whole run.
 pub(crate) struct Settings {
     pub(crate) config: RaftConfig,
     pub(crate) raft: RaftTiming,
     pub(crate) snapshot_every: u64,
     pub(crate) elections: Vec<ElectionName>,
     pub(crate) roles: Vec<Role>,
-    /// How fast each machine's clock goes: no two differ by more than the drift bound.
+    /// The speed of each machine's clock. No two differ by more than the drift bound.
     pub(crate) rates: Vec<f64>,
 }
 
@@ -38,10 +80,10 @@ impl Settings {
             roles.push(Role::Candidate);
         }
         roles.extend([Role::Observer, Role::Administrator]);
-        roles.extend([Role::Member { campaigns: false, join: Join::Ask }; NEWCOMERS]);
+        roles.extend([Role::Member { campaigns: false, join: Join::Ask }; SPARE_MACHINES]);
         let drift = if rng.random_bool(0.5) { 0.01 } else { 0.1 };
         // (1 − d/2) / (1 + d/2) is above 1 − d.
-        let rates = roles.iter().map(|_| extreme(rng, drift / 2.0)).collect();
+        let rates = roles.iter().map(|_| draw_clock_rate(rng, drift / 2.0)).collect();
         let raft = Profile::Lan.raft();
         let ttl = Duration::from_millis(rng.random_range(100..=300));
         let mut config = RaftConfig::new((0..members).map(address_of)).with_plaintext().with_ttl(ttl);
@@ -54,14 +96,14 @@ impl Settings {
         Self { config, raft, snapshot_every, elections, roles, rates }
     }
 
-    /// How many members form the group. Others may come later.
-    pub(crate) fn founders(&self) -> usize {
+    /// The number of initial members.
+    pub(crate) fn initial_members(&self) -> usize {
         self.config.members.len()
     }
 }
 
-/// A rate within the bound, mostly near one of its ends.
-pub(crate) fn extreme(rng: &mut StdRng, bound: f64) -> f64 {
+/// A clock rate within the bound, usually near one of its ends.
+pub(crate) fn draw_clock_rate(rng: &mut StdRng, bound: f64) -> f64 {
     let within = rng.random_range(0.7..=1.0) * bound;
     match rng.random_range(0..3) {
         0 => 1.0 - within,
@@ -144,26 +186,26 @@ impl Kind {
         }
     }
 
-    /// Whether it is made by an administrator, and not by misfortune.
-    pub(crate) fn is_intended(self) -> bool {
+    /// Whether it is an administrator's action rather than a failure.
+    pub(crate) fn is_administrative(self) -> bool {
         matches!(self, Self::AddMember | Self::ReplaceMember | Self::RemoveMember | Self::DeleteRecord)
     }
 
-    /// Whether it is about a member and nobody else.
+    /// Whether it only applies to members.
     pub(crate) fn hits_members_only(self) -> bool {
         matches!(self, Self::PowerLossInWrite | Self::Bridge | Self::SlowDisk | Self::FullDisk)
     }
 }
 
-/// Whom a fault hits; found out when it begins.
+/// How a fault's target is chosen when the fault begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Aim {
+pub(crate) enum Target {
     /// The member that serves as Raft leader.
     RaftLeader,
-    /// Who claims a leadership.
-    Claimant,
-    /// That one of those it can hit.
-    Anybody(usize),
+    /// The process that leads an election.
+    ElectionLeader,
+    /// The eligible machine with this index, modulo their number.
+    Any(usize),
 }
 
 /// A fault and when it begins.
@@ -172,14 +214,14 @@ pub(crate) struct PlannedFault {
     pub(crate) at: u64,
     pub(crate) lasts: u64,
     pub(crate) kind: Kind,
-    pub(crate) aim: Aim,
+    pub(crate) target: Target,
     pub(crate) seed: u64,
 }
 
-/// The faults of a run, in the order of their beginnings.
-pub(crate) fn plan(rng: &mut StdRng) -> Vec<PlannedFault> {
+/// Draws the faults of a run, sorted by start time.
+pub(crate) fn draw_faults(rng: &mut StdRng) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
-    // Some runs are stormy, and some are about a few kinds only.
+    // Half of the runs mix all kinds; the others focus on a few.
     let kinds: Vec<Kind> = if rng.random_bool(0.5) {
         Kind::ALL.to_vec()
     } else {
@@ -188,16 +230,16 @@ pub(crate) fn plan(rng: &mut StdRng) -> Vec<PlannedFault> {
     let calm = rng.random_range(60..500) * MILLI;
     let mut at = FAULTS_FROM + rng.random_range(0..600 * MILLI);
     while at < FAULTS_UNTIL {
-        let aim = match rng.random_range(0..10) {
-            0..5 => Aim::RaftLeader,
-            5..7 => Aim::Claimant,
-            _ => Aim::Anybody(rng.random_range(0..64)),
+        let target = match rng.random_range(0..10) {
+            0..5 => Target::RaftLeader,
+            5..7 => Target::ElectionLeader,
+            _ => Target::Any(rng.random_range(0..64)),
         };
         let kind = kinds[rng.random_range(0..kinds.len())];
         let fault =
-            PlannedFault { at, lasts: rng.random_range(5..600) * MILLI, kind, aim, seed: rng.random() };
+            PlannedFault { at, lasts: rng.random_range(5..600) * MILLI, kind, target, seed: rng.random() };
         faults.push(fault);
-        // The last answer that arrives is a late one: who counts from it claims for too long.
+        // Make the last response a late one: a leader that counts its deadline from receipt would lead for too long.
         if kind == Kind::LateAnswers && rng.random() {
             let at = at + rng.random_range(MILLI..=fault.lasts);
             faults.push(PlannedFault { at, kind: Kind::Mute, seed: rng.random(), ..fault });
