@@ -10,7 +10,7 @@ use crate::network::HandshakeError;
 use crate::store::{self, StoreError};
 use crate::types::{NodeId, TypeConfig};
 
-pub(crate) use election_embedded::error::{BACKEND, group, in_election, refusal, unexpected};
+pub(crate) use election_embedded::error::{BACKEND, group, unexpected};
 
 /// Why a member cannot start, or stopped by itself.
 #[derive(Debug, Clone, thiserror::Error)]

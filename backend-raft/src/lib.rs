@@ -26,8 +26,6 @@
 //! ```
 
 mod admin;
-mod campaign;
-mod candidacies;
 mod config;
 mod coordinator;
 mod error;
@@ -35,12 +33,10 @@ mod member;
 mod membership;
 mod metrics;
 mod node;
-mod observe;
 mod raft_adapter;
 mod raft_messages;
 mod raft_network;
 mod raft_runtime;
-mod session;
 #[cfg(feature = "sim")]
 #[doc(hidden)]
 pub mod sim;
@@ -52,12 +48,6 @@ mod timing;
 mod transport;
 mod types;
 mod url;
-
-use std::sync::Arc;
-
-use async_trait::async_trait;
-use election_core::{CandidateStatus, Coordinator, ElectionName, Elector};
-use error::BACKEND;
 
 pub use admin::{Place, RaftAdmin};
 pub use config::{Join, NodeConfig, Profile, RaftConfig, RaftTiming};
@@ -79,31 +69,6 @@ use election_embedded::{network, state_machine};
 /// Dropping the future stops what was started.
 pub async fn connect(url: &str) -> election_core::Result<std::sync::Arc<RaftCoordinator>> {
     Ok(std::sync::Arc::new(RaftCoordinator::connect(RaftConfig::from_url(url)?).await?))
-}
-
-#[async_trait]
-impl Coordinator for RaftCoordinator {
-    fn backend(&self) -> &'static str {
-        BACKEND
-    }
-
-    fn elector(&self, name: &str) -> election_core::Result<Arc<dyn Elector>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
-        Ok(Arc::new(campaign::RaftElector { election, shared: self.shared().clone() }))
-    }
-
-    async fn candidates(&self, name: &str) -> election_core::Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
-        let listed = observe::candidates(self.shared(), &election).await;
-        listed.map_err(|error| error.election(&election))
-    }
-
-    async fn close(&self) -> election_core::Result<()> {
-        let closed = self.shared().sessions.close().await;
-        // An error means that the task which stops the member has panicked.
-        let _ = self.shared().stopped.clone().wait_for(|stopped| *stopped).await;
-        closed
-    }
 }
 
 /// The README's Rust blocks are doc tests.

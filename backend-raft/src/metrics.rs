@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use election_core::{Error, Result};
 use election_embedded::metrics::{self, Metric, Sort, Unit};
-pub(crate) use election_embedded::metrics::{
-    CANDIDACIES, CONNECTIONS, ELECTIONS, LOST, SESSIONS, count, proof, set,
-};
+pub(crate) use election_embedded::metrics::{CANDIDACIES, CONNECTIONS, ELECTIONS, SESSIONS, count, set};
 #[cfg(feature = "prometheus")]
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 

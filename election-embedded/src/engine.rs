@@ -20,3 +20,9 @@ pub trait Engine: Send + Sync {
     /// The leader, as far as this member knows, if it is another one.
     fn leader(&self) -> Option<NodeId>;
 }
+
+/// Identifies an embedded backend to the [client side](crate::elector).
+pub trait Backend: Send + Sync + 'static {
+    /// The backend's name in errors and logs.
+    const NAME: &'static str;
+}

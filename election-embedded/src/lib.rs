@@ -6,6 +6,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`state_machine`] | sessions and elections, as pure functions of the log; each member's copy, and who watches it |
+//! | [`elector`] | the client side: sessions, campaigns and observers |
 //! | [`client_service`] | answers requests of clients |
 //! | [`read_index`] | proves renewals and reads: one quorum round for all that wait |
 //! | [`session_auth`] | to whom a session belongs |
@@ -17,6 +18,7 @@ pub mod blocking;
 pub mod client_service;
 #[cfg(test)]
 mod corruption_tests;
+pub mod elector;
 mod engine;
 pub mod error;
 #[cfg(test)]
@@ -36,7 +38,7 @@ pub mod testing;
 use futures::FutureExt;
 use tokio::task::JoinHandle;
 
-pub use engine::Engine;
+pub use engine::{Backend, Engine};
 
 /// Spawns a task on the present runtime. Boxed, so that tokio's part of it is compiled once, and not for every task.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {

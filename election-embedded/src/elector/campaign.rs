@@ -1,99 +1,28 @@
 //! A campaign: join the queue, wait for the token, lead, and withdraw in the end.
 
 use std::any::Any;
-use std::convert::Infallible;
-use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use election_core::backend::{Candidacy, CandidateRecord, log_waiting, observe};
-use election_core::{
-    Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, Leadership, Loss, Operation,
-    Result,
-};
-use futures::StreamExt;
+use election_core::backend::CandidateRecord;
+use election_core::{Candidate, ElectionName, Error, FencingToken, Kind, Loss, Operation, Result};
 use futures::future::pending;
 use tokio::sync::watch;
 
-use crate::candidacies::CandidacyStatus;
-use crate::coordinator::Shared;
-use crate::error::{self, BACKEND};
+use super::candidacies::CandidacyStatus;
+use super::session::Session;
+use crate::error;
 use crate::network::{ClusterClient, Request, Response};
-use crate::session::Session;
 use crate::state_machine::{CandidacyId, Command, Outcome};
 
-/// After this time a waiting candidate logs who leads.
-const LOG_AFTER: Duration = Duration::from_secs(1);
-
-/// Access to one election.
-pub(crate) struct RaftElector {
-    pub(crate) election: ElectionName,
-    pub(crate) shared: Arc<Shared>,
-}
-
-impl fmt::Debug for RaftElector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RaftElector").field("election", &self.election).finish()
-    }
-}
-
-#[async_trait]
-impl Elector for RaftElector {
-    fn election(&self) -> &ElectionName {
-        &self.election
-    }
-
-    async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
-        let won = campaign(&self.shared, &self.election, candidate).await;
-        won.map_err(|error| error.backend(BACKEND).during(Operation::Campaign).election(&self.election))
-    }
-
-    fn observe(&self) -> LeaderEvents {
-        observe(self.shared.clone(), self.election.clone())
-    }
-}
-
-/// Campaigns: see [`Elector::campaign`].
-async fn campaign(shared: &Arc<Shared>, election: &ElectionName, candidate: Candidate) -> Result<Leadership> {
-    let session = shared.sessions.current(Operation::Campaign).await?;
-    let (record, status) = Record::new(shared.group.clone(), session.clone(), election, shared.clone());
-    // Armed before the first request: from here on every way out withdraws it.
-    let candidacy = Candidacy::new(session.state.clone(), session.timing.ttl, record);
-    let token = tokio::select! {
-        token = candidacy.record().elected(&candidate, status) => token?,
-        never = log_leaders(shared, election) => match never {},
-    };
-    let number = candidacy.record().number;
-    let leadership = candidacy.win(election.clone(), candidate, token)?;
-    session.candidacies.won(number, leadership.handle());
-    Ok(leadership)
-}
-
-/// Logs who leads while a candidate waits: the group does not tell who is directly ahead.
-async fn log_leaders(shared: &Arc<Shared>, election: &ElectionName) -> Infallible {
-    tokio::time::sleep(LOG_AFTER).await;
-    let Ok(_permit) = shared.logged_waiters.try_acquire() else { return pending().await };
-    let mut events = observe(shared.clone(), election.clone());
-    let mut next = events.next().await;
-    while let Some(Ok(event)) = next {
-        next = match event.leader() {
-            Some(leader) => log_waiting(election.as_str(), &leader.id, leader.token, events.next()).await,
-            None => events.next().await,
-        };
-    }
-    pending().await
-}
-
 /// A candidate's record in the replicated queue.
-pub(crate) struct Record {
+pub(super) struct Record {
     group: Arc<ClusterClient>,
     session: Arc<Session>,
     election: ElectionName,
-    number: u64,
+    pub(super) number: u64,
     /// How often its value was to be changed.
     changes: AtomicU64,
     /// Whether a withdrawal whose answer was lost may have removed it.
@@ -104,7 +33,7 @@ pub(crate) struct Record {
 
 impl Record {
     /// A candidacy in `election` under `session`, and its status. No request is sent yet.
-    pub(crate) fn new(
+    pub(super) fn new(
         group: Arc<ClusterClient>,
         session: Arc<Session>,
         election: &ElectionName,
@@ -124,7 +53,7 @@ impl Record {
     }
 
     /// Joins the queue and waits for the token.
-    pub(crate) async fn elected(
+    pub(super) async fn elected(
         &self,
         candidate: &Candidate,
         mut status: watch::Receiver<CandidacyStatus>,

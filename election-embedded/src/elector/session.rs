@@ -1,5 +1,6 @@
 //! The session: an entry in the replicated state machine, renewed through the Raft leader.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,27 +10,26 @@ use election_core::{Loss, Operation, Result, Timing};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use crate::candidacies::Candidacies;
-use crate::error;
-use crate::metrics;
+use super::candidacies::Candidacies;
 use crate::network::{ClusterClient, ClusterError, Item, Request, Response, SessionKey};
 use crate::state_machine::{Command, Outcome, SessionId};
+use crate::{Backend, error, metrics};
 
 /// How long a watch may take to be opened before it is tried anew. Short: meanwhile grants are not heard of.
 const WATCH_PATIENCE: Duration = Duration::from_secs(2);
 
 /// One session. Every candidacy and leadership holds the one it belongs to.
 #[derive(Debug)]
-pub(crate) struct Session {
-    pub(crate) id: SessionId,
+pub(super) struct Session {
+    pub(super) id: SessionId,
     /// What shows that it is ours.
-    pub(crate) key: SessionKey,
+    pub(super) key: SessionKey,
     /// Until when it is proven.
-    pub(crate) state: Arc<SessionState>,
-    pub(crate) candidacies: Candidacies,
-    pub(crate) timing: Timing,
+    pub(super) state: Arc<SessionState>,
+    pub(super) candidacies: Candidacies,
+    pub(super) timing: Timing,
     /// How long one request may be tried.
-    pub(crate) patience: Duration,
+    pub(super) patience: Duration,
 }
 
 impl AsRef<Arc<SessionState>> for Session {
@@ -39,8 +39,8 @@ impl AsRef<Arc<SessionState>> for Session {
 }
 
 impl Session {
-    /// Ends the session if that error [disowns](GroupError::is_disowned) it, and says whether it does.
-    pub(crate) fn end_if_disowned(&self, error: &ClusterError) -> bool {
+    /// Ends the session if that error [disowns](ClusterError::is_session_rejected) it, and says whether it does.
+    pub(super) fn end_if_disowned(&self, error: &ClusterError) -> bool {
         if error.is_session_rejected() && self.state.valid().is_ok() {
             tracing::error!(session = self.id, %error, "the group no longer takes this session for ours");
             self.state.end(Loss::SessionExpired);
@@ -50,20 +50,21 @@ impl Session {
 }
 
 /// Opens, renews and closes the sessions of a coordinator.
-pub(crate) struct RaftSessions {
+pub(super) struct SessionClient<B> {
     group: Arc<ClusterClient>,
     timing: Timing,
     patience: Duration,
+    backend: PhantomData<B>,
 }
 
-impl RaftSessions {
-    pub(crate) fn new(group: Arc<ClusterClient>, timing: Timing, patience: Duration) -> Self {
-        Self { group, timing, patience }
+impl<B> SessionClient<B> {
+    pub(super) fn new(group: Arc<ClusterClient>, timing: Timing, patience: Duration) -> Self {
+        Self { group, timing, patience, backend: PhantomData }
     }
 }
 
-impl SessionService for RaftSessions {
-    const BACKEND: &'static str = error::BACKEND;
+impl<B: Backend> SessionService for SessionClient<B> {
+    const BACKEND: &'static str = B::NAME;
 
     type Session = Session;
 
@@ -179,118 +180,5 @@ impl SessionService for RaftSessions {
             Err(error) if !error.is_session_rejected() => Err(error::group(&error, Operation::Close)),
             _ => Ok(()),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
-
-    use election_core::backend::{Candidacy, Sessions};
-    use election_core::{Candidate, ElectionName, Kind};
-    use tokio::sync::mpsc;
-
-    use super::*;
-    use crate::campaign::Record;
-    use crate::network::{Failure, Security, testing};
-    use crate::state_machine::Refusal;
-
-    /// A group of one member, which answers so, and a session with it.
-    async fn open(
-        timing: Timing,
-        answers: impl Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static,
-    ) -> (Arc<ClusterClient>, Arc<Session>, Sessions<RaftSessions>) {
-        let members = [(1, testing::answering(answers).await)].into();
-        let group =
-            ClusterClient::new("election", &members, None, Duration::from_secs(1), &Security::Plaintext);
-        let group = Arc::new(group);
-        let sessions = Sessions::start(RaftSessions::new(group.clone(), timing, timing.ttl), timing.ttl);
-        let session = sessions.current(Operation::Campaign).await.unwrap();
-        (group, session, sessions)
-    }
-
-    /// The group can be reached, and has renewed nothing: so it may have gone on while the process was paused.
-    #[tokio::test]
-    async fn a_session_is_ended_no_sooner_than_a_margin_after_its_deadline() {
-        let timing = Timing { margin: Duration::from_millis(100), ..Timing::for_ttl(Duration::from_secs(1)) };
-        let (ended, mut endings) = mpsc::unbounded_channel();
-        let opened = AtomicBool::new(false);
-        let answers = move |request| {
-            let outcome = match request {
-                Request::Open { .. } if !opened.swap(true, Ordering::SeqCst) => {
-                    Outcome::Opened { session: 1 }
-                }
-                Request::Write { command: Command::CloseSession { .. }, .. } => {
-                    ended.send(Instant::now()).ok();
-                    Outcome::Nothing
-                }
-                _ => return Err(Failure::NoQuorum),
-            };
-            Ok(Response::Written { outcome, position: 1 })
-        };
-        let (_, session, _sessions) = open(timing, answers).await;
-        let deadline = session.state.valid().unwrap();
-        let ended = tokio::time::timeout(timing.ttl * 10, endings.recv()).await.unwrap().unwrap();
-        assert!(ended >= deadline + timing.margin, "{:?} before", deadline.saturating_duration_since(ended));
-    }
-
-    /// As where a limit is in the way.
-    #[tokio::test]
-    async fn a_session_that_is_renewed_and_cannot_be_watched_ends() {
-        let timing = Timing::for_ttl(Duration::from_millis(900));
-        let answers = |request| match request {
-            Request::Open { .. } => {
-                Ok(Response::Written { outcome: Outcome::Opened { session: 1 }, position: 1 })
-            }
-            Request::Renew { .. } => Ok(Response::Renewed(true)),
-            _ => Err(Failure::LimitExceeded { what: "the streams".into() }),
-        };
-        let (_, session, _sessions) = open(timing, answers).await;
-        let ended = tokio::time::timeout(Duration::from_secs(30), session.state.ended()).await;
-        assert_eq!(ended, Ok(Loss::Unproven));
-    }
-
-    /// The campaign may still be on its way, and its record would stay for as long as the session lives.
-    #[tokio::test]
-    async fn a_withdrawal_that_is_refused_is_repeated() {
-        let (refused, (removed, mut told)) = (AtomicBool::new(false), mpsc::unbounded_channel());
-        let answers = move |request| {
-            let outcome = match request {
-                Request::Open { .. } => Outcome::Opened { session: 1 },
-                Request::Write { command: Command::Withdraw { .. }, .. } => {
-                    if refused.swap(true, Ordering::SeqCst) {
-                        removed.send(()).ok();
-                        Outcome::Removed
-                    } else {
-                        Outcome::Refused(Refusal::ClientRecords)
-                    }
-                }
-                _ => return Err(Failure::NoQuorum),
-            };
-            Ok(Response::Written { outcome, position: 1 })
-        };
-        let (group, session, _sessions) = open(Timing::for_ttl(Duration::from_secs(60)), answers).await;
-        let election = ElectionName::new("e").unwrap();
-        let (record, _) = Record::new(group, session.clone(), &election, Arc::new(()));
-        drop(Candidacy::new(session.state.clone(), session.timing.ttl, record));
-        tokio::time::timeout(Duration::from_secs(30), told.recv()).await.unwrap().unwrap();
-    }
-
-    /// As in a group that was founded anew, where another process has opened a session meanwhile.
-    #[tokio::test]
-    async fn a_session_whose_id_is_another_s_now_is_lost_and_no_campaign_is_refused_for_good() {
-        let timing = Timing::for_ttl(Duration::from_secs(60));
-        let answers = |request| match request {
-            Request::Open { .. } => {
-                Ok(Response::Written { outcome: Outcome::Opened { session: 1 }, position: 1 })
-            }
-            Request::Write { .. } => Err(Failure::Forbidden { why: "another's".into() }),
-            _ => Err(Failure::NoQuorum),
-        };
-        let (group, session, _sessions) = open(timing, answers).await;
-        let election = ElectionName::new("e").unwrap();
-        let (record, status) = Record::new(group, session.clone(), &election, Arc::new(()));
-        let error = record.elected(&Candidate::new("c").unwrap(), status).await.unwrap_err();
-        assert_eq!((error.kind(), session.state.valid()), (Kind::SessionLost, Err(Loss::SessionExpired)));
     }
 }

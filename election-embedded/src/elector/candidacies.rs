@@ -10,7 +10,7 @@ use crate::state_machine::{CandidacyState, SessionEvent};
 
 /// What is known of a candidacy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CandidacyStatus {
+pub(super) enum CandidacyStatus {
     /// It waits, or is not in the queue yet.
     Waiting,
     /// It leads.
@@ -50,7 +50,7 @@ impl Slot {
 
 /// The candidacies of one session.
 #[derive(Debug, Default)]
-pub(crate) struct Candidacies(Mutex<Inner>);
+pub(super) struct Candidacies(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -66,7 +66,7 @@ impl Candidacies {
     }
 
     /// A new candidacy: its number and its status.
-    pub(crate) fn enter(&self) -> (u64, watch::Receiver<CandidacyStatus>) {
+    pub(super) fn enter(&self) -> (u64, watch::Receiver<CandidacyStatus>) {
         let mut inner = self.lock();
         let number = inner.next;
         inner.next += 1;
@@ -77,13 +77,13 @@ impl Candidacies {
     }
 
     /// Every number below is settled: the state machine need not remember it.
-    pub(crate) fn floor(&self) -> u64 {
+    pub(super) fn floor(&self) -> u64 {
         let inner = self.lock();
         inner.unsettled.first().copied().unwrap_or(inner.next)
     }
 
     /// Notes that the request of `number` took effect at log index `seat`.
-    pub(crate) fn seated(&self, number: u64, seat: u64) {
+    pub(super) fn seated(&self, number: u64, seat: u64) {
         let mut inner = self.lock();
         inner.unsettled.remove(&number);
         if let Some(slot) = inner.slots.get_mut(&number) {
@@ -93,14 +93,14 @@ impl Candidacies {
     }
 
     /// Forgets a candidacy whose record is known to be gone.
-    pub(crate) fn gone(&self, number: u64) {
+    pub(super) fn gone(&self, number: u64) {
         let mut inner = self.lock();
         inner.unsettled.remove(&number);
         inner.slots.remove(&number);
     }
 
     /// Ties a leadership to its candidacy, so that it is told when the record goes.
-    pub(crate) fn won(&self, number: u64, leadership: LeadershipHandle) {
+    pub(super) fn won(&self, number: u64, leadership: LeadershipHandle) {
         let mut inner = self.lock();
         let Some(slot) = inner.slots.get_mut(&number) else { return };
         if *slot.status.borrow() == CandidacyStatus::Deposed {
@@ -111,7 +111,7 @@ impl Candidacies {
 
     /// Notes that a candidacy leads. That settles its number, also if the answer to its request was lost; its
     /// place is then not known, but it was queued no later than it was granted.
-    pub(crate) fn granted(&self, number: u64, token: u64) {
+    pub(super) fn granted(&self, number: u64, token: u64) {
         let mut inner = self.lock();
         inner.unsettled.remove(&number);
         let Some(slot) = inner.slots.get_mut(&number) else { return };
@@ -134,7 +134,7 @@ impl Candidacies {
     }
 
     /// Takes in an item of the session's watch; false if it says that the session is gone.
-    pub(crate) fn learn(&self, event: SessionEvent) -> bool {
+    pub(super) fn learn(&self, event: SessionEvent) -> bool {
         match event {
             SessionEvent::State { at, candidacies } => self.reconcile(at, &candidacies),
             SessionEvent::Granted { number, token } => self.granted(number, token),

@@ -3,45 +3,24 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use election_core::backend::{LeaderFeed, Observe, Observers, log_due};
+use election_core::backend::{LeaderFeed, log_due};
 use election_core::clock::Instant;
-use election_core::{
-    Backoff, CandidateStatus, ElectionName, Error, FencingToken, Kind, Leader, Operation, Result,
-};
+use election_core::{Backoff, Error, FencingToken, Kind, Leader, Operation, Result};
 use futures::FutureExt;
 
-use crate::coordinator::Shared;
-use crate::error::{self, BACKEND};
+use crate::error;
 use crate::network::{ClusterClient, ClusterError, Item, Request, Response};
-use crate::state_machine::{QueueEntry, View};
+use crate::state_machine::View;
 
-impl Observe for Shared {
-    const BACKEND: &'static str = BACKEND;
-
-    fn observers(&self) -> &Observers {
-        &self.observers
-    }
-
-    async fn closed(&self) {
-        self.sessions.closed().await;
-    }
-
-    async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let follower =
-            Follower { group: &self.group, election: election.as_str(), patience: self.observe_patience };
-        follower.follow(feed).await
-    }
-}
-
-struct Follower<'a> {
-    group: &'a ClusterClient,
-    election: &'a str,
+pub(super) struct Follower<'a> {
+    pub(super) group: &'a ClusterClient,
+    pub(super) election: &'a str,
     /// How long one attempt may take before observers are told that the group is out of reach.
-    patience: Duration,
+    pub(super) patience: Duration,
 }
 
 impl Follower<'_> {
-    async fn follow(&self, feed: &mut LeaderFeed) -> Result<Infallible> {
+    pub(super) async fn follow(&self, feed: &mut LeaderFeed) -> Result<Infallible> {
         // Observers are to know soon that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut leader = self.group.leader_changes();
@@ -130,66 +109,4 @@ fn replace_if_newer(shown: &mut View, view: View) {
 fn to_leader(view: &View) -> Option<Leader> {
     let leader = view.leader.clone()?;
     Some(Leader { id: leader.id, value: leader.value, token: FencingToken::new(leader.token) })
-}
-
-/// Lists the queue: see [`Coordinator::candidates`](election_core::Coordinator::candidates).
-pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-    shared.sessions.check_open(Operation::Observe)?;
-    let status = |entry: QueueEntry| CandidateStatus {
-        id: entry.id,
-        value: entry.value,
-        token: entry.token.map(FencingToken::new),
-    };
-    let candidates = shared.group.candidates(election, shared.config.timeout).await?;
-    Ok(candidates.into_iter().map(status).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use election_core::LeaderEvent;
-    use futures::StreamExt;
-
-    use super::*;
-    use crate::network::{Failure, HandshakeError, Security, testing};
-
-    async fn follow(group: &ClusterClient, feed: &mut LeaderFeed) -> Error {
-        let follower = Follower { group, election: "e", patience: Duration::from_secs(1) };
-        let Err(error) = follower.follow(feed).await;
-        error
-    }
-
-    #[tokio::test]
-    async fn an_observer_that_every_member_turns_away_is_told_why() {
-        let refused = HandshakeError::Cluster { theirs: "b".into(), ours: "a".into() };
-        let members = [(1, testing::refusing(refused).await)].into();
-        let group = ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
-        let (mut feed, _events) = LeaderFeed::for_test();
-        let error = follow(&group, &mut feed).await;
-        assert!(!error.is_retryable() && error.to_string().contains("belongs to cluster \"b\""), "{error}");
-    }
-
-    #[tokio::test]
-    async fn one_observation_too_many_ends_with_the_limit_and_asks_no_more() {
-        let asked = Arc::new(AtomicUsize::new(0));
-        let counts = asked.clone();
-        let answers = move |request| match request {
-            Request::Read { .. } => Ok(Response::View(View { at: 1, leader: None })),
-            Request::Observe { .. } => {
-                counts.fetch_add(1, Ordering::Relaxed);
-                Err(Failure::LimitExceeded { what: "a connection has 7 streams".into() })
-            }
-            request => unreachable!("{request:?}"),
-        };
-        let members = [(1, testing::answering(answers).await)].into();
-        let group = ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
-        let (mut feed, mut events) = LeaderFeed::for_test();
-        let error = follow(&group, &mut feed).await;
-        assert_eq!(events.next().await.unwrap().unwrap(), LeaderEvent::Vacant);
-        assert_eq!(error.kind(), Kind::Unavailable, "{error}");
-        assert!(error.to_string().contains("a connection has 7 streams"), "{error}");
-        assert_eq!(asked.load(Ordering::Relaxed), 1);
-    }
 }
