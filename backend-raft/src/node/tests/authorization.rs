@@ -10,7 +10,8 @@ use openraft::{BasicNode, ChangeMembers};
 
 use super::{PATIENCE, alone, ask, campaign, open, write, written};
 use crate::network::{
-    Answer, Caller, Change, Failure, Handler, Identity, Local, Origin, Request, Response, Sender, SessionKey,
+    Answer, ConnectionInfo, Failure, Handler, Identity, LocalNode, MembershipChange, Principal, Request,
+    Response, Sender, SessionKey,
 };
 use crate::node::Node;
 use crate::raft_messages::{self, RaftRequest, SnapshotPart, Transfer};
@@ -119,7 +120,7 @@ async fn a_candidacy_has_names_that_can_be_asked_for() {
 }
 
 /// What a caller of this origin is answered.
-async fn ask_as(node: &Node, caller: &Arc<Caller>, request: Request) -> Result<Response, Failure> {
+async fn ask_as(node: &Node, caller: &Arc<ConnectionInfo>, request: Request) -> Result<Response, Failure> {
     match node.service().handle(caller.clone(), request).await {
         Answer::Once(result) => result,
         Answer::Stream(_) => panic!("a stream"),
@@ -131,14 +132,14 @@ async fn a_member_that_was_removed_is_no_administrator() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = Disk::open(dir.path());
     let node = alone(store, dir.path()).await;
-    let other = Arc::new(Caller::new(Sender::Client, Origin::Certificate(Identity::Node(2))));
+    let other = Arc::new(ConnectionInfo::new(Sender::Client, Principal::Certificate(Identity::Node(2))));
     let end = || Request::Administer(Command::CloseSession { session: 99 });
     ask_as(&node, &other, end()).await.unwrap();
     let change = async |change| node.raft().change_membership(change, false).await.unwrap();
     change(ChangeMembers::AddNodes([(2, BasicNode::new("h2:1"))].into())).await;
     ask_as(&node, &other, end()).await.unwrap();
     change(ChangeMembers::RemoveNodes([2].into())).await;
-    for request in [end(), Request::Change(Change::Remove { node: 1, force: true })] {
+    for request in [end(), Request::ChangeMembership(MembershipChange::Remove { node: 1, force: true })] {
         let refused = ask_as(&node, &other, request).await.unwrap_err();
         assert!(refused.to_string().contains("node 2, which was removed"), "{refused}");
     }
@@ -152,7 +153,8 @@ async fn who_has_no_turn_left_waits_and_the_others_do_not() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = Disk::open(dir.path());
     let node = alone(store, dir.path()).await;
-    let caller = |last| Arc::new(Caller::new(Sender::Client, Origin::address([10, 0, 0, last].into())));
+    let caller =
+        |last| Arc::new(ConnectionInfo::new(Sender::Client, Principal::address([10, 0, 0, last].into())));
     let (busy, other) = (caller(1), caller(2));
     let open = |key| Request::Open { key: SessionKey::of(key), ttl_ms: 60_000 };
     let all = busy
@@ -163,7 +165,7 @@ async fn who_has_no_turn_left_waits_and_the_others_do_not() {
         .unwrap();
     let refused = ask_as(&node, &busy, open(1)).await.unwrap_err();
     assert!(
-        matches!(&refused, Failure::Full { what } if what.contains("10.0.0.1 has 256 requests")),
+        matches!(&refused, Failure::LimitExceeded { what } if what.contains("10.0.0.1 has 256 requests")),
         "{refused}"
     );
     ask_as(&node, &other, open(2)).await.unwrap();
@@ -211,12 +213,12 @@ async fn no_member_speaks_in_another_ones_name_and_no_client_as_a_member() {
         ]
         .map(|request| Request::Peer(raft_messages::encode(&request).unwrap()))
     };
-    let origin = Origin::Certificate(Identity::Node(2));
-    let member = Arc::new(Caller::new(
+    let origin = Principal::Certificate(Identity::Node(2));
+    let member = Arc::new(ConnectionInfo::new(
         Sender::Member { id: 2, boot: election_embedded::testing::boot(1) },
         origin.clone(),
     ));
-    let client = Arc::new(Caller::new(Sender::Client, origin));
+    let client = Arc::new(ConnectionInfo::new(Sender::Client, origin));
     for request in vote(3) {
         let refused = ask_as(&node, &member, request).await.unwrap_err();
         assert_eq!(refused.to_string(), "the node refuses the request: node 2 speaks in the name of node 3");
@@ -229,6 +231,6 @@ async fn no_member_speaks_in_another_ones_name_and_no_client_as_a_member() {
     let open = Request::Open { key: SessionKey::of(1), ttl_ms: 1000 };
     let refused = ask_as(&node, &member, open).await.unwrap_err();
     assert!(refused.to_string().contains("not a request between members"), "{refused}");
-    assert!(node.service().serves(), "term 99 was heard of nowhere");
+    assert!(node.service().is_serving(), "term 99 was heard of nowhere");
     node.shutdown().await;
 }

@@ -13,8 +13,8 @@ use testkit::ports::Port;
 use super::{PATIENCE, alone, ask};
 use crate::config::{Join, NodeConfig, RaftConfig};
 use crate::network::{
-    Answer, Change, Failure, Handler, Hello, Item, Local, Origin, Refused, Request, Response, Security,
-    Sender, SessionKey, testing,
+    Answer, Failure, Handler, HandshakeError, Hello, Item, LocalNode, MembershipChange, Principal, Request,
+    Response, Security, Sender, SessionKey, testing,
 };
 use crate::node::Node;
 use crate::state_machine::{Command, SessionEvent};
@@ -78,13 +78,13 @@ async fn every_member_is_on_the_roll_and_the_last_one_stays() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = Disk::open(dir.path());
     let node = alone(store, dir.path()).await;
-    let refused = async |change| match ask(&node, Request::Change(change)).await {
-        Err(Failure::Never { why } | Failure::NotNow { why }) => why,
+    let refused = async |change| match ask(&node, Request::ChangeMembership(change)).await {
+        Err(Failure::InvalidChange { why } | Failure::ChangeNotPossibleNow { why }) => why,
         other => panic!("{other:?}"),
     };
     for (change, says) in [
-        (Change::Remove { node: 1, force: true }, "it is the last member"),
-        (Change::Remove { node: 9, force: false }, "node 9 was never a member: the members are 1"),
+        (MembershipChange::Remove { node: 1, force: true }, "it is the last member"),
+        (MembershipChange::Remove { node: 9, force: false }, "node 9 was never a member: the members are 1"),
         (add(0, "h:1", None), "0 cannot be an id: take 2"),
         (add(2, "h", None), "give host:port"),
         (add(2, "127.0.0.1:1", Some(7)), "is no member"),
@@ -97,8 +97,9 @@ async fn every_member_is_on_the_roll_and_the_last_one_stays() {
     // Itself, asked for by an administrator; and by whoever has its id and another disk.
     let members = node.raft().metrics().borrow_watched().membership_config.membership().clone();
     let address = &members.get_node(&1).unwrap().addr;
-    assert!(ask(&node, Request::Change(add(1, address, None))).await.is_ok());
-    let other = Change::Add { node: 1, address: "h:1".into(), replaces: None, incarnation: Some(7) };
+    assert!(ask(&node, Request::ChangeMembership(add(1, address, None))).await.is_ok());
+    let other =
+        MembershipChange::Add { node: 1, address: "h:1".into(), replaces: None, incarnation: Some(7) };
     let why = refused(other).await;
     assert!(why.contains("node 1 was seen before with another data directory"), "{why}");
     // The group remembers its data directory, so that every member to come knows it.
@@ -115,8 +116,8 @@ async fn every_member_is_on_the_roll_and_the_last_one_stays() {
     node.shutdown().await;
 }
 
-fn add(node: u64, address: &str, replaces: Option<u64>) -> Change {
-    Change::Add { node, address: address.into(), replaces, incarnation: None }
+fn add(node: u64, address: &str, replaces: Option<u64>) -> MembershipChange {
+    MembershipChange::Add { node, address: address.into(), replaces, incarnation: None }
 }
 
 /// The id of a member that nobody can reach and that has no vote yet: the last word of one that died while it learned.
@@ -135,12 +136,12 @@ async fn waiting(id: u64, member: &str, dir: &std::path::Path) -> (Node, Port) {
 }
 
 /// Asks one after the other as often as it takes, and answers who the members are then.
-async fn changed(nodes: &[Node], change: Change) -> Vec<u64> {
+async fn changed(nodes: &[Node], change: MembershipChange) -> Vec<u64> {
     let change = async {
         for node in nodes.iter().cycle() {
-            match ask(node, Request::Change(change.clone())).await {
+            match ask(node, Request::ChangeMembership(change.clone())).await {
                 Ok(Response::Members(members)) => return members.iter().map(|member| member.id).collect(),
-                Err(Failure::NotLeader { .. } | Failure::NoQuorum | Failure::Unknown) => {
+                Err(Failure::NotLeader { .. } | Failure::NoQuorum | Failure::OutcomeUnknown) => {
                     tokio::time::sleep(Duration::from_millis(5)).await
                 }
                 other => panic!("{other:?}"),
@@ -161,15 +162,15 @@ async fn the_only_voter_is_replaced_and_so_is_a_learner_that_died() {
     let (second, port) = waiting(2, &format!("1@{address}"), dir.path()).await;
     let replace = add(2, &port.address().to_string(), Some(1));
     // It hands over first: the next Raft leader makes the change.
-    let handed_over = ask(&first, Request::Change(replace.clone())).await;
+    let handed_over = ask(&first, Request::ChangeMembership(replace.clone())).await;
     assert!(matches!(handed_over, Err(Failure::NotLeader { .. })), "{handed_over:?}");
     assert_eq!(changed(from_ref(&second), replace).await, [2]);
 
     add_dead_learner(&second, 3).await;
     let (fourth, port) = waiting(4, &format!("2@{}", port.address()), dir.path()).await;
     // Nobody knows which data directory the dead one had: the new member could not tell it from another.
-    match ask(&second, Request::Change(add(4, &port.address().to_string(), None))).await {
-        Err(Failure::NotNow { why }) => {
+    match ask(&second, Request::ChangeMembership(add(4, &port.address().to_string(), None))).await {
+        Err(Failure::ChangeNotPossibleNow { why }) => {
             assert!(why.contains("start node 3 first, or remove it, or replace it by the new node"), "{why}");
         }
         other => panic!("{other:?}"),
@@ -189,17 +190,17 @@ async fn only_who_was_removed_is_told_so_and_not_the_next_of_that_id() {
     let node = alone(store, dir.path()).await;
     node.raft().client_write(Command::Enroll { node: 2, incarnation: 7 }.into()).await.unwrap();
     add_dead_learner(&node, 2).await;
-    assert_eq!(changed(from_ref(&node), Change::Remove { node: 2, force: false }).await, [1]);
+    assert_eq!(changed(from_ref(&node), MembershipChange::Remove { node: 2, force: false }).await, [1]);
     let greet = async |incarnation| {
         let hello = Hello::new(
             "test",
             Sender::Member { id: 2, boot: election_embedded::testing::boot(incarnation) },
             1,
         );
-        node.service().greet(&hello, &Ok(Origin::address([127, 0, 0, 1].into()))).await
+        node.service().greet(&hello, &Ok(Principal::address([127, 0, 0, 1].into()))).await
     };
-    assert_eq!(greet(7).await.unwrap_err(), Refused::Removed { id: 2, free: 3 });
-    assert_eq!(greet(8).await.unwrap_err(), Refused::Incarnation { id: 2 });
+    assert_eq!(greet(7).await.unwrap_err(), HandshakeError::Removed { id: 2, free: 3 });
+    assert_eq!(greet(8).await.unwrap_err(), HandshakeError::Incarnation { id: 2 });
     node.shutdown().await;
 }
 
@@ -217,7 +218,7 @@ async fn nobody_listens_to_a_member_that_was_removed() {
     let mut nodes = try_join_all((1..=3).map(start)).await.unwrap();
     let leads = async {
         loop {
-            match nodes.iter().position(|node| node.service().serves()) {
+            match nodes.iter().position(|node| node.service().is_serving()) {
                 Some(place) => return place,
                 None => tokio::time::sleep(Duration::from_millis(5)).await,
             }
@@ -225,10 +226,10 @@ async fn nobody_listens_to_a_member_that_was_removed() {
     };
     let leader = tokio::time::timeout(PATIENCE, leads).await.unwrap();
     let place = (leader + 1) % 3;
-    let change = Change::Remove { node: place as u64 + 1, force: false };
+    let change = MembershipChange::Remove { node: place as u64 + 1, force: false };
     assert_eq!(changed(&nodes, change).await.len(), 2);
     nodes.remove(place).shutdown().await;
-    testing::refusing_at(&list[place], Refused::Removed { id: 1, free: 9 }).await;
+    testing::refusing_at(&list[place], HandshakeError::Removed { id: 1, free: 9 }).await;
     // Each asks the others in turn, one a second.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for node in nodes {

@@ -15,8 +15,8 @@ use super::Node;
 use crate::config::{NodeConfig, Profile, RaftConfig};
 use crate::error::NodeError;
 use crate::network::{
-    Answer, Caller, Failure, Handler, Identity, Item, Local, Origin, Request, Response, Security, Sender,
-    SessionKey,
+    Answer, ConnectionInfo, Failure, Handler, Identity, Item, LocalNode, Principal, Request, Response,
+    Security, Sender, SessionKey,
 };
 use crate::raft_messages::{RaftRequest, encode};
 use crate::state_machine::{CandidacyId, Command, Outcome, SessionEvent};
@@ -29,7 +29,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 pub(super) async fn alone(store: Store, dir: &std::path::Path) -> Node {
     let node = started(store, dir, Profile::Default).await;
     let serves = async {
-        while !node.service().serves() {
+        while !node.service().is_serving() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -105,7 +105,7 @@ async fn a_full_disk_stops_the_member_cleanly_and_it_resumes_with_all_it_acknowl
     let found = tokio::time::timeout(PATIENCE, node.failed()).await.unwrap();
     assert!(matches!(found, NodeError::DiskFull { .. }), "{found:?}");
     let idle = async {
-        while node.service().serves() {
+        while node.service().is_serving() {
             tokio::task::yield_now().await;
         }
     };
@@ -141,7 +141,7 @@ async fn a_raft_leader_whose_disk_hangs_is_replaced() {
     // At the same time: each asks the others for their list.
     let nodes = try_join_all(nodes).await.unwrap();
     let leader = async |other_than| loop {
-        let serves = |place: &usize| Some(*place) != other_than && nodes[*place].service().serves();
+        let serves = |place: &usize| Some(*place) != other_than && nodes[*place].service().is_serving();
         match (0..nodes.len()).find(serves) {
             Some(place) => return place,
             None => tokio::time::sleep(Duration::from_millis(5)).await,
@@ -254,16 +254,18 @@ async fn a_member_that_has_just_restarted_votes_for_nobody() {
     // Nobody could be sure to ask in time what was over within milliseconds.
     let node = started(reopened(dir.path()).await, dir.path(), Profile::Wan).await;
     let rpc = openraft::raft::VoteRequest::new(crate::types::Vote::new(9, 2), None);
-    let origin = Origin::Certificate(Identity::Node(2));
-    let caller =
-        Arc::new(Caller::new(Sender::Member { id: 2, boot: election_embedded::testing::boot(7) }, origin));
+    let origin = Principal::Certificate(Identity::Node(2));
+    let caller = Arc::new(ConnectionInfo::new(
+        Sender::Member { id: 2, boot: election_embedded::testing::boot(7) },
+        origin,
+    ));
     for request in [RaftRequest::Vote(rpc.clone()), RaftRequest::PreVote(rpc)] {
         let Answer::Once(answer) =
             node.service().handle(caller.clone(), Request::Peer(encode(&request).unwrap())).await
         else {
             panic!("a stream");
         };
-        assert!(matches!(answer, Err(Failure::Embargo)), "{answer:?}");
+        assert!(matches!(answer, Err(Failure::VotingSuspended)), "{answer:?}");
     }
     node.shutdown().await;
 }
