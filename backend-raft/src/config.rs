@@ -1,16 +1,21 @@
 //! What a process must be told: the members, and which of them, if any, it embeds.
 
+#[cfg(test)]
+mod tests;
+mod url;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::{Error, Result, Timing};
+use election_core::{Error, Kind, Operation, Result, Timing};
 
-use crate::error::BACKEND;
-use crate::state_machine::MAX_EPOCH;
-use crate::timing;
-use crate::transport::Transport;
-use crate::types::NodeId;
+use crate::network::{Credentials, Security, TlsFiles};
+use crate::state_machine::{MAX_EPOCH, NodeId};
+
+/// The name of this backend in errors and logs.
+pub(crate) const BACKEND: &str = "raft";
 
 /// Everything a coordinator on an embedded Raft group is configured with.
 ///
@@ -92,6 +97,21 @@ impl NodeConfig {
     }
 }
 
+/// How a process talks to the members, and a member to everybody.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Transport {
+    /// Not encrypted, and only between processes of one machine: every address must be a loopback address.
+    /// The default.
+    #[default]
+    Loopback,
+    /// Not encrypted, wherever it goes (`plaintext=yes`). Whoever reaches a member's port can read
+    /// everything, vote, and end any leadership: only for a network that keeps strangers out by itself. A
+    /// warning is logged.
+    Plaintext,
+    /// TLS 1.3 with certificates at both ends (`rafts://`).
+    Tls(TlsFiles),
+}
+
 /// A longer wait for a leader or a connection is a mistake in units, and openraft counts milliseconds in sums of it.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
@@ -160,7 +180,7 @@ impl RaftConfig {
             cluster: "election".into(),
             node: None,
             raft: Profile::Default.raft(),
-            session: timing::session(Profile::Default.ttl()),
+            session: session_timing(Profile::Default.ttl()),
             timeout: Duration::from_secs(5),
             transport: Transport::default(),
         }
@@ -183,8 +203,65 @@ impl RaftConfig {
     /// Sets the TTL of sessions, in whole milliseconds, and the timings that follow from it. The drift bound stays.
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
-        self.session = timing::session(ttl).with_drift(self.session.drift);
+        self.session = session_timing(ttl).with_drift(self.session.drift);
         self
+    }
+
+    /// The same over TLS.
+    #[must_use]
+    pub fn with_tls(
+        mut self,
+        ca: impl Into<PathBuf>,
+        cert: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+    ) -> Self {
+        self.transport = Transport::Tls(TlsFiles { ca: ca.into(), cert: cert.into(), key: key.into() });
+        self
+    }
+
+    /// The same without encryption, wherever the members are: see [`Transport::Plaintext`].
+    #[must_use]
+    pub fn with_plaintext(mut self) -> Self {
+        self.transport = Transport::Plaintext;
+        self
+    }
+
+    /// What is left of a session, at least, when the Raft leader crashes: it was last renewed one renewal ago.
+    #[must_use]
+    pub fn validity_at_crash(&self) -> Duration {
+        self.session.validity().saturating_sub(self.session.renew_every)
+    }
+
+    /// Whether leaderships outlive the crash of the Raft leader: whether sessions are long enough for
+    /// [`RaftTiming::failover`]. If not, every leadership in the group ends with the Raft leader, and is campaigned
+    /// for anew; that is safe, and a matter of taste: the shorter the session, the sooner is a crashed leader
+    /// replaced.
+    ///
+    /// ```
+    /// use election_raft::{Profile, RaftConfig};
+    /// let config = RaftConfig::new(["[::1]:7001"]);
+    /// assert!(config.survives_failover());
+    /// assert!(config.clone().with_profile(Profile::Wan).survives_failover());
+    /// assert!(!config.with_profile(Profile::Lan).survives_failover());
+    /// ```
+    #[must_use]
+    pub fn survives_failover(&self) -> bool {
+        self.validity_at_crash() >= self.raft.failover()
+    }
+
+    /// [`survives_failover`](Self::survives_failover) as a sentence for the log.
+    pub(crate) fn failover_summary(&self) -> String {
+        let Timing { ttl, renew_every, .. } = self.session;
+        let (left, failover) = (self.validity_at_crash(), self.raft.failover());
+        let (verb, advice) = if self.survives_failover() {
+            ("survive", "")
+        } else {
+            ("do not survive", " (raise ttl if they should)")
+        };
+        format!(
+            "sessions of {ttl:?}, renewed every {renew_every:?}, {verb} a crash of the Raft leader: {left:?} remain, \
+             and a failover takes {failover:?}{advice}"
+        )
     }
 
     /// The members by id. Call it on what was validated: where an id cannot be read, its place stands in.
@@ -289,6 +366,92 @@ impl RaftConfig {
         }
         Ok(())
     }
+
+    /// The first address that is not on loopback.
+    fn exposed(&self) -> Option<&String> {
+        let listen = self.node.iter().filter_map(|node| node.listen.as_ref());
+        let bare = |address: &str| address.rsplit('@').next().is_some_and(is_loopback);
+        self.members.iter().chain(listen).find(|address| !bare(address))
+    }
+
+    /// Refuses a transport that does not fit the rest.
+    fn validate_transport(&self) -> Result<()> {
+        match &self.transport {
+            Transport::Loopback => match self.exposed() {
+                None => Ok(()),
+                Some(address) => invalid(format!(
+                    "{address:?} is not a loopback address, and raft:// does not encrypt: give \
+                     rafts://…?ca=FILE&cert=FILE&key=FILE, or plaintext=yes if the network keeps strangers out"
+                )),
+            },
+            Transport::Plaintext => Ok(()),
+            Transport::Tls(files) => {
+                for (name, file) in [("ca", &files.ca), ("cert", &files.cert), ("key", &files.key)] {
+                    if file.as_os_str().is_empty() {
+                        return invalid(format!(
+                            "{name} is missing: rafts:// needs {name}=FILE, in PEM form"
+                        ));
+                    }
+                }
+                let label = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+                let cluster = &self.cluster;
+                if cluster.len() > 63
+                    || !cluster.chars().all(label)
+                    || cluster.starts_with('-')
+                    || cluster.ends_with('-')
+                {
+                    return invalid(format!(
+                        "cluster is {cluster:?}: with TLS it is a part of the names in certificates; give 1 to \
+                         63 of a-z, 0-9 and '-'"
+                    ));
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// What the transport needs to work, read from the files. Warns if nothing is protected.
+    pub(crate) fn security(&self) -> Result<Security> {
+        let Transport::Tls(files) = &self.transport else {
+            if let Some(address) = self.exposed() {
+                tracing::warn!(
+                    %address,
+                    "PLAINTEXT: nothing between this process and the group is encrypted, and whoever reaches \
+                     the members' ports can end any leadership; use rafts:// unless the network keeps strangers \
+                     out"
+                );
+            }
+            return Ok(Security::Plaintext);
+        };
+        let node = self.node.as_ref().map(|node| node.id);
+        let credentials = Credentials::load(files.clone(), &self.cluster, node).map_err(|why| {
+            Error::new(Kind::InvalidConfig, Operation::Connect).backend(BACKEND).message(why)
+        })?;
+        Ok(Security::Tls(Arc::new(credentials)))
+    }
+}
+
+/// The session timings for a TTL: renewed every fifth of it, a quarter of it for an attempt.
+///
+/// More often than on the other backends, because here a failover of the service is as short as the session: what
+/// is left of a session at the crash of the Raft leader is its validity less one renewal. A renewal costs no
+/// write: all that arrive at the same moment share one quorum round.
+fn session_timing(ttl: Duration) -> Timing {
+    Timing { renew_every: ttl / 5, ..Timing::for_ttl(ttl) }
+}
+
+/// The host of an address with a port.
+pub(crate) fn host(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Whether an address is meant for this machine alone.
+pub(crate) fn is_loopback(address: &str) -> bool {
+    let host = host(address);
+    // A name may lead anywhere; this one may not (RFC 6761).
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// Whether it is `host:port`.
@@ -306,6 +469,15 @@ fn split(place: NodeId, member: &str) -> Option<(NodeId, &str)> {
 }
 
 impl RaftTiming {
+    /// How long the group is without a Raft leader when that one crashes, at most, unless two members stand for
+    /// election at the same moment (which costs up to one `election_max` more): the others keep to the old one for
+    /// `election_max`, then the first of them stands within another, and its first commit takes a few round trips,
+    /// for which one heartbeat is allowed.
+    #[must_use]
+    pub fn failover(&self) -> Duration {
+        self.election_max.saturating_mul(2).saturating_add(self.heartbeat)
+    }
+
     fn validate(&self) -> Result<()> {
         let Self { heartbeat, election_min, election_max } = *self;
         if heartbeat < Duration::from_millis(2) {

@@ -9,8 +9,8 @@ use election_embedded::Backend;
 use election_embedded::elector::{EmbeddedCoordinator, Timeouts};
 use tokio::sync::watch;
 
-use crate::config::RaftConfig;
-use crate::error::{BACKEND, NodeError};
+use crate::config::{BACKEND, RaftConfig};
+use crate::error::NodeError;
 use crate::network::ClusterClient;
 use crate::node::supervisor::Supervisor;
 
@@ -54,7 +54,7 @@ impl RaftCoordinator {
     pub async fn connect(config: RaftConfig) -> Result<Self> {
         config.validate()?;
         let security = config.security()?;
-        tracing::info!(members = config.members.len(), "{}", config.outlook());
+        tracing::info!(members = config.members.len(), "{}", config.failover_summary());
         let member = match &config.node {
             Some(own) => Some(Supervisor::start(config.clone(), own.clone(), security.clone()).await?),
             None => None,

@@ -6,11 +6,20 @@ use std::sync::Arc;
 use election_core::{Error, Kind, Operation};
 use openraft::errors::Fatal;
 
-use crate::network::HandshakeError;
+use crate::config::BACKEND;
+use crate::network::{ClusterError, HandshakeError};
 use crate::store::{self, StoreError};
 use crate::types::{NodeId, TypeConfig};
 
-pub(crate) use election_embedded::error::{BACKEND, group, unexpected};
+/// A failed request to the group, as an error of `operation`.
+pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
+    election_embedded::error::group(error, operation).backend(BACKEND)
+}
+
+/// A response of the wrong type, which is a bug.
+pub(crate) fn unexpected(operation: Operation, response: impl std::fmt::Debug) -> Error {
+    election_embedded::error::unexpected(operation, response).backend(BACKEND)
+}
 
 /// Why a member cannot start, or stopped by itself.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -40,23 +40,17 @@ mod raft_runtime;
 #[cfg(feature = "sim")]
 #[doc(hidden)]
 pub mod sim;
-mod status;
 mod store;
 #[cfg(test)]
 mod tests;
-mod timing;
-mod transport;
 mod types;
-mod url;
 
-pub use admin::{Place, RaftAdmin};
-pub use config::{Join, NodeConfig, Profile, RaftConfig, RaftTiming};
+pub use admin::{CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Progress, RaftAdmin, Role};
+pub use config::{Join, NodeConfig, Profile, RaftConfig, RaftTiming, Transport};
 pub use coordinator::RaftCoordinator;
 pub use election_embedded::network::TlsFiles;
 pub use member::RaftMember;
 pub use metrics::serve_metrics;
-pub use status::{ElectionStatus, GroupStatus, MemberStatus, Progress, Role};
-pub use transport::Transport;
 
 use election_embedded::{network, state_machine};
 

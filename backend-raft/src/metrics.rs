@@ -44,7 +44,7 @@ metrics! {
 /// without its feature `prometheus`.
 pub fn serve_metrics(address: &str) -> Result<()> {
     let wrong = |error: &dyn std::fmt::Display| {
-        Error::invalid_config(format!("metrics is {address:?}: {error}")).backend(crate::error::BACKEND)
+        Error::invalid_config(format!("metrics is {address:?}: {error}")).backend(crate::config::BACKEND)
     };
     #[cfg(feature = "prometheus")]
     {

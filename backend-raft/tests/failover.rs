@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use common::Cluster;
-use common::worker::{News, Worker};
+use common::worker::{Worker, WorkerEvent};
 
 use election_core::clock::Instant;
 use rustix::thread::{CpuSet, sched_setaffinity};
@@ -69,7 +69,7 @@ impl Scene {
     }
 
     /// Waits until some worker has won.
-    fn won(&self) -> (usize, News) {
+    fn won(&self) -> (usize, WorkerEvent) {
         let started = Instant::now();
         while Instant::now().saturating_duration_since(started) < common::PATIENCE {
             for (place, worker) in self.workers.iter().enumerate() {
@@ -86,8 +86,8 @@ impl Scene {
     fn raft_leader(&self) -> usize {
         let started = Instant::now();
         while Instant::now().saturating_duration_since(started) < common::PATIENCE {
-            if let Some(place) =
-                (0..3).find(|place| self.workers[*place].is_some() && common::holds_office(&self.log(*place)))
+            if let Some(place) = (0..3)
+                .find(|place| self.workers[*place].is_some() && common::is_raft_leader(&self.log(*place)))
             {
                 return place;
             }
@@ -341,7 +341,7 @@ fn idle_on_busy_cores() {
     let longest = stalls.iter().map(|(_, gap)| *gap).max().unwrap_or_default();
     println!("the machine stood still {} times, for {longest:.0?} at most: {explained} losses", stalls.len());
     for Idle { profile, cluster, .. } in &groups {
-        let offices = common::steady::offices(cluster);
+        let offices = common::workloads::raft_leader_terms(cluster);
         println!("{profile}: {seconds} s, 4 leaders: no other was lost, {offices} Raft leaders");
     }
 }

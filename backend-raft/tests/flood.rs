@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use common::raw::{self, Hello, Request, Sender, Up};
-use common::steady::Steady;
+use common::raw_client::{self, Hello, Request, Sender, Up};
+use common::workloads::MonitoredLeadership;
 use common::{Cluster, proc_field, secured, soon};
 
 use election_core::{Candidate, Coordinator, Elector};
@@ -30,7 +30,7 @@ async fn connections(to: String, words: &'static [u8], refused: Arc<AtomicUsize>
     loop {
         let mut held = Vec::new();
         for _ in 0..300 {
-            if let Ok(mut stream) = raw::connect_from(ELSEWHERE, &to).await {
+            if let Ok(mut stream) = raw_client::connect_from(ELSEWHERE, &to).await {
                 stream.write_all(words).await.ok();
                 held.push(stream);
             }
@@ -46,15 +46,15 @@ async fn connections(to: String, words: &'static [u8], refused: Arc<AtomicUsize>
 
 /// Sends requests as fast as they are taken. Counts the answers, and those of them that tell of a limit.
 async fn requests(to: String, target: u64, first: u64, answers: Arc<AtomicUsize>, limited: Arc<AtomicUsize>) {
-    let mut stream = raw::connect_from(ELSEWHERE, &to).await.unwrap();
-    raw::greet(&mut stream, &Hello::new(Sender::Client, target)).await.unwrap().unwrap();
+    let mut stream = raw_client::connect_from(ELSEWHERE, &to).await.unwrap();
+    raw_client::greet(&mut stream, &Hello::new(Sender::Client, target)).await.unwrap().unwrap();
     let (mut read, mut write) = stream.into_split();
     let sending = async {
         for id in first.. {
             let open = Request::Open { key: u128::from(id), ttl_ms: 600_000 };
             let look = Request::Read { election: "x".repeat(100) };
-            let mut both = raw::frame(&Up::Call { id: 2 * id, request: open });
-            both.extend(raw::frame(&Up::Call { id: 2 * id + 1, request: look }));
+            let mut both = raw_client::frame(&Up::Call { id: 2 * id, request: open });
+            both.extend(raw_client::frame(&Up::Call { id: 2 * id + 1, request: look }));
             if write.write_all(&both).await.is_err() {
                 return;
             }
@@ -83,7 +83,7 @@ static ALONE: Mutex<()> = Mutex::const_new(());
 async fn a_flood_from_one_host_leaves_the_elections_of_the_others_alone() {
     let _alone = ALONE.lock().await;
     let cluster = Cluster::start("profile=wan");
-    let steady = Steady::lead(&cluster, cluster.client(TTL).await).await;
+    let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
     let leader = cluster.raft_leader();
     let to = cluster.members[leader as usize - 1].clone();
     let neighbour = Neighbour::of(&cluster).await;
@@ -118,7 +118,7 @@ async fn a_flood_from_one_host_leaves_the_elections_of_the_others_alone() {
     eprintln!("refused silent, refused garbled, answers, limited: {counts:?}");
     assert!(counts[1] > 0, "no garbage was refused");
     // Whether silent ones came faster than they are let in is the machine's affair: `network/door` tests that limit.
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
 }
 
 /// The resident memory of a process, in bytes.
@@ -136,23 +136,25 @@ async fn observers_that_read_nothing_take_little_memory_and_are_told_everything_
     let (owner, neighbour) = (cluster.client(TTL).await, Neighbour::of(&cluster).await);
     let leader = cluster.raft_leader();
     let pid = cluster.node(leader).pid();
-    let mut stream = raw::connect_from(ELSEWHERE, &cluster.members[leader as usize - 1]).await.unwrap();
-    raw::greet(&mut stream, &Hello::new(Sender::Client, leader)).await.unwrap().unwrap();
+    let mut stream =
+        raw_client::connect_from(ELSEWHERE, &cluster.members[leader as usize - 1]).await.unwrap();
+    raw_client::greet(&mut stream, &Hello::new(Sender::Client, leader)).await.unwrap().unwrap();
     let (mut read, mut write) = stream.into_split();
     let asking = tokio::spawn(async move {
         for id in 0..OBSERVERS as u64 {
             let request = Request::Observe { election: "large".into() };
-            write.write_all(&raw::frame(&Up::Call { id, request })).await.unwrap();
+            write.write_all(&raw_client::frame(&Up::Call { id, request })).await.unwrap();
         }
         // It goes on to show that it lives.
-        while write.write_all(&raw::frame(&Up::Ping)).await.is_ok() {
+        while write.write_all(&raw_client::frame(&Up::Ping)).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
     });
     let opened = async {
         let mut items = 0;
         while items < OBSERVERS {
-            items += usize::from(matches!(raw::read(&mut read).await.unwrap(), raw::Down::Item));
+            items +=
+                usize::from(matches!(raw_client::read(&mut read).await.unwrap(), raw_client::Down::Item));
         }
     };
     soon("the observers to be told that nobody leads", opened).await;
@@ -177,7 +179,7 @@ async fn observers_that_read_nothing_take_little_memory_and_are_told_everything_
     let told = async {
         let mut told = 0;
         while told < OBSERVERS {
-            let frame = raw::read_frame(&mut read).await.unwrap();
+            let frame = raw_client::read_frame(&mut read).await.unwrap();
             // A member that was out of touch for a moment ends its streams (2, `End`): who observes would ask again.
             told += usize::from(frame.len() > 64 * 1024 || frame[0] == 2);
         }
@@ -190,9 +192,9 @@ async fn observers_that_read_nothing_take_little_memory_and_are_told_everything_
 /// Begins to speak TLS, over and over, without a certificate.
 async fn handshakes(to: String, ca: PathBuf, name: String, begun: Arc<AtomicUsize>) {
     loop {
-        let Ok(stream) = raw::connect_from(ELSEWHERE, &to).await else { continue };
-        if let Ok(mut stream) = raw::tls(stream, &ca, None, &name).await {
-            raw::read_frame(&mut stream).await.unwrap_err();
+        let Ok(stream) = raw_client::connect_from(ELSEWHERE, &to).await else { continue };
+        if let Ok(mut stream) = raw_client::tls(stream, &ca, None, &name).await {
+            raw_client::read_frame(&mut stream).await.unwrap_err();
             begun.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -202,7 +204,7 @@ async fn handshakes(to: String, ca: PathBuf, name: String, begun: Arc<AtomicUsiz
 async fn a_flood_of_handshakes_leaves_the_elections_of_the_others_alone() {
     let _alone = ALONE.lock().await;
     let cluster = Cluster::start_secure("profile=wan");
-    let steady = Steady::lead(&cluster, cluster.client(TTL).await).await;
+    let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
     let neighbour = Neighbour::of(&cluster).await;
     let (leader, begun) = (cluster.raft_leader(), Arc::new(AtomicUsize::new(0)));
     let to = cluster.members[leader as usize - 1].clone();
@@ -215,7 +217,7 @@ async fn a_flood_of_handshakes_leaves_the_elections_of_the_others_alone() {
     flood.shutdown().await;
     eprintln!("{} handshakes begun", begun.load(Ordering::SeqCst));
     assert!(begun.load(Ordering::SeqCst) > 0);
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
 }
 
 /// It asks for nothing that is forbidden, only for more than its share.
@@ -224,7 +226,7 @@ async fn who_campaigns_without_end_leaves_the_elections_of_the_others_alone() {
     const CAMPAIGNS: usize = 256;
     let _alone = ALONE.lock().await;
     let cluster = Cluster::start_secure("profile=wan");
-    let steady = Steady::lead(&cluster, cluster.client(TTL).await).await;
+    let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
     let neighbour = Neighbour::of(&cluster).await;
     // To the members it is another client.
     let files = cluster.authority().client("greedy", "election");
@@ -250,7 +252,7 @@ async fn who_campaigns_without_end_leaves_the_elections_of_the_others_alone() {
     soon("its turn", wanted.campaign(Candidate::new("n").unwrap())).await.unwrap().check().unwrap();
     flood.shutdown().await;
     assert!(terms.load(Ordering::Relaxed) > CAMPAIGNS, "the flood was none");
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
 }
 
 /// Leads and resigns, without an error.

@@ -1,12 +1,9 @@
 //! The one place where errors become ours.
 
-use election_core::{ElectionName, Error, Kind, Operation};
+use election_core::{Error, Kind, Operation};
 
 use crate::network::{CallError, ClusterError, Failure, HandshakeError, TlsError};
 use crate::state_machine::Refusal;
-
-/// The name of this backend in messages.
-pub const BACKEND: &str = "raft";
 
 /// The kind of an answer that was none.
 fn kind(error: &CallError) -> Kind {
@@ -54,7 +51,7 @@ fn kind(error: &CallError) -> Kind {
 /// The group's silence, or its refusal, as an error of `operation`.
 pub fn group(error: &ClusterError, operation: Operation) -> Error {
     let kind = if error.is_transient() { Kind::Unavailable } else { kind(&error.last) };
-    Error::new(kind, operation).backend(BACKEND).message(error.to_string())
+    Error::new(kind, operation).message(error.to_string())
 }
 
 /// The kind of what the state machine refused: what is wrong in itself, and what is too much at the moment.
@@ -76,17 +73,12 @@ pub fn refusal_kind(refusal: Refusal) -> Kind {
 
 /// What the state machine refused.
 pub fn refusal(refusal: Refusal, operation: Operation) -> Error {
-    Error::new(refusal_kind(refusal), operation).backend(BACKEND).message(refusal.to_string())
-}
-
-/// An error in an election.
-pub fn in_election(kind: Kind, operation: Operation, election: &ElectionName) -> Error {
-    Error::new(kind, operation).backend(BACKEND).election(election)
+    Error::new(refusal_kind(refusal), operation).message(refusal.to_string())
 }
 
 /// An answer to another question: a defect.
 pub fn unexpected(operation: Operation, what: impl std::fmt::Debug) -> Error {
-    Error::new(Kind::Unexpected, operation).backend(BACKEND).message(format!("unexpected answer {what:?}"))
+    Error::new(Kind::Unexpected, operation).message(format!("unexpected answer {what:?}"))
 }
 
 #[cfg(test)]
@@ -146,10 +138,7 @@ mod tests {
                 Kind::InvalidConfig => (error.to_string(), ["must", "at most", "start it under a new id"]),
                 other => panic!("{refused:?}: {other:?}"),
             };
-            assert!(
-                text.starts_with("raft: campaign: ") && cure.iter().any(|cure| text.contains(cure)),
-                "{text}"
-            );
+            assert!(text.starts_with("campaign: ") && cure.iter().any(|cure| text.contains(cure)), "{text}");
             let names_a_limit = text.contains(|c: char| c.is_ascii_digit());
             assert!(names_a_limit || text.contains("no id is ever used twice"), "{text}");
         }

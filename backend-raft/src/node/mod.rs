@@ -38,7 +38,7 @@ use self::leader::OfficeTiming;
 use self::membership::Changes;
 use self::raft_service::{RaftService, recogniser};
 use self::status::Meter;
-use crate::config::{Join, NodeConfig, RaftConfig, RaftTiming};
+use crate::config::{self, Join, NodeConfig, RaftConfig, RaftTiming};
 use crate::error::NodeError;
 use crate::network::limits::{self, ConnectionLimits};
 use crate::network::{
@@ -49,7 +49,6 @@ use crate::raft_adapter::StateMachineAdapter;
 use crate::raft_network::{Peers, Reach};
 use crate::state_machine::Replica;
 use crate::store::{Store, StoreError};
-use crate::transport;
 use crate::types::{NodeId, Raft};
 
 /// How long the process that was this member before may take to release its port and its data: it was killed, or shut down,
@@ -313,13 +312,13 @@ async fn end(raft: Raft, stop: CancellationToken) {
 
 /// Whether members on other hosts are to reach this address.
 fn is_for_others(config: &RaftConfig, address: &str) -> bool {
-    let elsewhere = |other: &String| transport::host(other) != transport::host(address);
-    !transport::is_loopback(address) && config.by_id().values().any(elsewhere)
+    let elsewhere = |other: &String| config::host(other) != config::host(address);
+    !config::is_loopback(address) && config.by_id().values().any(elsewhere)
 }
 
 /// Debian, for one, gives a host's own name a loopback address in `/etc/hosts`.
 fn hidden(address: String) -> NodeError {
-    let (host, port) = (transport::host(&address), address.rsplit(':').next().unwrap_or_default());
+    let (host, port) = (config::host(&address), address.rsplit(':').next().unwrap_or_default());
     let error = format!(
         "on this host {host} is a loopback address, and the other members cannot reach that: give \
          listen=0.0.0.0:{port}, or the address of the network that they share"

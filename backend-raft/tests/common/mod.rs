@@ -2,10 +2,10 @@
 
 #![allow(dead_code, reason = "each test file uses its part of this")]
 
-pub(crate) mod changing;
-pub(crate) mod raw;
-pub(crate) mod steady;
+pub(crate) mod admin;
+pub(crate) mod raw_client;
 pub(crate) mod worker;
+pub(crate) mod workloads;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -95,7 +95,7 @@ pub(crate) fn open_log(path: &Path) -> File {
 }
 
 /// Whether the process that logs there holds, by its own account, the office of Raft leader.
-pub(crate) fn holds_office(log: &Path) -> bool {
+pub(crate) fn is_raft_leader(log: &Path) -> bool {
     let log = std::fs::read_to_string(log).unwrap_or_default();
     let life = log.rsplit(STARTED).next().unwrap_or_default();
     let count = |text: &str| life.matches(text).count();
@@ -455,7 +455,7 @@ impl Cluster {
         loop {
             let office = |id: u64| {
                 let log = self.dir.path().join(format!("node-{id}.log"));
-                (self.nodes[id as usize - 1].is_some() && holds_office(&log)).then_some(id)
+                (self.nodes[id as usize - 1].is_some() && is_raft_leader(&log)).then_some(id)
             };
             if let Some(leader) = (1..=self.nodes.len() as u64).find_map(office) {
                 return leader;

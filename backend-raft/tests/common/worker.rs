@@ -17,7 +17,7 @@ const JOB: &str = "ELECTION_WORKER";
 
 /// What a worker tells.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct News {
+pub(crate) struct WorkerEvent {
     /// `won` or `lost`.
     pub(crate) what: String,
     pub(crate) election: String,
@@ -27,7 +27,7 @@ pub(crate) struct News {
     pub(crate) detail: String,
 }
 
-impl News {
+impl WorkerEvent {
     fn read(line: &str) -> Option<Self> {
         let mut words = line.split(' ').skip_while(|word| *word != "won" && *word != "lost");
         Some(Self {
@@ -42,7 +42,7 @@ impl News {
 /// A worker's process.
 pub(crate) struct Worker {
     child: Child,
-    news: Receiver<News>,
+    news: Receiver<WorkerEvent>,
     log: PathBuf,
 }
 
@@ -72,7 +72,7 @@ impl Worker {
         let (sender, news) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                if let Some(news) = News::read(&line) {
+                if let Some(news) = WorkerEvent::read(&line) {
                     sender.send(news).ok();
                 }
             }
@@ -81,7 +81,7 @@ impl Worker {
     }
 
     /// The next that it tells, if it does within `patience`.
-    pub(crate) fn news(&self, patience: Duration) -> Option<News> {
+    pub(crate) fn news(&self, patience: Duration) -> Option<WorkerEvent> {
         match self.news.recv_timeout(patience) {
             Ok(news) => Some(news),
             Err(RecvTimeoutError::Timeout) => None,
@@ -90,7 +90,7 @@ impl Worker {
     }
 
     /// Waits until it has won an election.
-    pub(crate) fn wins(&self) -> News {
+    pub(crate) fn wins(&self) -> WorkerEvent {
         loop {
             let news = self.news(PATIENCE).unwrap_or_else(|| panic!("nothing won:\n{}", self.log()));
             if news.what == "won" {

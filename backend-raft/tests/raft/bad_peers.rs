@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::common::raw::{self, Greeting, Hello, Refused, Request, Sender, Up};
-use crate::common::steady::Steady;
+use crate::common::raw_client::{self, Greeting, Hello, Refused, Request, Sender, Up};
+use crate::common::workloads::MonitoredLeadership;
 use crate::common::{Cluster, secured, soon};
 use election_embedded::testing::certificates::{Authority, EXPIRED, Files, VALID};
 
@@ -19,8 +19,8 @@ const TTL: Duration = Duration::from_secs(6);
 /// By when a node has hung up on whoever says nothing, with a good deal to spare.
 const SOON: Duration = Duration::from_secs(15);
 
-async fn steady(cluster: &Cluster) -> Steady {
-    Steady::lead(cluster, cluster.client(TTL).await).await
+async fn steady(cluster: &Cluster) -> MonitoredLeadership {
+    MonitoredLeadership::lead(cluster, cluster.client(TTL).await).await
 }
 
 /// A TLS connection to node 1, as whoever `files` says.
@@ -30,7 +30,7 @@ async fn to_node_1(cluster: &Cluster, files: &Files) -> TlsStream<TcpStream> {
             let stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
             // A machine that stands still for two seconds costs the connection: then again.
             if let Ok(stream) =
-                raw::tls(stream, &cluster.authority().ca, Some(files), "node-1.election").await
+                raw_client::tls(stream, &cluster.authority().ca, Some(files), "node-1.election").await
             {
                 return stream;
             }
@@ -43,7 +43,7 @@ async fn greeting(cluster: &Cluster, files: &Files, hello: &Hello) -> Greeting {
     soon("an answer", async {
         loop {
             // As above.
-            if let Ok(answer) = raw::greet(&mut to_node_1(cluster, files).await, hello).await {
+            if let Ok(answer) = raw_client::greet(&mut to_node_1(cluster, files).await, hello).await {
                 return answer;
             }
         }
@@ -54,10 +54,10 @@ async fn greeting(cluster: &Cluster, files: &Files, hello: &Hello) -> Greeting {
 /// What a node answers to a certificate that it does not accept: it comes after the handshake, in TLS 1.3.
 async fn alert(cluster: &Cluster, files: Option<&Files>) -> String {
     let stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
-    let opened = raw::tls(stream, &cluster.authority().ca, files, "node-1.election").await;
+    let opened = raw_client::tls(stream, &cluster.authority().ca, files, "node-1.election").await;
     match opened {
         Err(error) => error.to_string(),
-        Ok(mut stream) => raw::read_frame(&mut stream).await.unwrap_err().to_string(),
+        Ok(mut stream) => raw_client::read_frame(&mut stream).await.unwrap_err().to_string(),
     }
 }
 
@@ -94,7 +94,7 @@ async fn certificates_that_are_not_good() {
     for line in ["UnknownIssuer", "certificate expired", "peer sent no certificates"] {
         node.logs(line).await;
     }
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,9 +138,12 @@ async fn certificates_that_are_somebody_elses() {
     assert_eq!(refused, Err(Refused::Cluster { theirs: "election".into(), ours: "other".into() }));
     let refused = greeting(&cluster, &client, &Hello::new(Sender::Client, 2)).await;
     assert_eq!(refused, Err(Refused::Node { theirs: 1, ours: 2 }));
-    for version in [raw::VERSION - 1, raw::VERSION + 1] {
+    for version in [raw_client::VERSION - 1, raw_client::VERSION + 1] {
         let hello = Hello { version, ..Hello::new(Sender::Client, 1) };
-        assert_eq!(greeting(&cluster, &client, &hello).await, Err(Refused::Version { theirs: raw::VERSION }));
+        assert_eq!(
+            greeting(&cluster, &client, &hello).await,
+            Err(Refused::Version { theirs: raw_client::VERSION })
+        );
     }
     assert!(greeting(&cluster, &client, &Hello::new(Sender::Client, 1)).await.is_ok());
 
@@ -152,7 +155,7 @@ async fn certificates_that_are_somebody_elses() {
     assert!(error.to_string().contains("not valid for name \"node-"), "{error}");
 
     cluster.node(1).logs("the certificate shown to the node is for ").await;
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
     cluster.terminate(2);
     cluster.start_node(2);
     cluster.node(2).ready();
@@ -169,13 +172,13 @@ async fn bytes_that_are_no_message() {
     for garbage in [&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..], &[0; 4096], &[0xff; 64], &[0x16; 4096]] {
         let mut stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
         stream.write_all(garbage).await.unwrap();
-        raw::until_it_hangs_up(&mut stream, SOON).await;
+        raw_client::read_until_closed(&mut stream, SOON).await;
     }
     // Instead of a greeting.
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0, 0, 0, 3, 1, 2, 3], &[0, 0, 0, 0], &[0xff; 64]] {
         let mut stream = to_node_1(&cluster, &client).await;
         stream.write_all(garbage).await.unwrap();
-        let said = raw::until_it_hangs_up(&mut stream, SOON).await;
+        let said = raw_client::read_until_closed(&mut stream, SOON).await;
         assert!(said.is_empty(), "{said:?}");
     }
     // Instead of a request: the last word says why.
@@ -185,12 +188,12 @@ async fn bytes_that_are_no_message() {
         (&[0xff, 0xff, 0xff, 0xff], "a message of more than 131072 bytes"),
     ] {
         let mut stream = to_node_1(&cluster, &client).await;
-        raw::greet(&mut stream, &hello).await.unwrap().unwrap();
+        raw_client::greet(&mut stream, &hello).await.unwrap().unwrap();
         stream.write_all(garbage).await.unwrap();
         loop {
-            match raw::read(&mut stream).await.unwrap() {
-                raw::Down::Pong => {}
-                raw::Down::Bye { why: said } => {
+            match raw_client::read(&mut stream).await.unwrap() {
+                raw_client::Down::Pong => {}
+                raw_client::Down::Bye { why: said } => {
                     assert!(said.contains(why), "{said}");
                     break;
                 }
@@ -200,29 +203,29 @@ async fn bytes_that_are_no_message() {
     }
     // Half a message, and the end.
     let mut stream = to_node_1(&cluster, &client).await;
-    raw::greet(&mut stream, &hello).await.unwrap().unwrap();
+    raw_client::greet(&mut stream, &hello).await.unwrap().unwrap();
     stream.write_all(&[0, 0, 1, 0, 1, 2, 3]).await.unwrap();
     stream.shutdown().await.unwrap();
-    raw::until_it_hangs_up(&mut stream, SOON).await;
+    raw_client::read_until_closed(&mut stream, SOON).await;
     // A flag of Raft's where a client may not have one: the request itself, not its bytes, is refused.
     let mut stream = to_node_1(&cluster, &client).await;
-    raw::greet(&mut stream, &hello).await.unwrap().unwrap();
+    raw_client::greet(&mut stream, &hello).await.unwrap().unwrap();
     let open = Up::Call { id: 1, request: Request::Open { key: 1, ttl_ms: 1 } };
-    stream.write_all(&raw::frame(&open)).await.unwrap();
+    stream.write_all(&raw_client::frame(&open)).await.unwrap();
     let answer = soon("an answer", async {
         loop {
-            match raw::read(&mut stream).await.unwrap() {
-                raw::Down::Pong => {}
+            match raw_client::read(&mut stream).await.unwrap() {
+                raw_client::Down::Pong => {}
                 other => return other,
             }
         }
     });
     let answer = answer.await;
-    assert!(matches!(answer, raw::Down::Reply), "{answer:?}");
+    assert!(matches!(answer, raw_client::Down::Reply), "{answer:?}");
 
     let node = cluster.node(1);
     node.logs("a connection was refused or ended").await;
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -233,25 +236,25 @@ async fn connections_that_say_nothing_or_next_to_nothing() {
 
     // Half open: not a byte; and not a byte after the handshake.
     let mut silent = TcpStream::connect(&cluster.members[0]).await.unwrap();
-    raw::until_it_hangs_up(&mut silent, SOON).await;
+    raw_client::read_until_closed(&mut silent, SOON).await;
     cluster.node(1).logs("it did not say who it is in time").await;
     let mut silent = to_node_1(&cluster, &client).await;
-    raw::until_it_hangs_up(&mut silent, SOON).await;
+    raw_client::read_until_closed(&mut silent, SOON).await;
     // And not a byte after it was let in, as if its host had gone.
     let mut silent = to_node_1(&cluster, &client).await;
-    raw::greet(&mut silent, &Hello::new(Sender::Client, 1)).await.unwrap().unwrap();
-    raw::until_it_hangs_up(&mut silent, SOON).await;
+    raw_client::greet(&mut silent, &Hello::new(Sender::Client, 1)).await.unwrap().unwrap();
+    raw_client::read_until_closed(&mut silent, SOON).await;
     cluster.node(1).logs("the other side has fallen silent").await;
     // Slow-loris: a byte now and then, of a handshake and of a greeting, keeps no connection.
     let mut hand = TcpStream::connect(&cluster.members[0]).await.unwrap();
     trickle(&mut hand, &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]).await;
     let mut greeting = to_node_1(&cluster, &client).await;
-    trickle(&mut greeting, &raw::frame(&Hello::new(Sender::Client, 1))[..11]).await;
+    trickle(&mut greeting, &raw_client::frame(&Hello::new(Sender::Client, 1))[..11]).await;
     // Of a request, once it is in: a message that has begun must end.
     let mut stream = to_node_1(&cluster, &client).await;
-    raw::greet(&mut stream, &Hello::new(Sender::Client, 1)).await.unwrap().unwrap();
+    raw_client::greet(&mut stream, &Hello::new(Sender::Client, 1)).await.unwrap().unwrap();
     trickle(&mut stream, &[0, 0, 0, 200, 0, 1, 9, 200, 1, b'x', b'x']).await;
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
 }
 
 /// Sends the bytes one by one, over more time than a node is ready to wait, and expects it to hang up.

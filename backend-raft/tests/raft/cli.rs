@@ -4,7 +4,7 @@ use std::fs::File;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::common::changing::until_it_answers;
+use crate::common::admin::wait_until_serving;
 use crate::common::{Cluster, soon};
 use election_raft::{RaftConfig, RaftCoordinator};
 
@@ -82,7 +82,7 @@ async fn an_administrator_sees_and_changes_a_group() {
     assert_eq!(says(0, &["add", url, &member]), added);
     says(0, &["status", url, "--member", "4"]);
     let address = cluster.join(5, "join=wait");
-    until_it_answers(&address).await;
+    wait_until_serving(&address).await;
     let member = format!("5@{address}");
     let replaced = says(0, &["replace", url, "4", &member]);
     assert!(replaced.trim_end().ends_with(&member), "{replaced}");

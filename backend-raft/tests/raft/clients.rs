@@ -2,19 +2,23 @@
 
 use std::time::Duration;
 
-use crate::common::changing::{admin, quiet};
-use crate::common::steady::offices;
+use crate::common::admin::{admin, wait_until_idle};
+use crate::common::workloads::raft_leader_terms;
 use crate::common::{Cluster, PATIENCE, TTL, candidate, soon, win};
 
 use election_core::clock::Instant;
 use election_core::{Coordinator, ElectionName, FencingToken, Kind, LeaderEvent, Loss};
-use election_raft::{Place, Profile, RaftAdmin, RaftConfig, RaftCoordinator, RaftMember, Role};
+use election_raft::{CandidateRecord, Profile, RaftAdmin, RaftConfig, RaftCoordinator, RaftMember, Role};
 use futures::StreamExt;
 use testkit::ports::Port;
 use tokio::runtime::Builder;
 
 /// Waits until the queue is as wanted.
-async fn until(admin: &RaftAdmin, election: &ElectionName, wanted: impl Fn(&[Place]) -> bool) -> Vec<Place> {
+async fn until(
+    admin: &RaftAdmin,
+    election: &ElectionName,
+    wanted: impl Fn(&[CandidateRecord]) -> bool,
+) -> Vec<CandidateRecord> {
     soon("the queue to be as wanted", async {
         loop {
             let queue = admin.queue(election).await.unwrap();
@@ -43,7 +47,7 @@ async fn dropped_campaigns_and_leaderships_leave_nothing() {
     assert_eq!(queue[0].token, Some(held.token()));
     // A drop needs no runtime.
     std::thread::spawn(move || drop(held)).join().unwrap();
-    until(&admin, &election, <[Place]>::is_empty).await;
+    until(&admin, &election, <[CandidateRecord]>::is_empty).await;
 }
 
 /// Each of the two groups would have a leader. One client has first a member of one, and then of the other; the second one
@@ -228,7 +232,7 @@ async fn an_observer_says_that_the_group_is_gone_and_goes_on_when_it_is_back() {
 async fn every_member_tells_how_it_is() {
     let mut cluster = Cluster::start("profile=wan");
     // Each of them has applied something.
-    quiet(&admin(&cluster)).await;
+    wait_until_idle(&admin(&cluster)).await;
     let leader = cluster.raft_leader();
     let dead = (1..=3).find(|id| *id != leader).unwrap();
     cluster.kill(dead);
@@ -333,7 +337,7 @@ fn a_member_whose_application_stands_still_goes_on_as_raft_leader() {
         cluster.start_node(leader);
         leader = cluster.node(leader).ready();
     }
-    let before = offices(&cluster);
+    let before = raft_leader_terms(&cluster);
     std::thread::sleep(config.raft.failover());
     let elsewhere = Builder::new_current_thread().enable_all().build().unwrap();
     elsewhere.block_on(async {
@@ -343,6 +347,6 @@ fn a_member_whose_application_stands_still_goes_on_as_raft_leader() {
         leadership.resign().await.unwrap();
         assert_eq!(admin(&cluster).status().await.leader, Some(1));
     });
-    assert_eq!(offices(&cluster), before, "another member became the Raft leader");
+    assert_eq!(raft_leader_terms(&cluster), before, "another member became the Raft leader");
     application.block_on(member.shutdown());
 }

@@ -2,21 +2,20 @@
 //! this one: `burst`, `failover`, `flood` and `many`.
 
 mod bad_peers;
-mod boot;
+mod certificate_rotation;
 mod cli;
 mod clients;
 #[path = "../common/mod.rs"]
 mod common;
 mod deploy;
-mod ids;
-mod members;
+mod member_identity;
+mod membership;
 #[cfg(feature = "prometheus")]
 mod metrics;
-mod misuse;
-mod processes;
 mod readme;
-mod rotation;
+mod recovery;
 mod sizing;
+mod startup;
 mod tls;
 
 /// The job of the processes that the tests start.

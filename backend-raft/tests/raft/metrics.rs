@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::changing::{admin, quiet};
+use crate::common::admin::{admin, wait_until_idle};
 use crate::common::worker::Worker;
 use crate::common::{Cluster, Process, TTL, candidate, soon};
 
@@ -150,7 +150,7 @@ async fn an_idle_session_is_renewed_once_a_period_whatever_it_leads() {
             (held.len()..elections).map(|i| client.elector(&format!("idle-{i}")).unwrap()).collect();
         let campaigns = electors.iter().map(|elector| elector.campaign(candidate("idle")));
         held.extend(soon("won", try_join_all(campaigns)).await.unwrap());
-        let written = quiet(&admin).await;
+        let written = wait_until_idle(&admin).await;
         let before = total(&addresses, "election_quorum_round_requests_sum").await;
         tokio::time::sleep(period * PERIODS).await;
         let renewals = total(&addresses, "election_quorum_round_requests_sum").await - before;
@@ -200,7 +200,7 @@ async fn campaigns_and_resignations_of_one_moment_share_a_flush() {
     let (cluster, addresses, _nodes) = start("profile=wan");
     let admin = admin(&cluster);
     let clients = join_all((0..CLIENTS).map(|_| cluster.client(TTL))).await;
-    let written = quiet(&admin).await;
+    let written = wait_until_idle(&admin).await;
     let before = total(&addresses, "election_raft_fsync_seconds_count").await;
     let terms = (0..CANDIDATES).map(|i| {
         let elector = clients[i % CLIENTS].elector(&format!("shared-{i}")).unwrap();
@@ -212,7 +212,7 @@ async fn campaigns_and_resignations_of_one_moment_share_a_flush() {
     });
     soon("the terms to end", try_join_all(terms)).await.unwrap();
     let flushes = (total(&addresses, "election_raft_fsync_seconds_count").await - before) / 3.0;
-    let entries = quiet(&admin).await - written;
+    let entries = wait_until_idle(&admin).await - written;
     println!("{entries} entries, and {flushes:.0} flushes of each member");
     assert!(entries >= (2 * CANDIDATES * TERMS) as u64, "{entries} entries");
     // How many come while a flush is under way is the disk's affair; one for each it must not be.

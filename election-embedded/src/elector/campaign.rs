@@ -77,6 +77,10 @@ impl Record {
         self.session.state.campaign(elected).await
     }
 
+    fn annotate(&self, error: Error) -> Error {
+        error.backend(self.session.backend).election(&self.election)
+    }
+
     fn id(&self) -> CandidacyId {
         CandidacyId { session: self.session.id, number: self.number }
     }
@@ -128,18 +132,19 @@ impl CandidateRecord for Record {
             election: self.election.as_str().into(),
             value,
         };
-        let not_leader = || Err(error::in_election(Kind::NotLeader, Operation::SetValue, &self.election));
         let request = Request::Write { key: self.session.key, command };
-        match self.group.call(request, self.session.patience).await {
-            Ok(Response::Written { outcome: Outcome::Queued { .. }, .. }) => Ok(()),
+        let not_leader = || Error::new(Kind::NotLeader, Operation::SetValue);
+        let error = match self.group.call(request, self.session.patience).await {
+            Ok(Response::Written { outcome: Outcome::Queued { .. }, .. }) => return Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) => not_leader(),
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
-                Err(error::refusal(refusal, Operation::SetValue))
+                error::refusal(refusal, Operation::SetValue)
             }
-            Ok(other) => Err(error::unexpected(Operation::SetValue, other)),
+            Ok(other) => error::unexpected(Operation::SetValue, other),
             Err(error) if self.session.end_if_disowned(&error) => not_leader(),
-            Err(error) => Err(error::group(&error, Operation::SetValue)),
-        }
+            Err(error) => error::group(&error, Operation::SetValue),
+        };
+        Err(self.annotate(error))
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
@@ -152,9 +157,7 @@ impl CandidateRecord for Record {
         let mut repeated = self.withdrawn.load(Ordering::Relaxed);
         let answer = self.group.call_tracking_retries(request, self.session.timing.ttl, &mut repeated).await;
         self.withdrawn.store(repeated, Ordering::Relaxed);
-        let not_ours = |why: String| {
-            Err(error::in_election(Kind::NotLeader, Operation::Resign, &self.election).message(why))
-        };
+        let not_ours = |why: String| Err(Error::new(Kind::NotLeader, Operation::Resign).message(why));
         let outcome = match answer {
             Ok(Response::Written { outcome: Outcome::Removed, .. }) => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) if repeated => Ok(()),
@@ -163,19 +166,15 @@ impl CandidateRecord for Record {
             }
             // There is no record yet, and no room to note that it must not come: it may be on its way.
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
-                return ControlFlow::Continue(
-                    error::refusal(refusal, Operation::Resign).election(&self.election),
-                );
+                return ControlFlow::Continue(self.annotate(error::refusal(refusal, Operation::Resign)));
             }
             Ok(other) => Err(error::unexpected(Operation::Resign, other)),
             Err(error) if self.session.end_if_disowned(&error) => not_ours(error.to_string()),
             Err(error) => {
-                return ControlFlow::Continue(
-                    error::group(&error, Operation::Resign).election(&self.election),
-                );
+                return ControlFlow::Continue(self.annotate(error::group(&error, Operation::Resign)));
             }
         };
         self.session.candidacies.gone(self.number);
-        ControlFlow::Break(outcome)
+        ControlFlow::Break(outcome.map_err(|error| self.annotate(error)))
     }
 }

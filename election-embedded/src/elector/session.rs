@@ -22,6 +22,8 @@ const WATCH_PATIENCE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) id: SessionId,
+    /// The backend's name, for errors.
+    pub(super) backend: &'static str,
     /// What shows that it is ours.
     pub(super) key: SessionKey,
     /// Until when it is proven.
@@ -82,7 +84,15 @@ impl<B: Backend> SessionService for SessionClient<B> {
             Response::Written { outcome: Outcome::Opened { session: id }, .. } => {
                 tracing::info!(session = id, "a session is open");
                 let state = SessionState::new(Arc::new(BootClock), timing, sent);
-                Ok(Session { id, key, state, candidacies: Candidacies::default(), timing, patience })
+                Ok(Session {
+                    id,
+                    backend: B::NAME,
+                    key,
+                    state,
+                    candidacies: Candidacies::default(),
+                    timing,
+                    patience,
+                })
             }
             Response::Written { outcome: Outcome::Refused(refusal), .. } => {
                 Err(error::refusal(refusal, Operation::Connect))

@@ -319,7 +319,7 @@ pub mod raft {
         Candidate, Coordinator, ElectionName, FencingToken,
         conformance::{Fixture, Needs, Process},
     };
-    use election_raft::{Place, RaftAdmin, RaftConfig};
+    use election_raft::{CandidateRecord, RaftAdmin, RaftConfig};
     use futures::future::try_join_all;
 
     use super::ServerFixture;
@@ -407,11 +407,11 @@ pub mod raft {
             })
         }
 
-        async fn queue(&self, election: &ElectionName) -> Vec<Place> {
+        async fn queue(&self, election: &ElectionName) -> Vec<CandidateRecord> {
             self.admin.queue(election).await.expect("the queue of an election")
         }
 
-        async fn remove(&self, election: &ElectionName, place: &Place) {
+        async fn remove(&self, election: &ElectionName, place: &CandidateRecord) {
             assert!(self.admin.remove(election, place).await.expect("a removal"), "{place:?} had gone");
         }
     }

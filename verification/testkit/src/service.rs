@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use election_core::{ElectionName, conformance::Needs};
 #[cfg(feature = "raft")]
-use election_raft::{MemberStatus, Place, Profile, RaftAdmin, RaftConfig};
+use election_raft::{CandidateRecord, MemberStatus, Profile, RaftAdmin, RaftConfig};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use crate::{READY_WITHIN, Record, server::Node, until};
@@ -450,7 +450,7 @@ impl Service for RaftService {
     }
 
     async fn records(&self, _root: &str, election: &ElectionName) -> Result<Vec<Record>> {
-        let record = |place: &Place| {
+        let record = |place: &CandidateRecord| {
             Ok(Record {
                 key: format!("{}/{}", place.session, place.number),
                 // The group tells an administrator the id only.
@@ -465,8 +465,12 @@ impl Service for RaftService {
 
     async fn delete(&self, election: &ElectionName, record: &Record) -> Result<bool> {
         let (session, number) = record.key.split_once('/').context("a key of ours")?;
-        let place =
-            Place { session: session.parse()?, number: number.parse()?, id: String::new(), token: None };
+        let place = CandidateRecord {
+            session: session.parse()?,
+            number: number.parse()?,
+            id: String::new(),
+            token: None,
+        };
         // It retries by itself, and is told then that there is nothing left.
         ensure!(self.admin.remove(election, &place).await?, "{} was removed, now or before", record.key);
         Ok(true)

@@ -99,7 +99,7 @@ pub(crate) const ZOO: &[Defect] = zoo! {
     ByName "raft-term-as-token": "the token is a term, which outlives a grant",
         "election-raft" "lib" "state_machine::tests::no_sequence_of_commands_breaks_an_election";
     ByName "raft-renewal-without-quorum": "a Raft leader renews sessions without asking anybody",
-        "election-raft" "raft" "processes::a_raft_leader_without_a_quorum_renews_nobody";
+        "election-raft" "raft" "recovery::a_raft_leader_without_a_quorum_renews_nobody";
     ByName "raft-renewal-without-quorum": "the same, and the Raft leader that is cut off goes on to serve its clients",
         "testkit" "hard_cases" "server_cut_off::raft";
     ByName "raft-votes-right-after-a-restart": "a member votes before it can know whether a leader counts on it",
@@ -115,13 +115,13 @@ pub(crate) const ZOO: &[Defect] = zoo! {
     ByName "raft-lost-commit-unnoticed": "a log that lost acknowledged commits is taken for whole",
         "election-raft" "lib" "store::crash_tests::no_byte_rots_unseen";
     ByName "raft-snapshot-forgets-used-ids": "a snapshot does not say which members' ids were used before",
-        "election-raft" "raft" "ids::a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice";
+        "election-raft" "raft" "member_identity::a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice";
     ByName "raft-any-disk-will-do": "a member that lost its disk goes on under its old id",
-        "election-raft" "raft" "ids::a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice";
+        "election-raft" "raft" "member_identity::a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice";
     ByName "raft-change-left-half-done": "a leader does not finish the change of members that the one before it began",
         "election-raft" "lib" "node::tests::membership::a_change_that_was_left_half_done_is_finished";
     ByName "raft-removed-member-not-told": "a member that was removed is still listened to, and not told",
-        "election-raft" "raft" "members::a_member_is_added_replaced_and_removed_and_no_leadership_is_lost";
+        "election-raft" "raft" "membership::a_member_is_added_replaced_and_removed_and_no_leadership_is_lost";
 
     ByTest "simulated-raft-term-as-token": "the same as without the first word, found by simulation",
         "sim" "mutants" "term_as_token";

@@ -55,7 +55,7 @@ async fn administer(command: Command) -> Done {
         Command::Status { url, json, member } => {
             let status = admin(&url)?.status().await;
             show::status(&status, json)?;
-            let in_step = member.is_none_or(|id| status.is_in_step(id));
+            let in_step = member.is_none_or(|id| status.is_ready(id));
             return Ok(if status.is_healthy() && in_step { DONE } else { NOT_NOW });
         }
         Command::Elections { url, json } => {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io::{self, Write};
 
-use election_raft::{ElectionStatus, GroupStatus, MemberStatus, Place, Role};
+use election_raft::{CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Role};
 use serde_json::{Value, json};
 
 fn role(role: Role) -> &'static str {
@@ -98,15 +98,15 @@ pub(crate) fn elections(elections: &[ElectionStatus], as_json: bool) -> io::Resu
     table(&["ELECTION", "LEADER", "TOKEN", "WAITING"], &elections.iter().map(row).collect::<Vec<_>>())
 }
 
-pub(crate) fn queue(places: &[Place], as_json: bool) -> io::Result<()> {
+pub(crate) fn queue(places: &[CandidateRecord], as_json: bool) -> io::Result<()> {
     if as_json {
-        let place = |place: &Place| {
+        let place = |place: &CandidateRecord| {
             let token = place.token.map(|token| token.get());
             json!({"candidate": place.id, "session": place.session, "number": place.number, "token": token})
         };
         return print(&places.iter().map(place).collect());
     }
-    let row = |place: &Place| {
+    let row = |place: &CandidateRecord| {
         let token = place.token.map_or(String::new(), |token| token.to_string());
         [place.id.clone(), place.session.to_string(), place.number.to_string(), token]
     };

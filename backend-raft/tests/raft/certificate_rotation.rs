@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::steady::Steady;
+use crate::common::workloads::MonitoredLeadership;
 use crate::common::{Cluster, secured, soon};
 use election_embedded::testing::certificates::{Authority, VALID, Validity};
 
@@ -50,7 +50,7 @@ async fn certificates_and_their_authority_are_replaced_and_nobody_notices() {
     cluster.form();
     let ca = cluster.authority().ca.clone();
     let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
-    let steady = Steady::lead(&cluster, client).await;
+    let steady = MonitoredLeadership::lead(&cluster, client).await;
 
     // As the README says: first everybody trusts both authorities, then the certificates change, then the old
     // authority goes.
@@ -72,7 +72,7 @@ async fn certificates_and_their_authority_are_replaced_and_nobody_notices() {
     // Beyond the end of the first certificates, and a TTL.
     let end = FIRST + Duration::from_secs(5);
     tokio::time::sleep(end.saturating_sub(Instant::now().saturating_duration_since(begun)) + TTL).await;
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
     for id in 1..=3 {
         let log = cluster.node(id).log();
         // Made anew before the old ones had to end, which is more than that nobody noticed.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::changing::{admin, fails, quiet};
+use crate::common::admin::{admin, fails, wait_until_idle};
 use crate::common::{Cluster, PATIENCE, TTL, candidate, elect, soon, win};
 
 use election_core::clock::Instant;
@@ -272,7 +272,7 @@ async fn a_group_that_stands_still_for_a_moment_writes_nothing() {
     let mut cluster = Cluster::start("profile=wan");
     let admin = admin(&cluster);
     let committed = async || admin.status().await.committed;
-    quiet(&admin).await;
+    wait_until_idle(&admin).await;
     let raft_leader = cluster.raft_leader();
     let election = ElectionName::new("e").unwrap();
     // From then on it knows whom to ask.
@@ -299,7 +299,7 @@ async fn a_group_that_stands_still_for_a_moment_writes_nothing() {
             }
         } else {
             // Later than that it may rightly have left its office, and writes when it takes it again.
-            quiet(&admin).await;
+            wait_until_idle(&admin).await;
         }
     }
     assert!(rounds > 0, "this machine was never quick enough");

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::changing::{Contest, admin, quiet, removed, until_it_answers, until_it_is};
-use crate::common::steady::Steady;
-use crate::common::{Cluster, TTL, candidate, holds_office, soon, win};
+use crate::common::admin::{admin, removed, wait_for_role, wait_until_idle, wait_until_serving};
+use crate::common::workloads::{Contenders, MonitoredLeadership};
+use crate::common::{Cluster, TTL, candidate, is_raft_leader, soon, win};
 
 use election_core::{Coordinator, Kind, LeaderEvent};
 use election_raft::{RaftAdmin, RaftConfig, RaftCoordinator, Role};
@@ -44,15 +44,15 @@ async fn a_member_far_away_gets_its_vote_while_much_is_written() {
         cluster.data(4).display()
     );
     let _four = cluster.start_url(&url, "node-4.log");
-    until_it_is(&admin(&cluster), 4, Some(Role::Voter)).await;
+    wait_for_role(&admin(&cluster), 4, Some(Role::Voter)).await;
     busy.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 /// Adds, replaces and removes followers; whatever is led stays led.
 async fn changes_cost_nothing(mut cluster: Cluster) {
     let admin = admin(&cluster);
-    let steady = Steady::lead(&cluster, cluster.client(TTL).await).await;
-    let contest = Contest::begin(&cluster).await;
+    let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
+    let contest = Contenders::begin(&cluster).await;
     contest.goes_on().await;
     let leader = cluster.raft_leader();
     let [one, other] =
@@ -63,7 +63,7 @@ async fn changes_cost_nothing(mut cluster: Cluster) {
 
     // Added: it asks by itself.
     cluster.join(4, "join=yes");
-    until_it_is(&admin, 4, Some(Role::Voter)).await;
+    wait_for_role(&admin, 4, Some(Role::Voter)).await;
     cluster.node(leader).logs("the members have changed").await;
     let log = cluster.node(leader).log();
     let when = |text| log.find(text).unwrap_or_else(|| panic!("no {text:?} in\n{log}"));
@@ -72,7 +72,7 @@ async fn changes_cost_nothing(mut cluster: Cluster) {
 
     // Replaced, at an administrator's word, given twice; by one that waits for it.
     let address = cluster.join(5, "join=wait");
-    until_it_answers(&address).await;
+    wait_until_serving(&address).await;
     let replaced = soon("replaced", admin.add_member(5, &address, Some(one)));
     let replaced = replaced.await.unwrap();
     let again = soon("replaced again", admin.add_member(5, &address, Some(one))).await.unwrap();
@@ -99,7 +99,7 @@ async fn changes_cost_nothing(mut cluster: Cluster) {
     let (success, log) = cluster.ended(one);
     assert!(!success && log.contains("was removed from the group"), "{log}");
     contest.end().await;
-    steady.held(&cluster).await;
+    steady.assert_held(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,8 +130,8 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
         // Also the Raft leader: it hands over first.
         cluster.join(new, &format!("join=yes&replaces={old}"));
-        until_it_is(&admin, new, Some(Role::Voter)).await;
-        until_it_is(&admin, old, None).await;
+        wait_for_role(&admin, new, Some(Role::Voter)).await;
+        wait_for_role(&admin, old, None).await;
         let (success, log) = cluster.ended(old);
         assert!(!success && log.contains("this node was removed from the group"), "{log}");
         leadership.check().unwrap();
@@ -172,8 +172,8 @@ async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
     cluster.lists_newcomers = true;
     let admin = admin(&cluster);
     // By then the group knows which data directory each member has: without that, nobody is replaced while one is down.
-    quiet(&admin).await;
-    let contest = Contest::begin(&cluster).await;
+    wait_until_idle(&admin).await;
+    let contest = Contenders::begin(&cluster).await;
     contest.goes_on().await;
     // Each at another moment of a change; the last ones are over when the leader dies.
     for (round, when) in [
@@ -193,8 +193,8 @@ async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
         cluster.join(new, &format!("join=yes&replaces={old}"));
         cluster.logs_more(when, seen).await;
         cluster.kill(leader);
-        until_it_is(&admin, new, Some(Role::Voter)).await;
-        until_it_is(&admin, old, None).await;
+        wait_for_role(&admin, new, Some(Role::Voter)).await;
+        wait_for_role(&admin, old, None).await;
         cluster.ended(old);
         cluster.start_node(leader);
         cluster.node(leader).ready();
@@ -217,8 +217,8 @@ async fn five_members_outlive_two() {
     // Both at once: one after the other is let in.
     cluster.join(4, "join=yes");
     cluster.join(5, "join=yes");
-    until_it_is(&admin, 4, Some(Role::Voter)).await;
-    until_it_is(&admin, 5, Some(Role::Voter)).await;
+    wait_for_role(&admin, 4, Some(Role::Voter)).await;
+    wait_for_role(&admin, 5, Some(Role::Voter)).await;
     let leader = cluster.raft_leader();
     let other = cluster.running().into_iter().find(|id| *id != leader).unwrap();
     cluster.kill(leader);
@@ -240,7 +240,7 @@ async fn a_process_whose_member_was_removed_goes_on_as_a_client() {
     let url = cluster.url(4, &cluster.data(4)).replacen('?', &own, 1) + "&join=yes";
     let config = RaftConfig::from_url(&url).unwrap().with_ttl(TTL);
     let process = soon("a member", RaftCoordinator::connect(config)).await.unwrap();
-    until_it_is(&admin, 4, Some(Role::Voter)).await;
+    wait_for_role(&admin, 4, Some(Role::Voter)).await;
     let elector = process.elector("e").unwrap();
     let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
     removed(&admin, 4).await;
@@ -340,7 +340,7 @@ async fn members_that_lost_their_disks_form_no_second_group() {
     tokio::time::sleep(Duration::from_secs(4)).await;
     for id in [1, 2] {
         assert!(
-            !holds_office(&cluster.dir.path().join(format!("node-{id}.log"))),
+            !is_raft_leader(&cluster.dir.path().join(format!("node-{id}.log"))),
             "node {id} leads a second group"
         );
     }

@@ -131,7 +131,7 @@ pub(crate) async fn greet(
 }
 
 /// Reads until the other end hangs up, and says for how long and what came last.
-pub(crate) async fn until_it_hangs_up(io: &mut (impl AsyncRead + Unpin), within: Duration) -> Vec<u8> {
+pub(crate) async fn read_until_closed(io: &mut (impl AsyncRead + Unpin), within: Duration) -> Vec<u8> {
     let mut rest = Vec::new();
     let read = async { io.read_to_end(&mut rest).await };
     assert!(tokio::time::timeout(within, read).await.is_ok(), "it does not hang up within {within:?}");

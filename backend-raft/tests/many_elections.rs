@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use common::changing::admin;
+use common::admin::admin;
 use common::{Cluster, candidate, soon};
 use election_core::clock::Instant;
 use election_core::{Coordinator, Elector, ElectorExt, LeaderEvent};

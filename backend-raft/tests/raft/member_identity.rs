@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::changing::{admin, fails, until_it_answers, until_it_is};
+use crate::common::admin::{admin, fails, wait_for_role, wait_until_serving};
 use crate::common::{Cluster, TTL, candidate, copy_data, soon, win};
 
 use election_core::{Coordinator, Kind};
@@ -14,7 +14,7 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
     let admin = admin(&cluster);
     let first = cluster.members.clone();
     cluster.join(4, "join=yes");
-    until_it_is(&admin, 4, Some(Role::Voter)).await;
+    wait_for_role(&admin, 4, Some(Role::Voter)).await;
 
     // A member whose disk was lost, and which meets nobody but the one that has not met it before.
     let lost = (1..=3).find(|id| *id != cluster.raft_leader()).unwrap();
@@ -38,8 +38,8 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
     .replace(&format!(",{address}"), &format!(",5@{address}"));
     let five = cluster.start_url(&url, "node-5.log");
     five.ready();
-    until_it_is(&admin, 5, Some(Role::Voter)).await;
-    until_it_is(&admin, lost, None).await;
+    wait_for_role(&admin, 5, Some(Role::Voter)).await;
+    wait_for_role(&admin, lost, None).await;
 
     // Snapshots have taken the place of the log. What was used stays used, in this life of the members and the next.
     let client = cluster.client(TTL).await;
@@ -48,7 +48,7 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
         soon("won", elector.campaign(candidate("c"))).await.unwrap().resign().await.unwrap();
     }
     cluster.join(6, "join=yes");
-    until_it_is(&admin, 6, Some(Role::Voter)).await;
+    wait_for_role(&admin, 6, Some(Role::Voter)).await;
     assert!(cluster.data(6).join("snapshot").exists(), "it got the log, and this shows nothing");
     for round in 0..2 {
         let free = cluster.free_address();
@@ -103,7 +103,7 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
 
     // One change at a time: this one lasts, because the node that is to learn has stopped in its tracks.
     let address = cluster.join(7, "join=wait");
-    until_it_answers(&address).await;
+    wait_until_serving(&address).await;
     let adding = tokio::spawn({
         let (admin, address) = (admin.clone(), address.clone());
         async move { admin.add_member(7, &address, None).await }

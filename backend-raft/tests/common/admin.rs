@@ -1,15 +1,11 @@
 //! What tests of changing members share.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use election_core::Coordinator;
 use election_raft::{RaftAdmin, Role, Transport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::task::JoinHandle;
 
-use super::{Cluster, TTL, candidate, secured, soon};
+use super::{Cluster, secured, soon};
 
 /// An administrator of the group.
 pub(crate) fn admin(cluster: &Cluster) -> RaftAdmin {
@@ -22,7 +18,7 @@ pub(crate) fn admin(cluster: &Cluster) -> RaftAdmin {
 }
 
 /// Waits until a node has a role, or none.
-pub(crate) async fn until_it_is(admin: &RaftAdmin, node: u64, role: Option<Role>) {
+pub(crate) async fn wait_for_role(admin: &RaftAdmin, node: u64, role: Option<Role>) {
     soon("the role", async {
         loop {
             let status = admin.status().await;
@@ -38,7 +34,7 @@ pub(crate) async fn until_it_is(admin: &RaftAdmin, node: u64, role: Option<Role>
 
 /// Waits until nothing is written any more, and says how much was. (A fresh group takes down which data directories its
 /// members have.)
-pub(crate) async fn quiet(admin: &RaftAdmin) -> u64 {
+pub(crate) async fn wait_until_idle(admin: &RaftAdmin) -> u64 {
     soon("a quiet group", async {
         let mut before = 0;
         loop {
@@ -81,7 +77,7 @@ pub(crate) fn fails(cluster: &Cluster, url: &str, says: &str) {
 }
 
 /// Waits until a node answers. It listens before it has a data directory, and then takes connections that wait.
-pub(crate) async fn until_it_answers(address: &str) {
+pub(crate) async fn wait_until_serving(address: &str) {
     soon("the node to answer", async {
         loop {
             if let Ok(mut stream) = tokio::net::TcpStream::connect(address).await {
@@ -94,69 +90,4 @@ pub(crate) async fn until_it_answers(address: &str) {
         }
     })
     .await;
-}
-
-/// Two processes' worth of workers that contend for one election: each wins, checks, and resigns, again and again. No
-/// two of them ever hold it at once.
-pub(crate) struct Contest {
-    stop: Arc<AtomicBool>,
-    won: Arc<AtomicU64>,
-    workers: Vec<JoinHandle<()>>,
-}
-
-impl Contest {
-    /// See [`Contest`].
-    pub(crate) async fn begin(cluster: &Cluster) -> Self {
-        let (stop, won, held) =
-            (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let last = Arc::new(AtomicU64::new(0));
-        let mut workers = Vec::new();
-        for place in 0..4 {
-            let client = cluster.client(TTL).await;
-            let (stop, won, held, last) = (stop.clone(), won.clone(), held.clone(), last.clone());
-            workers.push(tokio::spawn(async move {
-                let elector = client.elector("contest").unwrap();
-                while !stop.load(Ordering::SeqCst) {
-                    let leadership = match elector.campaign(candidate(&format!("w{place}"))).await {
-                        Ok(leadership) => leadership,
-                        Err(error) if error.is_retryable() => continue,
-                        Err(error) => panic!("{error}"),
-                    };
-                    if leadership.check().is_ok() {
-                        assert!(!held.swap(true, Ordering::SeqCst), "two lead at once");
-                        let token = leadership.token().get();
-                        assert!(
-                            last.swap(token, Ordering::SeqCst) < token,
-                            "a token is not larger than the last"
-                        );
-                        tokio::time::sleep(Duration::from_millis(1)).await;
-                        held.store(false, Ordering::SeqCst);
-                        won.fetch_add(1, Ordering::SeqCst);
-                    }
-                    leadership.resign().await.ok();
-                }
-            }));
-        }
-        Self { stop, won, workers }
-    }
-
-    /// Waits until it was won some more times.
-    pub(crate) async fn goes_on(&self) {
-        let from = self.won.load(Ordering::SeqCst);
-        soon("the contest to go on", async {
-            while self.won.load(Ordering::SeqCst) < from + 20 {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
-    }
-
-    /// Ends it.
-    pub(crate) async fn end(self) {
-        self.goes_on().await;
-        self.stop.store(true, Ordering::SeqCst);
-        for worker in self.workers {
-            soon("a worker to end", worker).await.unwrap();
-        }
-    }
 }

@@ -5,10 +5,8 @@ use std::path::PathBuf;
 use election_core::Result;
 use election_core::backend::url;
 
-use crate::config::{Join, NodeConfig, Profile, RaftConfig, invalid};
-use crate::error::BACKEND;
+use super::{BACKEND, Join, NodeConfig, Profile, RaftConfig, Transport, invalid};
 use crate::network::TlsFiles;
-use crate::transport::Transport;
 
 /// The parameters, for the message about an unknown one.
 const KNOWN: &str = "node, data, listen, join, replaces, epoch, cluster, profile, ttl, drift, margin, timeout, snapshot_every, \
@@ -164,122 +162,4 @@ fn profile(value: &str) -> Result<Profile> {
 
 fn number(key: &str, value: &str) -> Result<u64> {
     url::number(key, value, "give a whole number")
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn a_drift_bound_is_read_and_changes_the_renewals() {
-        let config =
-            |drift| RaftConfig::from_url(&format!("raft://[::1]:1?drift={drift}&ttl=2s&profile=wan"));
-        let (usual, large) = (config("0.01").unwrap().session, config("0.35").unwrap().session);
-        assert_eq!(large.drift, 0.35);
-        assert!(large.renew_every < usual.renew_every);
-        for bad in ["1.5", "much"] {
-            assert!(config(bad).unwrap_err().to_string().contains("drift is"));
-        }
-    }
-
-    #[test]
-    fn a_full_url_is_read() {
-        let url = "raft://h1:1,h2:2,h3:3?ttl=1s&node=2&data=%2Fvar%2Flib%2Fx&profile=lan&cluster=c&listen=0.0.0.0:2\
-                   &snapshot_every=50&keep_entries=5&timeout=2m&plaintext=yes";
-        let config = RaftConfig::from_url(url).unwrap();
-        assert_eq!(config.members, ["h1:1", "h2:2", "h3:3"]);
-        assert_eq!(config.session.ttl, Duration::from_secs(1));
-        assert_eq!(config.raft, Profile::Lan.raft());
-        let node = config.node.unwrap();
-        assert_eq!((node.id, node.data.to_str()), (2, Some("/var/lib/x")));
-        assert_eq!((node.snapshot_every, node.keep_entries), (50, 5));
-        assert_eq!(config.timeout, Duration::from_secs(120));
-        assert_eq!(config.transport, Transport::Plaintext);
-    }
-
-    #[test]
-    fn a_member_has_its_place_as_its_id_or_the_one_that_is_written() {
-        let url = "raft://127.0.0.1:1,4@127.0.0.1:2,127.0.0.1:3?node=4&data=x&join=yes&replaces=2";
-        let config = RaftConfig::from_url(url).unwrap();
-        let ids: Vec<_> = config.by_id().into_iter().collect();
-        let address = |port| format!("127.0.0.1:{port}");
-        assert_eq!(ids, [(1, address(1)), (3, address(3)), (4, address(2))]);
-        assert_eq!(config.node.unwrap().join, Join::Replace(2));
-    }
-
-    #[test]
-    fn tls_has_its_files() {
-        let url = "rafts://h1:1?ca=/c.pem&cert=%2Fx%20y+.pem&key=/k.pem";
-        let files = TlsFiles { ca: "/c.pem".into(), cert: "/x y+.pem".into(), key: "/k.pem".into() };
-        let config = RaftConfig::from_url(url).unwrap();
-        assert_eq!(config.transport, Transport::Tls(files));
-        assert_eq!(config, RaftConfig::new(["h1:1"]).with_tls("/c.pem", "/x y+.pem", "/k.pem"));
-    }
-
-    #[test]
-    fn plaintext_needs_no_word_on_loopback_only() {
-        for url in ["raft://127.0.0.1:1,localhost:2,[::1]:3,127.9.9.9:4", "raft://10.0.0.1:1?plaintext=yes"] {
-            RaftConfig::from_url(url).unwrap();
-        }
-    }
-
-    #[test]
-    fn a_url_without_a_node_is_a_client() {
-        assert_eq!(RaftConfig::from_url("raft://[::1]:1").unwrap().node, None);
-    }
-
-    #[test]
-    fn what_is_wrong_is_named() {
-        for (url, says) in [
-            ("zk://h:1", "does not begin with raft:// or rafts://"),
-            ("raft://h1:1", "\"h1:1\" is not a loopback address"),
-            ("raft://127.0.0.1:1,[fe80::1]:2", "\"[fe80::1]:2\" is not a loopback address"),
-            ("raft://127.0.0.1:1?node=1&data=x&listen=0.0.0.0:1", "\"0.0.0.0:1\" is not a loopback address"),
-            ("raft://localhost.evil.org:1", "plaintext=yes if the network keeps strangers out"),
-            ("raft://h1:1?plaintext=true", "plaintext is \"true\": give yes or no"),
-            ("raft://h1:1?ca=x", "give rafts:// instead of raft://"),
-            ("rafts://h1:1?plaintext=yes", "plaintext=yes is for raft://"),
-            ("rafts://h1:1", "ca is missing"),
-            ("rafts://h1:1?ca=x&key=z", "cert is missing"),
-            ("rafts://h1:1?ca=x&cert=y", "key is missing"),
-            ("rafts://h1:1?ca=x&cert=y&key=z&cluster=a.b", "cluster is \"a.b\": with TLS"),
-            ("raft://", "members is empty"),
-            ("raft://h1", "give host:port"),
-            ("raft://h1:0", "give host:port"),
-            ("raft://h1:1,h1:1", "twice"),
-            ("raft://[::1]:1?node=1&data=x&listen=7001", "listen is \"7001\": give host:port"),
-            ("raft://[::1]:1?node=2&data=x", "node is 2, which is not in the list"),
-            ("raft://7@[::1]:1?node=1&data=x", "node is 1, which is not in the list"),
-            ("raft://x@[::1]:1", "give id@host:port"),
-            ("raft://0@[::1]:1", "give id@host:port"),
-            ("raft://[::1]:1,1@[::1]:2", "members has the id 1 twice"),
-            ("raft://3@[::1]:1,4@[::1]:1", "twice: give every member its own address"),
-            ("raft://4@10.0.0.1:1", "is not a loopback address"),
-            ("raft://[::1]:1?node=1&data=x&join=yes", "list a member of the group, too"),
-            ("raft://[::1]:1,[::1]:2?node=1&data=x&join=maybe", "give yes, wait or no"),
-            ("raft://[::1]:1,[::1]:2?node=1&data=x&replaces=2", "without join=yes"),
-            ("raft://[::1]:1,[::1]:2?node=1&data=x&join=yes&replaces=1", "a new member has a new id"),
-            ("raft://h1:1?node=1", "data is empty"),
-            ("raft://h1:1?data=x", "data is given without node"),
-            ("raft://h1:1?node=one", "give a whole number"),
-            ("raft://h1:1?ttl=5", "ttl is \"5\""),
-            ("raft://h1:1?ttl=1ms", "ttl is 1ms"),
-            ("raft://h1:1?profile=fast", "give lan, default or wan"),
-            ("raft://h1:1?colour=red", "known are node"),
-            ("raft://h1:1?cluster=", "cluster has 0 bytes"),
-            ("raft://h1:1?node=1&data=x&snapshot_every=0", "snapshot_every is 0"),
-        ] {
-            let error = RaftConfig::from_url(url).unwrap_err().to_string();
-            assert!(error.starts_with("raft: ") && error.contains(says), "{url}: {error}");
-        }
-    }
-
-    #[test]
-    fn every_profile_is_valid() {
-        for profile in [Profile::Lan, Profile::Default, Profile::Wan] {
-            RaftConfig::new(["[::1]:1"]).with_profile(profile).validate().unwrap();
-        }
-    }
 }

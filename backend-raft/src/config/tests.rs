@@ -1,0 +1,210 @@
+//! Parsing and validation of configurations.
+
+use std::time::Duration;
+
+use election_core::Kind;
+use proptest::prelude::*;
+use testkit::config_strategies::{duration, url};
+
+use super::*;
+
+const PARAMETERS: &str = "node|data|listen|cluster|profile|ttl|patience|snapshot_every|keep_entries";
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(4_000))]
+
+    #[test]
+    fn a_config_is_refused_or_safe(
+        ttl in duration(), patience in duration(), heartbeat in duration(), election_min in duration(),
+        election_max in duration(), id in any::<u64>(),
+    ) {
+        let mut config = RaftConfig::new(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]).with_ttl(ttl);
+        config = config.with_node(NodeConfig::new(id % 5, "/data"));
+        config.timeout = patience;
+        config.raft = RaftTiming { heartbeat, election_min, election_max };
+        match config.validate() {
+            Ok(()) => {
+                prop_assert!((1..=3).contains(&(id % 5)));
+                let timing = config.session;
+                prop_assert!(timing.validity().as_secs_f64() / (1.0 - timing.drift) <= ttl.as_secs_f64() * (1.0 + 1e-9));
+                prop_assert!(timing.validity() >= timing.renew_every + timing.attempt_timeout * 2);
+                // Two heartbeats fit into the shortest wait, and the waits of two members differ.
+                prop_assert!(heartbeat * 2 <= election_min && election_min < election_max);
+                prop_assert!(!patience.is_zero());
+            }
+            Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),
+        }
+    }
+
+    #[test]
+    fn no_text_panics(text in url("raft", PARAMETERS)) {
+        if let Err(error) = RaftConfig::from_url(&text) {
+            prop_assert_eq!(error.kind(), Kind::InvalidConfig);
+        }
+    }
+
+    #[test]
+    fn a_url_says_what_is_read(
+        members in prop::collection::hash_set("[a-z][a-z0-9-]{0,8}:[1-9][0-9]{0,3}", 1..4),
+        ttl in 20u64..100_000, patience in 1u64..60_000, cluster in "[a-z]{1,9}",
+    ) {
+        let members: Vec<String> = members.into_iter().collect();
+        let url = format!("raft://{}?plaintext=yes&ttl={ttl}ms&timeout={patience}ms&cluster={cluster}", members.join(","));
+        let read = RaftConfig::from_url(&url).unwrap();
+        prop_assert_eq!(read.members, members);
+        prop_assert_eq!(read.session.ttl, Duration::from_millis(ttl));
+        prop_assert_eq!(read.timeout, Duration::from_millis(patience));
+        prop_assert_eq!(read.cluster, cluster);
+    }
+}
+
+#[test]
+fn a_ttl_that_the_group_would_cut_short_is_refused() {
+    let config = |micros| RaftConfig::new(["127.0.0.1:7001"]).with_ttl(Duration::from_micros(micros));
+    config(20_000).validate().unwrap();
+    let error = config(20_999).validate().unwrap_err();
+    assert_eq!(error.kind(), Kind::InvalidConfig);
+    assert!(error.to_string().contains("ttl is 20.999ms: give whole milliseconds"), "{error}");
+}
+
+#[test]
+fn a_drift_bound_is_read_and_changes_the_renewals() {
+    let config = |drift| RaftConfig::from_url(&format!("raft://[::1]:1?drift={drift}&ttl=2s&profile=wan"));
+    let (usual, large) = (config("0.01").unwrap().session, config("0.35").unwrap().session);
+    assert_eq!(large.drift, 0.35);
+    assert!(large.renew_every < usual.renew_every);
+    for bad in ["1.5", "much"] {
+        assert!(config(bad).unwrap_err().to_string().contains("drift is"));
+    }
+}
+
+#[test]
+fn a_full_url_is_read() {
+    let url = "raft://h1:1,h2:2,h3:3?ttl=1s&node=2&data=%2Fvar%2Flib%2Fx&profile=lan&cluster=c&listen=0.0.0.0:2\
+                   &snapshot_every=50&keep_entries=5&timeout=2m&plaintext=yes";
+    let config = RaftConfig::from_url(url).unwrap();
+    assert_eq!(config.members, ["h1:1", "h2:2", "h3:3"]);
+    assert_eq!(config.session.ttl, Duration::from_secs(1));
+    assert_eq!(config.raft, Profile::Lan.raft());
+    let node = config.node.unwrap();
+    assert_eq!((node.id, node.data.to_str()), (2, Some("/var/lib/x")));
+    assert_eq!((node.snapshot_every, node.keep_entries), (50, 5));
+    assert_eq!(config.timeout, Duration::from_secs(120));
+    assert_eq!(config.transport, Transport::Plaintext);
+}
+
+#[test]
+fn a_member_has_its_place_as_its_id_or_the_one_that_is_written() {
+    let url = "raft://127.0.0.1:1,4@127.0.0.1:2,127.0.0.1:3?node=4&data=x&join=yes&replaces=2";
+    let config = RaftConfig::from_url(url).unwrap();
+    let ids: Vec<_> = config.by_id().into_iter().collect();
+    let address = |port| format!("127.0.0.1:{port}");
+    assert_eq!(ids, [(1, address(1)), (3, address(3)), (4, address(2))]);
+    assert_eq!(config.node.unwrap().join, Join::Replace(2));
+}
+
+#[test]
+fn tls_has_its_files() {
+    let url = "rafts://h1:1?ca=/c.pem&cert=%2Fx%20y+.pem&key=/k.pem";
+    let files = TlsFiles { ca: "/c.pem".into(), cert: "/x y+.pem".into(), key: "/k.pem".into() };
+    let config = RaftConfig::from_url(url).unwrap();
+    assert_eq!(config.transport, Transport::Tls(files));
+    assert_eq!(config, RaftConfig::new(["h1:1"]).with_tls("/c.pem", "/x y+.pem", "/k.pem"));
+}
+
+#[test]
+fn plaintext_needs_no_word_on_loopback_only() {
+    for url in ["raft://127.0.0.1:1,localhost:2,[::1]:3,127.9.9.9:4", "raft://10.0.0.1:1?plaintext=yes"] {
+        RaftConfig::from_url(url).unwrap();
+    }
+}
+
+#[test]
+fn a_url_without_a_node_is_a_client() {
+    assert_eq!(RaftConfig::from_url("raft://[::1]:1").unwrap().node, None);
+}
+
+#[test]
+fn what_is_wrong_is_named() {
+    for (url, says) in [
+        ("zk://h:1", "does not begin with raft:// or rafts://"),
+        ("raft://h1:1", "\"h1:1\" is not a loopback address"),
+        ("raft://127.0.0.1:1,[fe80::1]:2", "\"[fe80::1]:2\" is not a loopback address"),
+        ("raft://127.0.0.1:1?node=1&data=x&listen=0.0.0.0:1", "\"0.0.0.0:1\" is not a loopback address"),
+        ("raft://localhost.evil.org:1", "plaintext=yes if the network keeps strangers out"),
+        ("raft://h1:1?plaintext=true", "plaintext is \"true\": give yes or no"),
+        ("raft://h1:1?ca=x", "give rafts:// instead of raft://"),
+        ("rafts://h1:1?plaintext=yes", "plaintext=yes is for raft://"),
+        ("rafts://h1:1", "ca is missing"),
+        ("rafts://h1:1?ca=x&key=z", "cert is missing"),
+        ("rafts://h1:1?ca=x&cert=y", "key is missing"),
+        ("rafts://h1:1?ca=x&cert=y&key=z&cluster=a.b", "cluster is \"a.b\": with TLS"),
+        ("raft://", "members is empty"),
+        ("raft://h1", "give host:port"),
+        ("raft://h1:0", "give host:port"),
+        ("raft://h1:1,h1:1", "twice"),
+        ("raft://[::1]:1?node=1&data=x&listen=7001", "listen is \"7001\": give host:port"),
+        ("raft://[::1]:1?node=2&data=x", "node is 2, which is not in the list"),
+        ("raft://7@[::1]:1?node=1&data=x", "node is 1, which is not in the list"),
+        ("raft://x@[::1]:1", "give id@host:port"),
+        ("raft://0@[::1]:1", "give id@host:port"),
+        ("raft://[::1]:1,1@[::1]:2", "members has the id 1 twice"),
+        ("raft://3@[::1]:1,4@[::1]:1", "twice: give every member its own address"),
+        ("raft://4@10.0.0.1:1", "is not a loopback address"),
+        ("raft://[::1]:1?node=1&data=x&join=yes", "list a member of the group, too"),
+        ("raft://[::1]:1,[::1]:2?node=1&data=x&join=maybe", "give yes, wait or no"),
+        ("raft://[::1]:1,[::1]:2?node=1&data=x&replaces=2", "without join=yes"),
+        ("raft://[::1]:1,[::1]:2?node=1&data=x&join=yes&replaces=1", "a new member has a new id"),
+        ("raft://h1:1?node=1", "data is empty"),
+        ("raft://h1:1?data=x", "data is given without node"),
+        ("raft://h1:1?node=one", "give a whole number"),
+        ("raft://h1:1?ttl=5", "ttl is \"5\""),
+        ("raft://h1:1?ttl=1ms", "ttl is 1ms"),
+        ("raft://h1:1?profile=fast", "give lan, default or wan"),
+        ("raft://h1:1?colour=red", "known are node"),
+        ("raft://h1:1?cluster=", "cluster has 0 bytes"),
+        ("raft://h1:1?node=1&data=x&snapshot_every=0", "snapshot_every is 0"),
+    ] {
+        let error = RaftConfig::from_url(url).unwrap_err().to_string();
+        assert!(error.starts_with("raft: ") && error.contains(says), "{url}: {error}");
+    }
+}
+
+#[test]
+fn every_profile_is_valid() {
+    for profile in [Profile::Lan, Profile::Default, Profile::Wan] {
+        RaftConfig::new(["[::1]:1"]).with_profile(profile).validate().unwrap();
+    }
+}
+
+#[test]
+fn the_default_and_wan_outlive_a_failover_and_lan_says_that_it_does_not() {
+    let config = |profile| RaftConfig::new(["[::1]:1"]).with_profile(profile);
+    for profile in [Profile::Default, Profile::Wan] {
+        assert!(config(profile).survives_failover(), "{}", config(profile).failover_summary());
+    }
+    let lan = config(Profile::Lan);
+    assert!(!lan.survives_failover());
+    assert_eq!(
+        lan.failover_summary(),
+        "sessions of 100ms, renewed every 20ms, do not survive a crash of the Raft leader: 78ms remain, and a failover \
+         takes 90ms (raise ttl if they should)"
+    );
+    assert!(lan.with_ttl(Duration::from_millis(200)).survives_failover());
+}
+
+/// With the default profile a crashed leader is replaced within a second, also if the Raft leader
+/// crashed with it.
+#[test]
+fn a_failover_of_raft_and_a_session_fit_into_a_second() {
+    assert!(Profile::Default.raft().failover() + Profile::Default.ttl() < Duration::from_secs(1));
+}
+
+#[test]
+fn the_proportions_are_valid_for_every_ttl_and_drift() {
+    for millis in [20, 100, 500, 5_000, 86_400_000] {
+        for drift in [0.0, 0.01, 0.3] {
+            session_timing(Duration::from_millis(millis)).with_drift(drift).validate(0).unwrap();
+        }
+    }
+}
