@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_wins_whose_end_is_told_with_that_of_the_one_ahead() {
+    fn a_candidate_deleted_together_with_its_predecessor_does_not_win() {
         let ahead = Ahead { key: b"a".to_vec(), created: 3, first: true };
         let election = ElectionName::new("billing").unwrap();
         let record = Arc::new(Record::new(election, b"b".to_vec(), 5, Version { lease: 1, modified: 5 }));
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_record_that_had_the_key_before_is_none() {
+    fn the_deletion_of_an_earlier_record_with_the_same_key_is_ignored() {
         let changes = [deleted("a", 4), deleted("b", 6)];
         assert_eq!(end(&changes, b"a", 5), None);
         assert_eq!(end(&changes, b"b", 5), Some(6));

@@ -268,18 +268,21 @@ fn host(text: &str) -> Result<String> {
 }
 
 #[cfg(test)]
+mod property_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_valid_and_parts_of_seconds_are_rounded_up() {
+    fn the_defaults_are_valid_and_the_ttl_is_rounded_up_to_seconds() {
         Config::default().validate().unwrap();
         let config = Config { ttl: Duration::from_millis(1_200), ..Config::default() };
         assert_eq!(config.ttl_seconds(), 2);
     }
 
     #[test]
-    fn what_is_out_of_bounds_is_named() {
+    fn errors_name_the_setting_that_is_out_of_range() {
         let good = Config::default();
         for (bad, says) in [
             (Config { root: "/election/".into(), ..good.clone() }, "root is"),
@@ -296,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn several_hosts_a_user_and_parameters() {
+    fn parses_hosts_credentials_and_parameters() {
         let address = Address::parse(
             "etcd://us%40er:p%2Bw+@h1:2380,h2,[::1]:1/?ttl=1500ms&root=/prod%2Felection&drift=0.05",
         )
@@ -309,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_has_its_files() {
+    fn parses_tls_parameters() {
         let tls =
             Address::parse("etcds://h?ca=/c.pem&cert=/e.pem&key=/k.pem&domain=etcd").unwrap().tls.unwrap();
         assert_eq!(tls.ca, PathBuf::from("/c.pem"));
@@ -318,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_and_no_secret_is_shown() {
+    fn url_errors_name_the_problem_and_hide_the_password() {
         for (url, says) in [
             ("etcd://h?tll=5s", "unknown parameter \"tll\""),
             ("etcd://h?ttl=5", "ttl is \"5\": give a number and its unit"),

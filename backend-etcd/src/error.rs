@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_answer_has_its_kind() {
+    fn etcd_errors_map_to_error_kinds() {
         let status = |code, message: &str| EtcdError::GRpcStatus(Status::new(code, message));
         let table = [
             (status(Code::Unavailable, "etcdserver: no leader"), Kind::Unavailable),
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_certificate_is_not_worth_a_retry() {
+    fn a_rejected_certificate_is_not_retryable() {
         let status = Status::new(Code::Unavailable, "invalid peer certificate: UnknownIssuer");
         let error = from_etcd(EtcdError::GRpcStatus(status), Operation::Connect);
         assert_eq!(error.kind(), Kind::PermissionDenied);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forbidden_key_is_no_refused_login() {
+    fn a_forbidden_key_is_distinguished_from_a_failed_login() {
         let forbids = |code, message: &str| {
             let status = EtcdError::GRpcStatus(Status::new(code, message));
             forbids_a_key(&from_etcd(status, Operation::Renew))
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_hides_no_advice_and_no_refusal_hides_a_timeout() {
+    fn advice_outranks_a_timeout_and_a_timeout_outranks_a_fatal_error() {
         let error = |code, message: &str| {
             from_etcd(EtcdError::GRpcStatus(Status::new(code, message)), Operation::Campaign)
         };

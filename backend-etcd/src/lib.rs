@@ -49,14 +49,9 @@
 
 mod campaign;
 mod config;
-#[cfg(test)]
-mod config_proptests;
 mod coordinator;
 mod error;
 mod fence;
-#[cfg(feature = "hot")]
-#[doc(hidden)]
-pub mod hot;
 /// What other clients do. It is no proof, and here to show it: see `cargo xtask zoo`.
 #[cfg(zoo)]
 mod keep_alive;

@@ -390,7 +390,7 @@ pub(crate) fn leader(prefix: &[u8], key: &[u8], created: i64, value: Bytes) -> L
 mod tests {
     use super::*;
 
-    mod on_a_server;
+    mod scripted_watch;
 
     fn put(key: &str, created: i64, revision: i64, value: &[u8]) -> Change {
         let value = Bytes::copy_from_slice(value);
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_record_leads_whatever_its_name() {
+    fn the_oldest_record_leads_regardless_of_its_key() {
         let mut view = QueueView::default();
         assert_eq!(view.head(), Head::Vacant);
         view.apply(put("f", 5, 5, b"first"));
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_created_again_goes_to_the_end() {
+    fn a_recreated_key_goes_to_the_back_of_the_queue() {
         let mut view = QueueView::default();
         view.apply(put("a", 5, 5, b""));
         view.apply(put("b", 6, 6, b""));

@@ -167,7 +167,7 @@ mod tests {
     use election_core::ElectionName;
 
     #[tokio::test]
-    async fn the_end_of_a_record_that_had_the_name_before_deposes_nobody() {
+    async fn the_deletion_of_an_earlier_record_with_the_same_key_does_not_depose() {
         // Nobody listens there: the test says what a server would.
         let address = Address::parse("etcd://127.0.0.1:1").unwrap();
         let watches = Watches::start(Arc::new(Servers::at(&address).await.unwrap()), Duration::from_secs(1));

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_id_is_read_back_whatever_dashes_it_has() {
+    fn an_id_with_dashes_round_trips() {
         let prefix = prefix("/election", &ElectionName::new("billing").unwrap());
         assert_eq!(prefix, b"/election/billing/");
         for id in ["w", "worker-1", "a-b-c", "0-0123456789abcdef-x"] {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_candidate_of_go_is_called_by_its_lease_and_what_else_lies_there_is_none() {
+    fn go_candidates_are_named_by_their_lease_and_other_keys_are_ignored() {
         let prefix = b"/election/billing/";
         let id = |name: &str| candidate_id(prefix, &[prefix, name.as_bytes()].concat()).map(str::to_owned);
         assert_eq!(id("694d8e0d7e2c1f0a").as_deref(), Some("694d8e0d7e2c1f0a"));

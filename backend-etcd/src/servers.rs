@@ -673,7 +673,7 @@ mod tests {
     use crate::config::Address;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_slow_server_with_two_names_is_one_cluster() {
+    async fn a_slow_server_with_two_addresses_is_one_cluster() {
         if !need::has(Tool::Etcd) {
             return;
         }

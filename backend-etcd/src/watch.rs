@@ -557,7 +557,7 @@ mod tests {
     use crate::config::Address;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_stream_that_breaks_as_soon_as_it_is_open_is_opened_ever_more_slowly() {
+    async fn a_stream_that_keeps_breaking_is_reopened_with_backoff() {
         if !need::has(Tool::Etcd) {
             return;
         }
@@ -581,7 +581,7 @@ mod tests {
 
     /// To a server of 3.4 it is the same whether the user may not watch or users have changed once more.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_watch_that_was_refused_twice_is_asked_for_again() {
+    async fn a_watch_that_was_denied_twice_is_retried() {
         if !need::has(Tool::Etcd) {
             return;
         }
@@ -614,7 +614,7 @@ mod tests {
     /// A leader's record is written anew with every renewal. From its creation on, the server had all of that to go
     /// through, and the watch was given up before it was done, again and again.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_watch_that_was_interrupted_does_not_go_back() {
+    async fn an_interrupted_watch_does_not_replay_history() {
         if !need::has(Tool::Etcd) {
             return;
         }

@@ -9,7 +9,7 @@ use testkit::log;
 use testkit::need::{self, Tool};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_candidate_that_waits_says_for_whom() -> Result<()> {
+async fn a_waiting_candidate_logs_its_predecessor() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
@@ -26,7 +26,7 @@ async fn a_candidate_that_waits_says_for_whom() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_is_no_candidate_is_named() -> Result<()> {
+async fn a_foreign_key_is_logged() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
@@ -41,7 +41,7 @@ async fn a_key_that_is_no_candidate_is_named() -> Result<()> {
 
 /// On its only thread.
 #[tokio::test]
-async fn work_that_blocks_the_runtime_is_noticed() -> Result<()> {
+async fn a_blocked_runtime_is_logged() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }

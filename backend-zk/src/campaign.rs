@@ -564,7 +564,7 @@ mod tests {
 
     /// A renewal waits behind all that was sent before it.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_resignation_among_many_waits_for_a_permit() -> anyhow::Result<()> {
+    async fn a_resignation_waits_for_a_request_permit() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {
             return Ok(());
         }

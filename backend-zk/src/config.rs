@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn margins_that_eat_up_the_timeout_are_refused_with_both_sums() {
+    fn a_margin_too_large_for_the_timeout_is_rejected() {
         let config = Config { margin: Some(Duration::from_secs(1)), ..Config::default() };
         let error = config.validate().unwrap_err();
         assert_eq!(error.kind(), Kind::InvalidConfig);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_in_a_url_is_read() {
+    fn parses_every_part_of_a_url() {
         let config = Config::parse(
             "zk://bob:p%40ss%3Aw@h1:2181,h2,[::1]:2183/?ttl=9s&root=/a%2Fb&timeout=500ms&drift=0.02&margin=10ms",
         )
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_and_the_password_is_not() {
+    fn url_errors_name_the_problem_and_hide_the_password() {
         for (url, says) in [
             ("zk://", "is no server"),
             ("zk://h1:2181,,h2", "is no server"),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn no_secret_is_shown() {
+    fn debug_output_hides_the_password() {
         let config = Config::parse("zk://bob:hush@h1").unwrap();
         let text = format!("{config:?}");
         assert!(text.contains("bob") && !text.contains("hush"), "{text}");

@@ -15,7 +15,7 @@ use tokio::time::{Instant, interval, sleep, timeout, timeout_at};
 use zookeeper_client as zk;
 
 use crate::config::Config;
-use crate::ensemble::{Clients, Ensemble, connector};
+use crate::ensemble_check::{Clients, Ensemble, connector};
 use crate::error::{BACKEND, Failure, invalid, kind};
 use crate::session::{Committed, Session};
 

@@ -15,7 +15,7 @@ use zookeeper_client as zk;
 
 use crate::config::Config;
 use crate::connect::{ClientSource, SessionFactory, ZkSessions};
-use crate::ensemble::Clients;
+use crate::ensemble_check::Clients;
 use crate::error::{BACKEND, invalid};
 
 /// The connection of one process to a ZooKeeper ensemble: one session for all its elections.

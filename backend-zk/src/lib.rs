@@ -76,12 +76,9 @@ mod campaign;
 mod config;
 mod connect;
 mod coordinator;
-mod ensemble;
+mod ensemble_check;
 mod error;
 mod fence;
-#[cfg(feature = "hot")]
-#[doc(hidden)]
-pub mod hot;
 mod observe;
 mod own_records;
 mod record;
@@ -97,7 +94,7 @@ use crate::error::BACKEND;
 
 pub use config::{Config, Credentials};
 pub use coordinator::ZkCoordinator;
-pub use ensemble::Clients;
+pub use ensemble_check::Clients;
 pub use fence::FencedRecord;
 pub use zookeeper_client;
 

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_has_no_more_records_than_its_end_can_name() {
+    fn records_are_limited_to_what_fits_in_a_close_session_transaction() {
         for chroot in [0, 100] {
             let records = Arc::new(OwnRecords::new(chroot));
             let path = |i: usize| format!("{i:0width$}", width = LIMIT / 100 - BESIDES - chroot).into();

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_gives_back_id_and_sequence() {
+    fn id_and_sequence_round_trip() {
         for candidate in ["worker-1", "latch-", "a-latch-9", "x"] {
             let name = format!("{}0000000042", new_prefix(&id(candidate)));
             assert_eq!(candidate_id(&name), candidate);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_others_are_their_ids() {
+    fn the_id_of_a_foreign_record_is_its_name() {
         assert_eq!(candidate_id(CURATOR), CURATOR);
         assert_eq!(candidate_id("latch-0000000001"), "latch-0000000001");
         assert_eq!(candidate_id("_c_short-latch-1"), "_c_short-latch-1");
@@ -227,14 +227,14 @@ mod tests {
     }
 
     #[test]
-    fn children_that_are_no_candidates_do_not_count() {
+    fn children_without_a_sequence_are_not_candidates() {
         for name in ["notes", "latch-", "latch-x", "2026-12", "x000000001"] {
             assert_eq!(Sequence::of(name), None, "{name}");
         }
     }
 
     #[test]
-    fn records_of_other_recipes_have_a_place() {
+    fn records_of_other_recipes_have_a_sequence() {
         let kazoo = "d8f31b9b9c6d4d0f8d550e5d1c6f3a11__lock__0000000012";
         let mutex = "_c_c8f31b9b-9c6d-4d0f-8d55-0e5d1c6f3a11-lock-0000000012";
         for name in [kazoo, mutex] {
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_candidate_waits_for_the_one_directly_ahead() {
+    fn a_candidate_waits_for_its_predecessor() {
         let children: Vec<String> =
             ["b-latch-0000000003", CURATOR, "notes", "a-latch-0000000010"].map(Into::into).into();
         assert_eq!(standing(&children, "b-latch-0000000003"), Standing::First);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_end_of_the_counter_nobody_has_a_place() {
+    fn an_overflowed_sequence_is_detected_and_sorts_last() {
         for name in ["x-latch-2147483647", "x-latch--2147483648", "x-latch--2147483647"] {
             assert!(is_uncounted(name), "{name}");
         }

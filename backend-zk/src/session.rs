@@ -341,7 +341,7 @@ mod tests {
 
     /// What a deletion that the servers have lost looks like afterwards.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_record_that_no_candidacy_holds_is_removed_and_a_held_one_stays() -> anyhow::Result<()> {
+    async fn stale_records_are_removed_and_registered_ones_stay() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {
             return Ok(());
         }
@@ -371,7 +371,7 @@ mod tests {
 
     /// After a change of servers a deletion may be lost.
     #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_reconnect_the_records_that_no_candidacy_holds_are_removed() -> anyhow::Result<()> {
+    async fn stale_records_are_removed_after_a_reconnect() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {
             return Ok(());
         }

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_budget_is_limited_and_given_back() {
+    fn the_budget_is_enforced_and_permits_are_returned() {
         let budget = WatchBudget::default();
         let path = "x".repeat(LEADERS / 2);
         let first = budget.for_leader(&path).unwrap();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chroot_counts_with_every_watch() {
+    fn the_chroot_is_charged_to_every_watch() {
         let budget = WatchBudget::new(LEADERS / 2 - 1);
         let _first = budget.for_leader("x").unwrap();
         let second = budget.for_leader("x").unwrap();

@@ -117,7 +117,7 @@ async fn a_handover_in_a_queue_costs_two_requests_however_long_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handover_to_the_only_one_that_waits_is_the_resignation() {
+async fn a_handover_to_the_only_waiter_is_one_request() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -211,7 +211,7 @@ async fn two_thousand_elections_outlive_a_reset_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_in_more_elections_than_can_be_watched_gets_every_turn() {
+async fn waiters_beyond_the_watch_budget_are_elected() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -268,7 +268,7 @@ async fn who_waits_in_more_elections_than_can_be_watched_gets_every_turn() {
 
 /// All at once, and at once again after an outage that costs them the session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_elections_begun_at_once_are_all_led() {
+async fn thousands_of_concurrent_campaigns_all_win() {
     const ELECTIONS: usize = 4_000;
     /// It takes seconds, but more on a machine that is busy with other tests.
     const PATIENCE: Duration = Duration::from_secs(120);

@@ -72,7 +72,7 @@ impl Rig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_moved_half_way_is_moved_by_the_next_renewal() {
+async fn the_next_renewal_completes_a_partial_move() {
     let Some(rig) = Rig::new(MAX_TXN_OPS * 2 + 44).await else { return };
     let deadline = rig.session.state.valid().unwrap();
     // One batch is moved, then the process has no time for the rest.
@@ -105,7 +105,7 @@ async fn a_record_that_vanished_is_deposed_and_the_others_are_moved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_answer_and_a_late_duplicate_change_nothing() {
+async fn a_lost_response_and_a_late_duplicate_are_harmless() {
     let Some(rig) = Rig::new(3).await else { return };
     let versions: Vec<Version> = rig.records.iter().map(|record| record.version()).collect();
     let second = rig.lease().await;
@@ -138,7 +138,7 @@ async fn a_lost_answer_and_a_late_duplicate_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_lease_that_is_revoked_at_once_is_followed_by_another() {
+async fn a_new_lease_that_is_revoked_is_replaced() {
     let Some(rig) = Rig::new(3).await else { return };
     let lease = rig.lease().await;
     rig.session.switch(lease);
@@ -150,7 +150,7 @@ async fn a_new_lease_that_is_revoked_at_once_is_followed_by_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_hangs_in_the_middle_proves_nothing() {
+async fn a_renewal_on_a_hung_server_does_not_extend_the_deadline() {
     let Some(rig) = Rig::new(3).await else { return };
     let deadline = rig.session.state.valid().unwrap();
     rig.etcd.pause(0).unwrap();
@@ -176,7 +176,7 @@ fn record(created: i64, lease: i64) -> Arc<Record> {
 }
 
 #[test]
-fn a_record_on_a_lease_of_the_past_is_not_taken_in() {
+fn a_record_on_a_retired_lease_is_not_registered() {
     let session = session();
     let early = record(5, 1);
     assert!(session.settle(&early));
@@ -192,7 +192,7 @@ fn a_record_on_a_lease_of_the_past_is_not_taken_in() {
 }
 
 #[test]
-fn a_lease_is_disused_only_when_no_request_names_it() {
+fn a_retired_lease_is_revocable_only_when_no_request_uses_it() {
     let session = session();
     let in_flight = session.lease();
     session.switch(2);

@@ -7,7 +7,7 @@ use testkit::proxy::{Direction, Proxy};
 use crate::support::{PATIENT, connect, enter, log, records, renewed, single, win, within};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_campaign_dropped_while_its_request_is_under_way() -> Result<()> {
+async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
@@ -27,7 +27,7 @@ async fn a_campaign_dropped_while_its_request_is_under_way() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_campaign_whose_answer_never_came_is_taken_back() -> Result<()> {
+async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
@@ -52,7 +52,7 @@ async fn a_campaign_whose_answer_never_came_is_taken_back() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resignation_whose_first_answer_was_lost_is_one() -> Result<()> {
+async fn a_resignation_succeeds_when_its_first_response_is_lost() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let url = format!("etcd://{}?ttl=60s&timeout=30s", proxy.endpoint());

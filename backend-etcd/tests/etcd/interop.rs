@@ -8,7 +8,7 @@ use testkit::need::{self, Tool};
 use crate::support::{BOUND, connect, enter, event, event_where, records, renewed, single, win, within};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcdctl_elect_and_ours_in_turn() -> Result<()> {
+async fn etcdctl_elect_and_our_candidates_take_turns() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     if !need::has(Tool::Etcdctl) {
         return Ok(());

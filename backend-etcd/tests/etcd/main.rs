@@ -1,13 +1,13 @@
 //! The backend on real etcd servers: what only they can show.
 
-mod access;
 mod cancel;
-mod clusters;
-mod deposed;
-mod faults;
+mod cluster_identity;
 mod interop;
+mod lost_records;
 mod observers;
 mod queue;
 mod renewal;
 mod scale;
+mod server_faults;
 mod support;
+mod tls_and_auth;

@@ -74,7 +74,7 @@ async fn compaction_every_few_milliseconds_loses_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_compacted_away_while_the_link_was_down_is_read_anew() -> Result<()> {
+async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let observing = election_etcd::connect(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
@@ -186,7 +186,7 @@ async fn streams(etcd: &Etcd) -> Result<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_piled_up_while_the_link_was_down_does_not_break_it_again() -> Result<()> {
+async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;

@@ -28,7 +28,7 @@ async fn a_campaign_is_one_request_and_so_is_a_resign() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_handover_is_the_resign_and_one_look_however_long_the_queue_is() -> Result<()> {
+async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let (one, other) = (connect(&etcd, "ttl=300s").await?, connect(&etcd, "ttl=300s").await?);
     // A process knows more of those on its own session than of others.
@@ -59,7 +59,7 @@ async fn a_handover_is_the_resign_and_one_look_however_long_the_queue_is() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_handover_is_fast_also_to_a_follower_that_has_just_arrived() -> Result<()> {
+async fn a_handover_to_a_candidate_that_just_joined_is_fast() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let first = connect(&etcd, "ttl=5s").await?;
     // Its watch is asked for 10 ms after its join was answered.
@@ -120,7 +120,7 @@ async fn a_handover_to_the_second_in_line_is_one_request() -> Result<()> {
 
 /// A name that existed once slows every later look at the queue until etcd compacts.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_elector_uses_one_name_again_and_again() -> Result<()> {
+async fn an_elector_reuses_its_key() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let mut names = HashSet::new();
     // So patient that no create is sent again: that makes another name.
@@ -145,7 +145,7 @@ async fn an_elector_uses_one_name_again_and_again() -> Result<()> {
 
 /// A setting, the elections of a service with a longer root, a value of a megabyte.
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_below_an_election_that_are_no_candidates_block_nobody() -> Result<()> {
+async fn foreign_keys_do_not_block_an_election() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, PATIENT).await?;
     let admin = etcd.admin().await?;
@@ -176,7 +176,7 @@ async fn keys_below_an_election_that_are_no_candidates_block_nobody() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_later_version_s_fields_are_ignored_and_its_format_is_refused() -> Result<()> {
+async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let (coordinator, admin) = (connect(&etcd, PATIENT).await?, etcd.admin().await?);
     let elector = coordinator.elector("billing")?;

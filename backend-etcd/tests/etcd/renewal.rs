@@ -12,7 +12,7 @@ use crate::support::{connect, cycle, enter, log, loss, records, renewed, single,
 
 /// Holds some elections, with one more coming and going, for longer than a TTL.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_lives_on() -> Result<()> {
+async fn a_session_outlives_its_ttl() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=5s").await?;
     let mut held = Vec::new();
@@ -42,7 +42,7 @@ async fn a_session_lives_on() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deletion_costs_the_other_elections_nothing() -> Result<()> {
+async fn a_deleted_record_does_not_affect_other_elections() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=5s").await?;
     let mut held = Vec::new();
@@ -58,7 +58,7 @@ async fn a_deletion_costs_the_other_elections_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ttl_below_the_minimum_is_raised_and_shown_and_not_counted_on() -> Result<()> {
+async fn a_ttl_raised_by_the_server_is_reported_but_not_relied_on() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=1s").await?;
     assert_eq!(coordinator.granted_ttl(), Some(etcd.options().minimum_ttl()));
@@ -90,7 +90,7 @@ async fn an_idle_session_ends_and_the_next_campaign_opens_another() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn close_does_not_confirm_what_no_server_has() -> Result<()> {
+async fn close_fails_unless_a_server_confirms_it() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=60s&timeout=1s").await?;
     let _leadership = win(&coordinator, "billing", "w-1").await?;
@@ -121,7 +121,7 @@ fn work_that_blocks_every_thread_costs_no_leadership() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn resignations_amid_swaps_are_confirmed() -> Result<()> {
+async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }

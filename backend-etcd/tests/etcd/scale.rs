@@ -49,7 +49,7 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_that_allow_few_operations_at_once_renew_all_the_same() -> Result<()> {
+async fn renewals_adapt_to_a_low_max_txn_ops() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }

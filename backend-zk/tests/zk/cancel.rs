@@ -46,7 +46,7 @@ async fn a_campaign_dropped_at_any_time_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_campaign_dropped_before_its_answer_is_withdrawn_when_that_comes() {
+async fn a_campaign_dropped_before_the_response_is_withdrawn_after_it() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -110,7 +110,7 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
 /// Found by `cargo xtask chaos --backend zk --fault cut-leaders-server`: the queue was read before the second create, the candidate took itself for deleted,
 /// and its record stayed at the head of the queue for as long as the session lived.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_create_that_never_arrived_is_made_again_and_leads() {
+async fn a_create_that_never_arrived_is_retried_and_wins() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

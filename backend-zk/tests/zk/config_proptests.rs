@@ -13,7 +13,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     #[test]
-    fn a_config_is_refused_or_safe(
+    fn a_config_is_rejected_or_safe(
         ttl in duration(), timeout in duration(), margin in prop::option::of(duration()),
         root in "[ -~]{0,20}", named in any::<bool>(), drift in prop_oneof![0.0..0.4, any::<f64>()],
     ) {
@@ -33,14 +33,14 @@ proptest! {
     }
 
     #[test]
-    fn no_text_panics(text in url("zks?", PARAMETERS)) {
+    fn parsing_never_panics(text in url("zks?", PARAMETERS)) {
         if let Err(error) = Config::parse(&text) {
             prop_assert_eq!(error.kind(), Kind::InvalidConfig);
         }
     }
 
     #[test]
-    fn a_url_says_what_is_read(
+    fn a_url_round_trips(
         endpoints in prop::collection::vec("[a-z][a-z0-9-]{0,8}:[1-9][0-9]{0,3}", 1..4),
         ttl in 200u64..100_000, timeout in 1u64..60_000, root in "(/[a-y]{1,5}){1,3}",
     ) {

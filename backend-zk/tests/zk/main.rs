@@ -1,19 +1,19 @@
 //! The backend on real ZooKeeper servers. What loads the whole machine is a program by itself, beside this one: `many`.
 
-mod access;
-mod basics;
 mod cancel;
 #[path = "../common/mod.rs"]
 mod common;
 mod config_proptests;
-mod diagnosis;
-mod ensemble;
+mod connect;
+mod connect_errors;
+mod coordinator_lifetime;
+mod ensemble_identity;
 mod fence;
-mod identity;
-mod loss;
-mod neighbours;
+mod foreign_znodes;
+mod lost_records;
+mod observer_errors;
 mod observers;
-mod outage;
 mod queue;
-mod relapse;
+mod resurrected_records;
+mod server_faults;
 mod tls;

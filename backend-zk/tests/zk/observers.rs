@@ -1,65 +1,91 @@
-//! Observers whose stream could never go on: they are told.
+//! One server with usual settings: who leads, who waits, and what is left behind.
 
-use std::fs;
+use std::time::Duration;
 
-use crate::common::{ROOT, campaign, elector, next_leader, open, patiently, single};
-use election_core::{Error, Kind, LeaderEvents};
-use futures::StreamExt;
+use crate::common::{campaign, connect, elector, next, open, patiently, records, single};
+use election_core::LeaderEvent;
+use election_core::clock::Instant;
 use testkit::need::{self, Tool};
-use testkit::zk::{Zk, ZkOptions};
-use zookeeper_client::{Acl, AuthId, Client, Permission};
-
-pub(crate) async fn end(events: &mut LeaderEvents) -> Error {
-    patiently("the end of the stream", async {
-        loop {
-            match events.next().await.expect("an error comes before the end") {
-                Ok(event) => println!("{event:?}"),
-                Err(error) => return error,
-            }
-        }
-    })
-    .await
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observer_begins_anew_after_the_service_has_lost_its_data() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
-    let coordinator = open(&format!("zk://{}?ttl=2s", zk.authority())).await;
-    let elector = elector(&coordinator, "restored");
-    for _ in 0..20 {
-        campaign(&elector, "a").await.resign().await.unwrap();
-    }
-    let before = campaign(&elector, "a").await;
-    let mut events = elector.observe();
-    assert_eq!(next_leader(&mut events).await.token, before.token());
-
-    zk.kill(0).unwrap();
-    fs::remove_dir_all(zk.folder().join("n0/data/version-2")).unwrap();
-    zk.restart(0).await.unwrap();
-    drop(before);
-    let leader = campaign(&elector, "b").await;
-    let error = end(&mut events).await;
-    assert!(error.is_retryable() && error.to_string().contains("restored from a backup"), "{error}");
-    assert_eq!(next_leader(&mut elector.observe()).await.token, leader.token());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observer_hears_that_it_may_not_read_the_election_any_more() {
+async fn an_observer_ignores_the_elections_of_a_nested_root() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
     let zk = single().await;
-    let coordinator = open(&format!("zk://{}?ttl=4s", zk.authority())).await;
-    let elector = elector(&coordinator, "closed");
-    let leader = campaign(&elector, "a").await;
-    let mut events = elector.observe();
-    assert_eq!(next_leader(&mut events).await.token, leader.token());
-    let admin = Client::connect(&zk.authority()).await.unwrap();
-    let acl = [Acl::new(Permission::ALL, AuthId::new("digest", "bob:x"))];
-    admin.set_acl(&format!("{ROOT}/closed"), &acl, None).await.unwrap();
-    let error = end(&mut events).await;
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+    let coordinator = connect(&zk.authority(), 20_000).await;
+    let above = elector(&coordinator, "billing");
+    let mut events = above.observe();
+    assert_eq!(next(&mut events).await, LeaderEvent::Vacant);
+    let url = format!("zk://{}?root=/election/billing", zk.authority());
+    let below = open(&url).await;
+    let _other = campaign(&elector(&below, "invoices"), "other").await;
+    let leader = campaign(&above, "a").await;
+    let LeaderEvent::Elected(seen) = next(&mut events).await else { panic!("somebody leads") };
+    assert_eq!((seen.id.as_str(), seen.token), ("a", leader.token()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leadership_outlives_its_coordinator_and_elector_handles() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let admin = zk.admin().await.unwrap();
+    let timeout = Duration::from_secs(8);
+    let leadership = {
+        let coordinator = connect(&zk.authority(), 8000).await;
+        campaign(&elector(&coordinator, "alone"), "a").await
+    };
+    tokio::time::sleep(timeout + timeout / 4).await;
+    leadership.check().unwrap();
+    records(&admin, "alone", 1).await;
+    patiently("resigning", leadership.resign()).await.unwrap();
+    records(&admin, "alone", 0).await;
+}
+
+/// The client keeps requests for its next connection, and says nothing of that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    // The session is not lost before PATIENCE has passed.
+    let coordinator = connect(&zk.authority(), 40_000).await;
+    let mut seen = elector(&coordinator, "seen").observe();
+    assert_eq!(next(&mut seen).await, LeaderEvent::Vacant);
+    zk.kill(0).unwrap();
+    assert!(matches!(next(&mut seen).await, LeaderEvent::Disconnected { last: None, .. }));
+    let begun = Instant::now();
+    let mut fresh = elector(&coordinator, "fresh").observe();
+    assert!(matches!(next(&mut fresh).await, LeaderEvent::Disconnected { last: None, .. }));
+    assert!(
+        Instant::now().saturating_duration_since(begun) < Duration::from_secs(15),
+        "told when the session was lost, and not before"
+    );
+}
+
+/// Each look sets a watch, and takes it back before the next one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_observations_in_quick_succession_stay_connected() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let [busy, curious] = [connect(&zk.authority(), 60_000).await, connect(&zk.authority(), 60_000).await];
+    let (busy, curious) = (elector(&busy, "looked-at"), elector(&curious, "looked-at"));
+    let turns = tokio::spawn(async move {
+        for _ in 0..300 {
+            campaign(&busy, "a").await.resign().await.unwrap();
+        }
+    });
+    let mut looks = 0;
+    while !turns.is_finished() {
+        let seen = next(&mut curious.observe()).await;
+        assert!(!matches!(seen, LeaderEvent::Disconnected { .. }), "{seen:?}");
+        looks += 1;
+    }
+    turns.await.unwrap();
+    assert!(looks > 10, "{looks} looks");
 }

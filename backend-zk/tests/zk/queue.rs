@@ -22,7 +22,7 @@ async fn delete_together(admin: &ZkAdmin, paths: &[&str]) {
 /// The numbers of the queue begin anew with the election's znode, which servers remove by themselves if it is a
 /// container, as Curator makes it: whatever was known of the old one says nothing about the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_election_that_was_created_anew_has_a_leader_already() {
+async fn a_rival_in_a_recreated_election_is_not_overlooked() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -56,7 +56,7 @@ async fn an_election_that_was_created_anew_has_a_leader_already() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_candidate_stands_in_nobodys_way() {
+async fn foreign_znodes_do_not_block_an_election() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -68,7 +68,7 @@ async fn what_is_no_candidate_stands_in_nobodys_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_behind_one_that_gives_up_waits_on() {
+async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -116,7 +116,7 @@ impl Apart {
 /// After a lost connection the events of both records come in any order, and here they come apart: for a moment the one
 /// ahead has gone, and of its own record the waiter has heard nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_the_one_ahead_is_no_turn_if_the_connection_was_lost_before_it() {
+async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     const ELECTIONS: usize = 16;
     if !need::has(Tool::ZooKeeper) {
         return;
@@ -194,7 +194,7 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_later_version_s_fields_are_ignored_and_its_format_is_refused() {
+async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{campaign, elector, patiently};
-use crate::identity::names_both;
-use crate::observers::end;
+use crate::ensemble_identity::names_both;
+use crate::observer_errors::end;
 use election_core::{Kind, Result};
 use election_zookeeper::{Clients, Config, ZkCoordinator};
 use testkit::need::{self, Tool};
@@ -58,7 +58,7 @@ async fn servers_with_tls_must_be_one_ensemble_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observer_hears_that_the_certificate_may_be_refused() {
+async fn an_observation_ends_when_the_certificate_is_rejected() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

@@ -63,32 +63,32 @@ pub(crate) const ZOO: &[Defect] = zoo! {
     ByName "etcd-keep-alive-trusted": "the same, and the server that leads is frozen and thawed",
         "testkit" "hard_cases" "leading_server_paused::etcd";
     ByName "etcd-no-ownership-check": "a waiter leads when its predecessor goes, whether or not its record exists",
-        "election-etcd" "etcd" "deposed::waiters_whose_lease_is_revoked_fail_and_never_win";
+        "election-etcd" "etcd" "lost_records::waiters_whose_lease_is_revoked_fail_and_never_win";
     ByName "etcd-unguarded-renewal": "a renewal writes the record again without comparing it",
         "election-etcd" "lib" "session::tests::a_record_that_vanished_is_deposed_and_the_others_are_moved";
     ByName "etcd-resign-by-key": "a resignation deletes whatever has the key, also a later candidacy",
         "testkit" "conformance" "etcd::resign::a_stale_resign_spares_the_next_leadership_of_its_process";
     ByName "etcd-cancelled-candidate-stays": "a cancelled campaign leaves its record",
-        "election-etcd" "etcd" "cancel::a_campaign_dropped_while_its_request_is_under_way";
+        "election-etcd" "etcd" "cancel::a_campaign_dropped_with_its_request_in_flight_leaves_no_record";
     ByName "etcd-no-list-after-compaction": "what was compacted away during an outage is not read anew",
-        "election-etcd" "etcd" "observers::what_was_compacted_away_while_the_link_was_down_is_read_anew";
+        "election-etcd" "etcd" "observers::an_observer_rereads_after_a_compaction_during_an_outage";
 
     ByName "zk-any-rival-overlooked": "a new record is taken for the only one, whatever the servers say",
-        "election-zookeeper" "zk" "queue::an_election_that_was_created_anew_has_a_leader_already";
+        "election-zookeeper" "zk" "queue::a_rival_in_a_recreated_election_is_not_overlooked";
     ByName "zk-next-behind-anyone": "the end of the one ahead is taken for a turn, whoever is ahead of that one",
-        "election-zookeeper" "zk" "queue::who_waits_behind_one_that_gives_up_waits_on";
+        "election-zookeeper" "zk" "queue::a_waiter_keeps_waiting_when_its_predecessor_withdraws";
     ByName "zk-events-in-any-order": "events count as told in their order, though the connection was lost between them",
-        "election-zookeeper" "zk" "queue::the_end_of_the_one_ahead_is_no_turn_if_the_connection_was_lost_before_it";
+        "election-zookeeper" "zk" "queue::a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win";
     ByName "zk-pings-trusted": "what a server answers by itself counts as proof",
         "testkit" "hard_cases" "server_cut_off::zookeeper";
     ByName "zk-pings-trusted": "the same, of the server that leads the others",
         "testkit" "hard_cases" "deposed_server::a_leader_of_zookeeper_that_was_cut_off_proves_nothing";
     ByName "zk-waits-for-expired": "the leadership lasts until the client says Expired",
-        "election-zookeeper" "zk" "loss::a_leader_whose_session_expires_loses_before_the_next_one_leads";
+        "election-zookeeper" "zk" "lost_records::a_leader_whose_session_expires_loses_before_the_next_one_leads";
     ByName "zk-no-ownership-check": "a waiter leads when its predecessor goes, whether or not its record exists",
-        "election-zookeeper" "zk" "loss::a_waiter_whose_record_or_session_vanishes_is_told_and_never_leads";
+        "election-zookeeper" "zk" "lost_records::a_waiter_whose_record_or_session_vanishes_fails_and_never_leads";
     ByName "zk-sequence-as-token": "the token is the sequence, which starts anew with its parent",
-        "election-zookeeper" "zk" "loss::tokens_grow_when_the_election_is_removed_and_created_again";
+        "election-zookeeper" "zk" "lost_records::tokens_grow_when_the_election_is_removed_and_created_again";
     ByName "zk-second-record-after-a-lost-reply": "a create whose reply was lost is sent again unseen",
         "election-zookeeper" "zk" "cancel::a_create_whose_reply_was_lost_is_found_again";
     ByName "zk-cancelled-candidate-stays": "a cancelled campaign leaves its record",

@@ -84,7 +84,7 @@ async fn queue() -> Option<Rig> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_goes_before_it_is_read_is_passed_over() {
+async fn a_leader_deleted_before_its_value_is_read_is_skipped() {
     let Some(mut rig) = queue().await else { return };
     let gone = rig.delete("a").await;
     rig.delete("b").await;
@@ -93,7 +93,7 @@ async fn a_leader_that_goes_before_it_is_read_is_passed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_that_is_created_again_before_it_is_read_leads_only_in_its_turn() {
+async fn a_key_recreated_before_its_value_is_read_loses_its_position() {
     let Some(mut rig) = queue().await else { return };
     let gone = rig.delete("a").await;
     rig.delete("b").await;
@@ -103,7 +103,7 @@ async fn a_record_that_is_created_again_before_it_is_read_leads_only_in_its_turn
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_queue_whose_names_alone_are_six_megabytes_is_read() {
+async fn a_queue_with_six_megabytes_of_keys_is_read() {
     let Some(mut rig) = Rig::new().await else { return };
     rig.put("a", b"small").await;
     let (rest, key) = ("x".repeat(1_000), |i| format!("b-{i:04}-"));
@@ -129,7 +129,7 @@ async fn a_queue_with_values_of_a_megabyte_is_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_that_one_revision_changes_counts() {
+async fn all_changes_of_one_revision_are_applied() {
     let Some(mut rig) = queue().await else { return };
     let revision = rig.admin.revision().await.unwrap() + 1;
     rig.says_deleted(&["a", "b"], revision);
@@ -137,7 +137,7 @@ async fn all_that_one_revision_changes_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_has_forgotten_what_it_said_is_not_waited_for_without_end() {
+async fn a_cluster_that_stays_behind_a_seen_revision_ends_the_observation() {
     let Some(mut rig) = Rig::new().await else { return };
     rig.says.send(Notice::Watching(rig.admin.revision().await.unwrap() + 1_000)).unwrap();
     assert!(matches!(rig.next().await, LeaderEvent::Disconnected { .. }));
@@ -147,7 +147,7 @@ async fn a_cluster_that_has_forgotten_what_it_said_is_not_waited_for_without_end
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_older_than_the_watch_is_not_shown() {
+async fn a_read_older_than_the_watch_is_not_published() {
     let Some(mut rig) = Rig::new().await else { return };
     rig.put("a", b"small").await;
     // The watch begins after the next two changes and will not tell of them.

@@ -18,7 +18,7 @@ use crate::support::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_answers() -> Result<()> {
+async fn campaigns_fail_in_time_when_no_server_is_reachable() -> Result<()> {
     log();
     // A port where nobody listens, an address that swallows everything, and a name that no server knows yet.
     for host in ["127.0.0.1:1,127.0.0.1:2", "192.0.2.1:2379", "etcd.invalid:2379"] {
@@ -80,7 +80,7 @@ async fn http_server(status: u16) -> Result<(String, Arc<AtomicUsize>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_wrong_answer_is_not_final() -> Result<()> {
+async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     for status in [403, 404, 500] {
@@ -110,7 +110,7 @@ async fn one_wrong_answer_is_not_final() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_removed_is_done_without() -> Result<()> {
+async fn a_leadership_survives_the_removal_of_a_member() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
@@ -129,7 +129,7 @@ async fn a_member_that_is_removed_is_done_without() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_is_full_is_reported_with_its_cure() -> Result<()> {
+async fn a_full_database_is_reported_with_advice() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
@@ -142,7 +142,7 @@ async fn a_database_that_is_full_is_reported_with_its_cure() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_hangs_is_not_waited_for() -> Result<()> {
+async fn requests_to_a_hung_server_time_out() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=20s&timeout=3s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
@@ -160,7 +160,7 @@ async fn a_server_that_hangs_is_not_waited_for() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_server_finds_its_leader_again() -> Result<()> {
+async fn a_leadership_survives_a_server_restart() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
@@ -175,7 +175,7 @@ async fn a_restarted_server_finds_its_leader_again() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_three_servers_the_leader_dies() -> Result<()> {
+async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let mut held = Vec::new();
@@ -200,7 +200,7 @@ async fn of_three_servers_the_leader_dies() -> Result<()> {
 
 /// A quarter of the TTL is longer here than all that connecting and closing may take: one attempt must not use that up.
 #[tokio::test(flavor = "multi_thread")]
-async fn of_three_servers_the_first_hangs() -> Result<()> {
+async fn connect_and_close_succeed_when_the_first_server_hangs() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
     // Not their leader, whose successor would have to be waited for.
     let leader = etcd.leader().await?;
@@ -217,7 +217,7 @@ async fn of_three_servers_the_first_hangs() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_three_servers_any_one_hangs() -> Result<()> {
+async fn a_leadership_survives_a_hang_of_any_one_server() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;

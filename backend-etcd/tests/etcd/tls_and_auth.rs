@@ -22,7 +22,7 @@ use testkit::tls::Certificates;
 use crate::support::{BOUND, end, enter, event, log, loss, renewed, single, win, within};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_with_a_clients_certificate() -> Result<()> {
+async fn mutual_tls() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
@@ -100,7 +100,7 @@ fn expired(folder: &Path, others: &Certificates) -> Result<[PathBuf; 3]> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_whose_certificate_has_expired_is_named_and_done_without() -> Result<()> {
+async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
@@ -159,7 +159,7 @@ async fn an_observation_ends_when_the_servers_certificate_expires() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn passwords_and_rights() -> Result<()> {
+async fn passwords_and_permissions() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let admin = etcd.admin().await?;
@@ -197,7 +197,7 @@ async fn passwords_and_rights() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_are_added_while_elections_go_on() -> Result<()> {
+async fn campaigns_succeed_while_users_are_added() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     only_worker_may(&etcd, "/election/").await?;
@@ -233,7 +233,7 @@ async fn root(etcd: &Etcd) -> Result<Client> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_right_that_is_revoked_ends_that_leadership_and_no_other() -> Result<()> {
+async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     only_worker_may(&etcd, "/election/e-").await?;
@@ -264,7 +264,7 @@ async fn logins(etcd: &Etcd) -> Result<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_known_no_more_is_told_so_and_does_not_log_in_for_ever() -> Result<()> {
+async fn a_changed_password_ends_the_observation_and_the_login_attempts() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     only_worker_may(&etcd, "/election/").await?;
@@ -288,7 +288,7 @@ async fn who_is_known_no_more_is_told_so_and_does_not_log_in_for_ever() -> Resul
 
 /// Each of them is asked for five times, and each time on a new stream.
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_that_are_refused_do_not_blind_the_others() -> Result<()> {
+async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     only_worker_may(&etcd, "/election/e-").await?;
@@ -324,7 +324,7 @@ async fn watches_that_are_refused_do_not_blind_the_others() -> Result<()> {
 
 /// It numbers the watches of a stream by itself, so that nobody could be told what he waits for.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_grpc_proxy_is_refused_by_who_waits_or_observes() -> Result<()> {
+async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let port = Port::lease()?;
@@ -349,7 +349,7 @@ async fn a_grpc_proxy_is_refused_by_who_waits_or_observes() -> Result<()> {
 }
 
 #[test]
-fn a_coordinator_outlives_the_runtime_that_it_was_made_on() -> Result<()> {
+fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     let [servers, first, second] = [(); 3].map(|()| tokio::runtime::Runtime::new());
     let (servers, first, second) = (servers?, first?, second?);
     let Some(etcd) = servers.block_on(single())? else { return Ok(()) };
@@ -382,7 +382,7 @@ fn enter_on(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_login_serves_all_that_were_refused_for_an_old_token() -> Result<()> {
+async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
@@ -407,7 +407,7 @@ async fn one_login_serves_all_that_were_refused_for_an_old_token() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_where_authentication_is_off() -> Result<()> {
+async fn credentials_are_rejected_when_authentication_is_off() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let url = format!("etcd://worker:s3cret@{}", etcd.endpoints()[0]);

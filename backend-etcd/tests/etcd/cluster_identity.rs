@@ -133,7 +133,7 @@ async fn a_copy_of_another_member_is_refused() -> Result<()> {
 
 /// Each process reaches one of them only while it connects.
 #[tokio::test(flavor = "multi_thread")]
-async fn leaders_of_two_clusters_end_when_both_answer() -> Result<()> {
+async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<()> {
     let Some(clusters) = two().await? else { return Ok(()) };
     log();
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
@@ -186,7 +186,7 @@ impl Address {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_takes_anothers_place_ends_its_sessions() -> Result<()> {
+async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()> {
     let Some([old, new]) = two().await? else { return Ok(()) };
     log();
     let address = Address::of(&old.endpoints()[0]).await?;

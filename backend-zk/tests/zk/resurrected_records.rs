@@ -13,7 +13,7 @@ fn path(id: &str, sequence: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observer_passes_over_a_leader_that_is_older_than_one_it_has_seen() {
+async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_made_with_credentials_is_refused_to_others() {
+async fn znodes_created_with_credentials_are_denied_to_other_users() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -45,7 +45,7 @@ async fn what_was_made_with_credentials_is_refused_to_others() {
 
 /// Servers tell anybody whether a record is there, and then not of its end who may not read it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_not_read_the_record_ahead_is_refused_and_does_not_wait_for_ever() {
+async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -63,7 +63,7 @@ async fn who_may_not_read_the_record_ahead_is_refused_and_does_not_wait_for_ever
 
 /// Else it would stand there for as long as its session is renewed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_may_not_be_deleted_goes_with_its_session() {
+async fn an_undeletable_record_ends_its_session() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -88,7 +88,7 @@ async fn a_record_that_may_not_be_deleted_goes_with_its_session() {
 
 /// The record went with the znode: that it may not be deleted is no reason to end the session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_election_that_became_somebody_elses_costs_no_other_leadership() {
+async fn losing_access_to_one_election_does_not_affect_the_others() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -107,7 +107,7 @@ async fn an_election_that_became_somebody_elses_costs_no_other_leadership() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_could_not_renew_a_session_is_told_at_once() {
+async fn connect_fails_without_permission_to_renew() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -123,7 +123,7 @@ async fn who_could_not_renew_a_session_is_told_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_that_demand_credentials_refuse_to_connect_without() {
+async fn connect_fails_without_credentials_if_the_servers_require_them() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -137,7 +137,7 @@ async fn servers_that_demand_credentials_refuse_to_connect_without() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_there_is_said_within_the_connect_timeout() {
+async fn campaigns_fail_in_time_when_no_server_is_reachable() {
     let (one, other) = (testkit::ports::Port::lease().unwrap(), testkit::ports::Port::lease().unwrap());
     // A server that accepts and says nothing, and one that refuses.
     let silent = tokio::net::TcpListener::bind(one.address()).await.unwrap();
@@ -157,7 +157,7 @@ async fn nobody_there_is_said_within_the_connect_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_is_silent_costs_time_and_not_the_connection() {
+async fn connect_succeeds_when_one_server_is_silent() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -215,7 +215,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_timeout_that_was_granted_is_the_one_that_counts() {
+async fn the_deadline_follows_the_granted_timeout() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -235,7 +235,7 @@ async fn the_timeout_that_was_granted_is_the_one_that_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_handed_in_is_proven_before_it_is_used() {
+async fn the_session_of_a_provided_client_is_proven_before_use() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -265,7 +265,7 @@ async fn a_client_handed_in_is_proven_before_it_is_used() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_chroot_that_does_not_exist_is_told() {
+async fn a_missing_chroot_is_reported() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -316,7 +316,7 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
 
 /// Servers grant 20 ticks at most; what is left of that after the margin must still carry two renewals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_timeout_that_is_granted_and_does_not_fit_is_refused_with_the_reason() {
+async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

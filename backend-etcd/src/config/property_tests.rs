@@ -15,7 +15,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     #[test]
-    fn a_config_is_refused_or_safe(
+    fn a_config_is_rejected_or_safe(
         ttl in duration(), timeout in duration(), margin in prop::option::of(duration()), root in "[ -~]{0,20}",
         drift in prop_oneof![0.0..0.4, any::<f64>()],
     ) {
@@ -36,14 +36,14 @@ proptest! {
     }
 
     #[test]
-    fn no_text_panics(text in url("etcds?", PARAMETERS)) {
+    fn parsing_never_panics(text in url("etcds?", PARAMETERS)) {
         if let Err(error) = Address::parse(&text) {
             prop_assert_eq!(error.kind(), Kind::InvalidConfig);
         }
     }
 
     #[test]
-    fn a_url_says_what_is_read(
+    fn a_url_round_trips(
         hosts in prop::collection::vec("[a-z][a-z0-9-]{0,8}:[1-9][0-9]{0,3}", 1..4),
         ttl in 2_000u64..100_000, timeout in 10u64..60_000, drift in 0.0..0.05, root in "(/[a-z]{1,5}){1,3}",
     ) {

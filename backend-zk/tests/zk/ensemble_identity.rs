@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use crate::common::{campaign, candidate, connect, elector, open, patiently, records, single};
-use crate::observers::end;
+use crate::observer_errors::end;
 use election_core::{Error, Kind};
 use futures::future::join_all;
 use testkit::need::{self, Tool};
@@ -115,7 +115,7 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
 
 /// It knows the sessions of before, so its clients could go on leading there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_leaves_its_ensemble_takes_no_leader_along() {
+async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

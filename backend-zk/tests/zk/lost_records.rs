@@ -44,7 +44,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_whose_record_or_session_vanishes_is_told_and_never_leads() {
+async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -165,7 +165,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reset_connection_costs_nothing_and_no_wake_up() {
+async fn a_connection_reset_loses_no_leadership_and_no_watch_event() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

@@ -55,7 +55,7 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resignation_after_a_deletion_harms_nobody() -> Result<()> {
+async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     // So patient that no resignation is sent again: whoever repeats it cannot tell who deleted the record.
     let coordinator = connect(&etcd, "ttl=60s&timeout=30s").await?;
@@ -99,7 +99,7 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fenced_write_whose_answer_was_lost_may_have_been_made() -> Result<()> {
+async fn a_fenced_write_with_a_lost_response_reports_an_unknown_outcome() -> Result<()> {
     use election_etcd::etcd_client::TxnOp;
     let Some(etcd) = single().await? else { return Ok(()) };
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;

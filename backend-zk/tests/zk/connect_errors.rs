@@ -48,7 +48,7 @@ async fn http() -> Port {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_wrong_with_a_server_is_said() {
+async fn connect_errors_diagnose_the_server() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -69,7 +69,7 @@ async fn what_is_wrong_with_a_server_is_said() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_root_that_may_not_be_created_is_named() {
+async fn a_root_that_cannot_be_created_is_reported() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -83,7 +83,7 @@ async fn a_root_that_may_not_be_created_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_odd_server_does_no_harm_beside_a_good_one() {
+async fn misconfigured_servers_are_skipped() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

@@ -15,7 +15,7 @@ async fn join_as_kazoo(admin: &ZkAdmin, election: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_candidate_does_not_lead_beside_another_recipe_and_names_it() {
+async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -44,7 +44,7 @@ async fn a_candidate_does_not_lead_beside_another_recipe_and_names_it() {
 
 /// It does not wait for us: there are two leaders, and nobody campaigns who could notice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_recipe_that_joins_while_we_lead_is_named() {
+async fn another_recipe_that_joins_while_we_lead_is_logged() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -60,7 +60,7 @@ async fn another_recipe_that_joins_while_we_lead_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_znode_that_is_no_candidate_is_named() {
+async fn a_foreign_znode_is_logged() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -74,7 +74,7 @@ async fn a_znode_that_is_no_candidate_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_candidate_that_waits_says_for_whom() {
+async fn a_waiting_candidate_logs_its_predecessor() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

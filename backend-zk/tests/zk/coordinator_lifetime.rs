@@ -8,7 +8,7 @@ use testkit::need::{self, Tool};
 use testkit::zk::{Zk, ZkOptions};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_that_starts_before_zookeeper_leads_once_that_is_there() {
+async fn a_service_that_starts_before_zookeeper_leads_once_it_is_up() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -29,7 +29,7 @@ async fn a_service_that_starts_before_zookeeper_leads_once_that_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_close_is_ok_only_if_a_server_has_confirmed_it() {
+async fn close_fails_unless_a_server_confirms_it() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }

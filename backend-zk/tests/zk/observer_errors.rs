@@ -1,0 +1,65 @@
+//! Observers whose stream could never go on: they are told.
+
+use std::fs;
+
+use crate::common::{ROOT, campaign, elector, next_leader, open, patiently, single};
+use election_core::{Error, Kind, LeaderEvents};
+use futures::StreamExt;
+use testkit::need::{self, Tool};
+use testkit::zk::{Zk, ZkOptions};
+use zookeeper_client::{Acl, AuthId, Client, Permission};
+
+pub(crate) async fn end(events: &mut LeaderEvents) -> Error {
+    patiently("the end of the stream", async {
+        loop {
+            match events.next().await.expect("an error comes before the end") {
+                Ok(event) => println!("{event:?}"),
+                Err(error) => return error,
+            }
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_observation_ends_when_the_service_has_lost_its_data() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
+    let coordinator = open(&format!("zk://{}?ttl=2s", zk.authority())).await;
+    let elector = elector(&coordinator, "restored");
+    for _ in 0..20 {
+        campaign(&elector, "a").await.resign().await.unwrap();
+    }
+    let before = campaign(&elector, "a").await;
+    let mut events = elector.observe();
+    assert_eq!(next_leader(&mut events).await.token, before.token());
+
+    zk.kill(0).unwrap();
+    fs::remove_dir_all(zk.folder().join("n0/data/version-2")).unwrap();
+    zk.restart(0).await.unwrap();
+    drop(before);
+    let leader = campaign(&elector, "b").await;
+    let error = end(&mut events).await;
+    assert!(error.is_retryable() && error.to_string().contains("restored from a backup"), "{error}");
+    assert_eq!(next_leader(&mut elector.observe()).await.token, leader.token());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_observation_ends_when_read_permission_is_revoked() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let coordinator = open(&format!("zk://{}?ttl=4s", zk.authority())).await;
+    let elector = elector(&coordinator, "closed");
+    let leader = campaign(&elector, "a").await;
+    let mut events = elector.observe();
+    assert_eq!(next_leader(&mut events).await.token, leader.token());
+    let admin = Client::connect(&zk.authority()).await.unwrap();
+    let acl = [Acl::new(Permission::ALL, AuthId::new("digest", "bob:x"))];
+    admin.set_acl(&format!("{ROOT}/closed"), &acl, None).await.unwrap();
+    let error = end(&mut events).await;
+    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+}
