@@ -1,11 +1,12 @@
-//! A campaign: join the queue, wait for the candidate ahead, lead, and remove the record in the end.
+//! A campaign: join the queue, wait for the predecessor, lead, and finally delete the record.
 //!
-//! A win needs two facts of one revision: our record exists, and nobody is ahead.
+//! To win, two facts must hold at the same revision: our record exists, and no older record does.
 //!
-//! - If the candidate ahead is known to be the first (most queues have two in them), one watch reaches over its key
-//!   and ours. It tells what happens to both in the order of revisions, so when it tells of the end of the one ahead
-//!   and has not told of ours, both facts are there, and no read is needed.
-//! - Else the key ahead alone is watched: a wider watch would wake waiters for nothing. Its end calls for one read.
+//! - If the predecessor is known to be the head of the queue (most queues have two entries), one watch covers both
+//!   its key and ours. A watch delivers events in revision order, so if it reports the predecessor's deletion and has
+//!   not reported ours, both facts hold and no read is needed.
+//! - Otherwise only the predecessor's key is watched, because a wider watch would cause needless wake-ups. Its
+//!   deletion is followed by one read.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -38,10 +39,10 @@ use crate::servers::Bound;
 use crate::session::{Session, move_all};
 use crate::watch::{Change, Extent, Notice, Spec};
 
-/// After this time a waiting candidate asks whether the record ahead can ever expire.
+/// How often a waiting candidate checks that its predecessor has a lease, and so can expire.
 const LONG_WAIT: Duration = Duration::from_secs(60);
 
-/// Access to one election.
+/// The [`Elector`] of one election.
 pub(crate) struct EtcdElector {
     shared: Arc<Shared>,
     election: ElectionName,
@@ -79,7 +80,7 @@ impl Elector for EtcdElector {
     }
 }
 
-/// Campaigns: see [`Elector::campaign`].
+/// Implements [`Elector::campaign`].
 async fn campaign(
     shared: &Arc<Shared>,
     election: &ElectionName,
@@ -90,7 +91,7 @@ async fn campaign(
     let Joined { candidacy, record, ahead, revision } = loop {
         sessions += 1;
         match join(shared, election, keys, &candidate).await {
-            // Nothing of this candidacy has existed yet: the next session is as good.
+            // The session was lost before any record was created, so retry on the next session.
             Err(NotIn { error, untouched: true }) if sessions < 3 => tracing::debug!(%error, "joining anew"),
             joined => break joined.map_err(|not_in| not_in.error)?,
         }
@@ -129,8 +130,8 @@ async fn join(
     joined
 }
 
-/// A join that goes on in the background when it is dropped: a request on its way cannot be called back, so its
-/// outcome must be seen, and what it has made must be removed (which dropping the candidacy does).
+/// A join that finishes in the background when dropped. A request in flight cannot be cancelled, so we must await its
+/// outcome and delete the record it created, which dropping the resulting candidacy does.
 struct Uncancelled {
     future: Option<BoxFuture<'static, Result<Joined, NotIn>>>,
     abandoned: Arc<AtomicBool>,
@@ -141,7 +142,7 @@ impl Future for Uncancelled {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(future) = &mut self.future else { return Poll::Pending };
-        // Its timers are to outlive the runtime that it begins on.
+        // Create its timers on the library's runtime: they must outlive the caller's.
         let runtime = runtime();
         let _entered = runtime.enter();
         let joined = ready!(future.as_mut().poll(context));
@@ -163,7 +164,7 @@ impl Drop for Uncancelled {
     }
 }
 
-/// A candidate that is in the queue.
+/// A candidate that has joined the queue.
 struct Joined {
     candidacy: Candidacy<OwnKey>,
     record: Arc<Record>,
@@ -171,10 +172,10 @@ struct Joined {
     revision: i64,
 }
 
-/// Why a candidate did not get in.
+/// A failure to join the queue.
 struct NotIn {
     error: Error,
-    /// The session had died before a record of this candidacy existed.
+    /// The session was lost before a record of this candidacy could exist.
     untouched: bool,
 }
 
@@ -202,8 +203,8 @@ impl Join {
         let joined = self.join(&key.key, &mut uncertain).await;
         match &joined {
             Ok(joined) if !uncertain => *joined.candidacy.record().reusable() = Some((self.keys, key)),
-            // A request that names the lease may still be obeyed, also after the record was removed: until the next renewal,
-            // which replaces the lease. This removes what it may have made by now.
+            // Delete the record that an unanswered request may have created. If that request is applied even later,
+            // its record disappears at the next renewal, which revokes the lease that the request names.
             Err(_) if uncertain => drop(self.candidacy(key.key, None)),
             _ => {}
         }
@@ -215,8 +216,8 @@ impl Join {
         let bound = self.shared.bound();
         let (mut backoff, mut held) = (Backoff::default(), Vec::new());
         loop {
-            // Held until the record is in, also that of an attempt whose answer was lost: no lease that it may be on is
-            // revoked before.
+            // Hold every lease that was tried until the record is registered. An attempt whose response was lost may
+            // have attached the record to it, so it must not be revoked yet.
             let lease = self.session.lease();
             held.push(lease.clone());
             let request = (self.prefix.as_slice(), key, self.candidate.value().as_ref(), lease.0);
@@ -238,14 +239,15 @@ impl Join {
                     }
                     sleep(delay).await;
                 }
-                // The lease is gone: revoked after a renewal, or by an administrator, or expired.
+                // The lease is gone. If a renewal has replaced it, retry with the new one; otherwise it expired, or
+                // an administrator revoked it.
                 Kind::SessionLost if self.session.lease().0 != lease.0 => {}
                 Kind::SessionLost => {
                     self.session.state.end(Loss::SessionExpired);
                     return Err(NotIn { error, untouched: !*uncertain });
                 }
                 kind => {
-                    // A malformed answer does not say that the request was refused.
+                    // After a malformed response, the request may still have been applied.
                     *uncertain |= kind == Kind::Unexpected;
                     return Err(error.into());
                 }
@@ -254,7 +256,7 @@ impl Join {
         }
     }
 
-    /// Takes the record in, on the session's present lease.
+    /// Registers the new record with the session, moving it to the current lease if necessary.
     async fn settle(&self, key: &[u8], created: Created) -> Result<Joined> {
         let Created { created, version, revision, view, .. } = created;
         let record = Arc::new(Record::new(self.election.clone(), key.to_vec(), created, version));
@@ -262,7 +264,7 @@ impl Join {
         let candidacy = self.candidacy(key.to_vec(), Some(record.clone()));
         let mut held = Vec::new();
         while !self.session.settle(&record) {
-            // The lease was replaced while the request was on its way.
+            // A renewal replaced the lease while the request was in flight.
             let lease = self.session.lease();
             held.push(lease.clone());
             let records = std::slice::from_ref(&record);
@@ -275,7 +277,7 @@ impl Join {
         self.shared.own_records.watch(&record);
         let (revision, ahead) = match view {
             Some(ahead) => (revision, ahead),
-            // Created by an attempt whose answer was lost: read who is ahead.
+            // The create response did not identify the predecessor, so read it.
             None => {
                 let place = Place { shared: &self.shared, session: &self.session, record: &record };
                 place.read(revision).await?
@@ -298,18 +300,19 @@ impl Join {
     }
 }
 
-/// The key of a candidate of this process, until it is removed.
+/// The key of a local candidate, from creation to deletion.
 struct OwnKey {
     shared: Arc<Shared>,
-    /// Held, so that the session is not ended as an unused one: the removal could not tell whose doing that was.
+    /// Keeps the session from being closed as unused. Otherwise a missing key could be either our doing or another
+    /// client's.
     session: Arc<Session>,
     election: ElectionName,
     key: Vec<u8>,
-    /// `None` if the answer to its creation was lost.
+    /// `None` if the create response was lost.
     record: Option<Arc<Record>>,
-    /// Set if no request that names the key is under way.
+    /// Set if no request for this key is in flight, so that the key may be reused.
     reusable: Mutex<Option<(Arc<KeyReuse>, ReusableKey)>>,
-    /// An attempt whose answer was lost may have removed it.
+    /// A delete whose response was lost may already have removed the key.
     uncertain: AtomicBool,
 }
 
@@ -318,7 +321,7 @@ impl OwnKey {
         self.reusable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Neither moves nor watches the record any more.
+    /// Stops renewing and watching the record.
     fn let_go(&self) {
         if let Some(record) = &self.record {
             self.session.leave(record);
@@ -340,7 +343,7 @@ impl CandidateRecord for OwnKey {
         let Some(record) = &self.record else {
             return Err(error::new(Kind::NotLeader, Operation::SetValue));
         };
-        // A renewal compares the record's revision. It must not fail again and again because of us.
+        // A renewal compares the record's mod revision. Let a late one finish, so that our writes cannot starve it.
         let mut late = self.shared.servers.renewal_is_late.subscribe();
         let _ = late.wait_for(|late| !late).await;
         requests::set_value(&self.shared.servers, self.shared.bound(), record, &value).await
@@ -352,8 +355,8 @@ impl CandidateRecord for OwnKey {
         let once = Bound::once(bound.attempt);
         let deleted = requests::delete(servers, Operation::Resign, once, &self.key).await;
         let uncertain = self.uncertain.load(Ordering::SeqCst);
-        // A renewal leaves behind a record that is being removed, and revokes the lease that it is on; so does the end of the
-        // session.
+        // We may have removed the record ourselves: a renewal skips records that are being deleted and then revokes
+        // their lease, and closing the session revokes it too.
         let may_be_revoked = || {
             self.record.as_ref().is_none_or(|record| self.session.may_have_revoked(record.version().lease))
         };
@@ -364,7 +367,7 @@ impl CandidateRecord for OwnKey {
                 }
                 ControlFlow::Break(Ok(()))
             }
-            // Sent twice within one attempt, the first may have been obeyed.
+            // The key is missing, but an earlier delete or revocation of ours may be the cause.
             Ok(deleted) if uncertain || !deleted.once || may_be_revoked() => ControlFlow::Break(Ok(())),
             Ok(_) => ControlFlow::Break(Err(error::new(Kind::NotLeader, Operation::Resign)
                 .election(&self.election)
@@ -387,20 +390,20 @@ impl CandidateRecord for OwnKey {
     }
 }
 
-/// The key that an elector used last, to be used again.
+/// The key of an elector's previous campaign, kept for reuse.
 ///
-/// Etcd remembers every key that ever existed until it compacts, which by default it never does, and a read of
-/// the queue passes over each of them: with a new key per campaign, the campaigns of a busy election become
-/// slower and slower (by a tenth of a microsecond for each that was before, in the one thread that applies).
+/// etcd keeps every deleted key in its index until it compacts, which by default it never does, and a range read
+/// scans them all. With a new key per campaign, a busy election would get steadily slower (0.1 µs per earlier
+/// campaign, on etcd's single apply thread).
 ///
-/// A key is used again only if no request that names it can be under way: its creation and its removal were one
-/// request each, and both were answered. So whatever has a key is still one candidacy's record and no
-/// successor's, from its create revision on. A watch may begin before that revision, and may tell of the end of
-/// the record that had the key before: so every watch compares revisions.
+/// A key is reused only if no request for it can be in flight: its create and its delete were each sent once and
+/// answered. So from its create revision on, a key still identifies one candidacy and never a later one. A watch may
+/// start before that revision and report the deletion of the key's previous record, so every watcher compares
+/// revisions.
 #[derive(Debug, Default)]
 pub(crate) struct KeyReuse(Mutex<Option<ReusableKey>>);
 
-/// A key with one user at a time.
+/// A key that one candidacy at a time owns.
 #[derive(Debug)]
 struct ReusableKey {
     key: Vec<u8>,
@@ -409,7 +412,7 @@ struct ReusableKey {
 }
 
 impl KeyReuse {
-    /// The key that was given back last if it names the same lease and candidate, else a new one.
+    /// Returns the released key if it was made for the same lease and candidate, otherwise a new one.
     fn take(&self, prefix: &[u8], lease: i64, id: &CandidateId) -> ReusableKey {
         let spare = self.spare().take().filter(|spare| spare.lease == lease && spare.id == *id);
         spare.unwrap_or_else(|| ReusableKey {
@@ -419,7 +422,7 @@ impl KeyReuse {
         })
     }
 
-    /// Only when no request that names it can be under way.
+    /// Makes the key available for reuse. No request for it may be in flight.
     fn give_back(&self, key: ReusableKey) {
         *self.spare() = Some(key);
     }
@@ -429,7 +432,7 @@ impl KeyReuse {
     }
 }
 
-/// A candidate's place in the queue.
+/// A candidate that waits in the queue.
 struct Place<'a> {
     shared: &'a Arc<Shared>,
     session: &'a Session,
@@ -437,7 +440,7 @@ struct Place<'a> {
 }
 
 impl Place<'_> {
-    /// Waits until nobody is ahead.
+    /// Waits until our record is the oldest.
     ///
     /// # Errors
     /// `SessionLost` as soon as the record or the session is known to be gone.
@@ -463,7 +466,7 @@ impl Place<'_> {
         let prefix = record::prefix(&self.shared.config.root, &self.record.election);
         loop {
             record::check_format(&prefix, &ahead.key)?;
-            // One of this process: if it has led, nobody was ahead of it.
+            // If the predecessor is a local record that has led, it was the head of the queue.
             let local = self.session.record(ahead.created);
             let id = record::candidate_id(&prefix, &ahead.key).unwrap_or_default();
             let token = FencingToken::new(ahead.created.unsigned_abs());
@@ -490,7 +493,7 @@ impl Place<'_> {
         }
     }
 
-    /// Who is ahead, in a revision that is at least `not_before` and in which our record exists.
+    /// Reads the predecessor at a revision that is at least `not_before` and at which our record exists.
     async fn read(&self, not_before: i64) -> Result<(i64, Option<Ahead>)> {
         let prefix = record::prefix(&self.shared.config.root, &self.record.election);
         let (servers, bound) = (&self.shared.servers, self.shared.bound());
@@ -501,8 +504,9 @@ impl Place<'_> {
         }
     }
 
-    /// A record that no lease holds blocks the election until it is deleted. An administrator who writes a record anew takes it
-    /// off its lease; its process, if it lives, puts it back with the next renewal.
+    /// Warns periodically if the predecessor has no lease, because it then blocks the election until it is deleted.
+    /// Overwriting a record by hand detaches it from its lease; its owner, if alive, reattaches it at the next
+    /// renewal.
     async fn warn_if_ahead_for_ever(&self, ahead: &Ahead) -> Infallible {
         loop {
             sleep(LONG_WAIT).await;
@@ -524,15 +528,15 @@ impl Place<'_> {
         }
     }
 
-    /// A revision in which the record ahead, which existed at `revision`, is gone. If it was known to be the first,
-    /// our own record exists in that revision.
+    /// Waits until the predecessor, which existed at `revision`, is deleted, and returns a revision at which it is
+    /// gone. If it was known to be the head of the queue, our own record exists at that revision.
     async fn departure(&self, ahead: &Ahead, mut revision: i64) -> Result<i64> {
         let Self { shared, record, .. } = self;
         loop {
             let (notices, mut heard) = mpsc::unbounded_channel();
             let _watcher = shared.watches.watch(self.spec(ahead), move |notice| drop(notices.send(notice)));
             loop {
-                // It ends with the coordinator.
+                // The channel closes with the coordinator.
                 let Some(notice) = heard.recv().await else {
                     return Err(Loss::Closed.during(Operation::Campaign));
                 };
@@ -562,8 +566,8 @@ impl Place<'_> {
         }
     }
 
-    /// From now on, not from the revision of the join: others have written since, and a revision that has passed is
-    /// served by a loop that sleeps 100 ms.
+    /// The watch starts now, not at the revision of the join: etcd serves a watch on a past revision from a catch-up
+    /// loop that runs only every 100 ms.
     fn spec(&self, ahead: &Ahead) -> Spec {
         let (ahead_key, own) = (&ahead.key, &self.record.key);
         let (key, extent) = if ahead.first {
@@ -575,8 +579,8 @@ impl Place<'_> {
     }
 }
 
-/// When the record ahead ended, if these changes tell of it. Our own end is an error, also if it came later: nobody wins
-/// whose record is known to be gone.
+/// The revision at which the predecessor was deleted, if `changes` contain that. Fails if they contain the deletion
+/// of our own record, even at a later revision: a candidate whose record is known to be gone must not win.
 fn departed(changes: &[Change], ahead: &Ahead, record: &Arc<Record>) -> Result<Option<i64>> {
     let departed = end(changes, &ahead.key, ahead.created);
     #[cfg(zoo)]
@@ -589,10 +593,10 @@ fn departed(changes: &[Change], ahead: &Ahead, record: &Arc<Record>) -> Result<O
     }
 }
 
-/// When the record that was created then ended, if these changes tell of it.
+/// The revision at which the record with this key and create revision was deleted, if `changes` contain that.
 ///
-/// A member that lags begins to watch before the record was created, and then tells of the end of the one that had
-/// its key before.
+/// On a lagging member the watch starts before the record was created, and may report the deletion of an earlier
+/// record with the same key.
 fn end(changes: &[Change], key: &[u8], created: i64) -> Option<i64> {
     let end = |change: &&Change| change.put.is_none() && change.key == key && change.revision > created;
     changes.iter().find(end).map(|change| change.revision)

@@ -1,4 +1,4 @@
-//! [`Config`]: the settings of a coordinator; and [`Address`], the same with the servers, from a URL.
+//! Coordinator settings ([`Config`]) and URL parsing ([`ParsedUrl`]).
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,20 +14,20 @@ use crate::error::BACKEND;
 /// In a URL each is a parameter of the same name: `etcd://host:2379?root=/election&ttl=5s`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
-    /// Under which key the elections live; the default is `/election`. The records of the election `billing`
-    /// are under `/election/billing/`, where `etcdctl elect /election/billing` contends with them.
+    /// The key prefix of all elections; the default is `/election`. The records of the election `billing` are under
+    /// `/election/billing/`, where `etcdctl elect /election/billing` competes with them.
     pub root: String,
     /// How long the service keeps a session that is not renewed; the default is 5 s. etcd counts in whole seconds
     /// (fractions are rounded up) and raises a TTL below its minimum (one and a half election timeouts: 2 s by
     /// default). See [`EtcdCoordinator::granted_ttl`](crate::EtcdCoordinator::granted_ttl) for what it granted.
     pub ttl: Duration,
-    /// How much slower our clock may run than the servers', as a fraction: 0.01 (the default) is one percent.
+    /// How much slower our clock may run than the servers' clocks, as a fraction; the default, 0.01, is one percent.
     pub drift: f64,
-    /// What is also taken off the deadline, to leave time to act after a check; by default a hundredth of the TTL.
+    /// Subtracted from the deadline to leave time to act after a check; by default a hundredth of the TTL.
     pub margin: Option<Duration>,
-    /// How long connecting, joining an election or confirming a resignation may take, over all attempts and all
-    /// endpoints, before it fails with `Unavailable` or `Timeout`; the default is 3 s. Of thousands that begin at once, each
-    /// has that time from its turn on.
+    /// How long connecting, joining an election or confirming a resignation may take, across all attempts and
+    /// endpoints, before it fails with `Unavailable` or `Timeout`; the default is 3 s. Time spent queued behind other
+    /// requests of this process does not count.
     pub timeout: Duration,
 }
 
@@ -44,10 +44,10 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The longest key of a root, in bytes.
+    /// The maximum length of the root, in bytes.
     const MAX_ROOT: usize = 512;
 
-    /// Refuses settings that are out of bounds or do not fit together.
+    /// Checks that the settings are in range and consistent with each other.
     ///
     /// # Errors
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
@@ -69,14 +69,14 @@ impl Config {
         self.timing(Duration::MAX).validate(0).map_err(|error| error.backend(BACKEND))
     }
 
-    /// The TTL to ask for: etcd counts in whole seconds.
+    /// The TTL to request, rounded up to whole seconds.
     pub(crate) fn ttl_seconds(&self) -> i64 {
         let seconds = self.ttl.as_secs() + u64::from(self.ttl.subsec_nanos() > 0);
         i64::try_from(seconds).unwrap_or(i64::MAX)
     }
 
-    /// The durations of a session for the TTL that a server granted. They never count on more than was asked for: each
-    /// server raises a TTL to a minimum of its own, and the one that leads may have a lower one than the one that answered.
+    /// The session timing for a granted TTL. It never relies on more than the requested TTL: each server raises a TTL
+    /// to its own minimum, and the etcd leader may have a lower minimum than the server that responded.
     pub(crate) fn timing(&self, granted: Duration) -> Timing {
         let asked = Duration::from_secs(self.ttl_seconds().unsigned_abs());
         let default = Timing::for_ttl(granted.min(asked)).with_drift(self.drift);
@@ -86,12 +86,12 @@ impl Config {
 
 const DEFAULT_PORT: &str = "2379";
 
-/// The parameters that [`Address::parse`] knows, for the message about one that it does not.
+/// The valid parameter names, for the error about an unknown one.
 const KNOWN: &str = "root, ttl, drift, margin, timeout, ca, cert, key, domain";
 
-/// The servers of a URL: `etcd://user:pass@host:2379,host2:2379?ttl=5s&root=/election`, and `etcds://` for TLS.
+/// A parsed URL: `etcd://user:pass@host:2379,host2:2379?ttl=5s&root=/election`, or `etcds://` for TLS.
 ///
-/// Parsed by hand: the usual URL grammar knows one host only.
+/// Parsed by hand, because the standard URL grammar allows only one host.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Address {
     /// `host:port`, in the order given.
@@ -102,16 +102,16 @@ pub(crate) struct Address {
     pub(crate) config: Config,
 }
 
-/// Files and names for TLS.
+/// The TLS parameters of a URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Tls {
     pub(crate) ca: PathBuf,
-    /// Certificate and key of the client, where the server asks for one.
+    /// The client certificate and its key, for mutual TLS.
     pub(crate) identity: Option<(PathBuf, PathBuf)>,
     pub(crate) domain: Option<String>,
 }
 
-/// As in the URL.
+/// Formats the parameters as they appear in a URL.
 impl fmt::Display for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ca={}", self.ca.display())?;
@@ -145,7 +145,7 @@ impl Address {
             _ => return Err(invalid("the scheme of the URL is unknown: give etcd:// or etcds://")),
         };
         let (rest, query) = url::split_query(rest)?;
-        // The last '@': what lies before it is never printed.
+        // Split at the last '@', so that no part of a password is taken for a host and printed.
         let (user, rest) = match rest.rsplit_once('@') {
             Some((user, rest)) => (Some(credentials(user)?), rest),
             None => (None, rest),
@@ -211,7 +211,7 @@ impl Parameters {
             (Some(_), None) => return Err(invalid("cert= is given and key= is not: give both or neither")),
             (None, Some(_)) => return Err(invalid("key= is given and cert= is not: give both or neither")),
         };
-        // No public roots: a cluster whose certificate any public authority can issue is a mistake.
+        // Do not fall back to the system roots: any public CA could then issue a certificate for the cluster.
         let ca = ca.take().ok_or_else(|| {
             invalid(
                 "etcds:// needs ca=FILE, the PEM file of the authority that signed the servers' certificates",

@@ -1,4 +1,4 @@
-//! [`EtcdCoordinator`]: what the electors of one process share.
+//! [`EtcdCoordinator`], and the state that its electors share.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -23,14 +23,14 @@ use crate::watch::Watches;
 
 /// The connection to an etcd cluster, and the session that carries the candidacies of this process.
 ///
-/// Clone the `Arc` it comes in. It is closed by [`close`](election_core::Coordinator::close), or when it and everything made
-/// from it (electors, leaderships, observations) has been dropped.
+/// Share it by cloning the `Arc`. It closes on [`close`](election_core::Coordinator::close), or when it and
+/// everything created from it (electors, leaderships, observations) has been dropped.
 pub struct EtcdCoordinator {
     shared: Arc<Shared>,
     granted_ttl: Arc<OnceLock<Duration>>,
 }
 
-/// What the electors, candidacies and observers of one coordinator share.
+/// The state shared by the electors, candidacies and observers of one coordinator.
 pub(crate) struct Shared {
     pub(crate) servers: Arc<Servers>,
     pub(crate) config: Config,
@@ -39,30 +39,32 @@ pub(crate) struct Shared {
     pub(crate) watches: Watches,
     pub(crate) own_records: OwnRecordWatch,
     pub(crate) observers: Observers,
-    /// On the runtime of the application.
+    /// Runs on the application's runtime, which it monitors.
     _busy: BusyWarning,
 }
 
 impl Shared {
-    /// The bound of one operation of a user.
+    /// The timeouts of one user-facing operation.
     pub(crate) fn bound(&self) -> Bound {
-        // Three attempts fit in: with one of three servers silent, the second or third reaches another.
+        // Allow three attempts: if one of three servers hangs, the second or third attempt reaches another.
         Bound { attempt: self.config.timeout / 3, total: self.config.timeout }
     }
 }
 
 impl EtcdCoordinator {
-    /// Uses a client that you have configured, for TLS, credentials or a channel that a URL cannot describe.
+    /// Uses a client that you have configured, for TLS, credentials or a channel that a URL cannot express.
     ///
     /// Configure it with `with_keep_alive`, `with_keep_alive_while_idle(true)` and `with_require_leader(true)`;
-    /// otherwise a stream from a server that is cut off hangs. If it logs in as a user, add
+    /// otherwise a stream from a partitioned server hangs. If it logs in as a user, add
     /// `with_auto_token_refresh(true)`.
     ///
-    /// **All its endpoints must belong to one cluster**, and none to a copy of it: else there may be two leaders.
-    /// [`connect`](crate::connect) compares the servers of its URL, but those of a client cannot be told apart.
+    /// **All its endpoints must belong to one cluster**, and none to a copy of it, or there may be two leaders.
+    /// [`connect`](crate::connect) checks this for the servers of a URL, but a client's endpoints cannot be addressed
+    /// individually.
     ///
-    /// Its connections live on the runtime that it was made on. Work that blocks all threads of that runtime stops the
-    /// renewals, too, and may cost the leadership; a client that [`connect`](crate::connect) makes has a thread of its own.
+    /// The client's connections run on the runtime that created it. Blocking all threads of that runtime also stops
+    /// the renewals and may cost the leadership. A client created by [`connect`](crate::connect) runs on a dedicated
+    /// thread.
     ///
     /// # Errors
     /// As [`connect`](crate::connect).
@@ -100,7 +102,7 @@ impl EtcdCoordinator {
         };
         let sessions = Sessions::start(sessions, config.timeout);
         sessions.connected().await?;
-        // A server that hangs is missed after two and a half heartbeats: before the TTL has passed, and soon.
+        // A hung server is detected after 2.5 heartbeats: within the TTL, and within 5 s.
         let heartbeat = config.timing(Duration::MAX).renew_every.min(Duration::from_secs(2));
         let watches = Watches::start(servers.clone(), heartbeat);
         let own_records = OwnRecordWatch::start(watches.clone());
@@ -114,7 +116,8 @@ impl EtcdCoordinator {
         &self.shared
     }
 
-    /// The TTL that the server granted: at least its minimum, in whole seconds. `None` before it has answered.
+    /// The TTL that the server granted: whole seconds, and at least the server's minimum. `None` until the first
+    /// session has been opened.
     #[must_use]
     pub fn granted_ttl(&self) -> Option<Duration> {
         self.granted_ttl.get().copied()

@@ -1,4 +1,4 @@
-//! etcd's errors become ours here, once.
+//! Classifies etcd's errors and converts them to [`Error`].
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -10,18 +10,18 @@ use tonic::{Code, Status};
 /// The name of this backend in errors and logs.
 pub(crate) const BACKEND: &str = "etcd";
 
-/// An error of this backend.
+/// Creates an error tagged with this backend.
 pub(crate) fn new(kind: Kind, operation: Operation) -> Error {
     Error::new(kind, operation).backend(BACKEND)
 }
 
-/// What an answer of etcd-client means to us.
+/// Converts an etcd-client error.
 pub(crate) fn from_etcd(error: EtcdError, operation: Operation) -> Error {
     let text = text_of(&error);
     from_text(text, error, operation)
 }
 
-/// The same, naming the server.
+/// Like [`from_etcd`], and names the server.
 pub(crate) fn from_server(name: &str, error: EtcdError, operation: Operation) -> Error {
     let text = format!("{name}: {}", text_of(&error));
     from_text(text, error, operation)
@@ -36,18 +36,18 @@ fn from_text(text: String, inner: EtcdError, operation: Operation) -> Error {
     .source(Cause { text, inner })
 }
 
-/// What etcd said, if it said anything.
+/// The underlying etcd-client error, if there is one.
 fn cause(error: &Error) -> Option<&Cause> {
     StdError::source(error)?.downcast_ref()
 }
 
-/// Whether the message says what to do about the cause, and not only about the kind.
+/// Whether the message gives advice specific to the cause.
 pub(crate) fn has_advice(error: &Error) -> bool {
     cause(error).is_some_and(|cause| advice(&cause.text).is_some())
 }
 
-/// Of two failures in a row the one to report. A passing failure is worth another try, even if there was a refusal since or before;
-/// and of what passes, an attempt that was cut short says less than an answer with advice.
+/// Chooses which of two consecutive failures to report. A retryable error outranks a fatal one, so that the caller
+/// retries. Among retryable errors, one with advice outranks a timeout.
 pub(crate) fn more_telling(before: Option<Error>, now: Error) -> Error {
     match before {
         Some(before) if !now.is_retryable() => before,
@@ -56,8 +56,8 @@ pub(crate) fn more_telling(before: Option<Error>, now: Error) -> Error {
     }
 }
 
-/// The user may not touch one of the keys of the request. A refused password or token is another thing: that concerns
-/// every request. A proxy may refuse, too, in words of its own.
+/// Whether etcd denied access to a key of the request. False for a rejected password or token, which affects every
+/// request, and for a denial by a proxy.
 pub(crate) fn forbids_a_key(error: &Error) -> bool {
     match cause(error).map(|cause| &cause.inner) {
         Some(EtcdError::GRpcStatus(status)) => {
@@ -67,29 +67,29 @@ pub(crate) fn forbids_a_key(error: &Error) -> bool {
     }
 }
 
-/// The answer is about the request: every server of the cluster would give it.
+/// Whether the request itself caused the error, so that every server would return it.
 pub(crate) fn is_of_the_cluster(error: &Error) -> bool {
     let of_the_request = matches!(error.kind(), Kind::SessionLost | Kind::InvalidConfig) && !fails_tls(error);
     of_the_request || forbids_a_key(error) || is_too_long(error)
 }
 
-/// TLS fails with this server, and will until a certificate or a setting is changed.
+/// Whether TLS with this server fails until a certificate or a setting is changed.
 pub(crate) fn fails_tls(error: &Error) -> bool {
     cause(error).is_some_and(|cause| tls_advice(&cause.text).is_some())
 }
 
-/// The answer has more bytes than we take.
+/// Whether the response exceeded our message size limit.
 pub(crate) fn is_too_long(error: &Error) -> bool {
     matches!(cause(error).map(|cause| &cause.inner), Some(EtcdError::GRpcStatus(status)) if status.code() == Code::OutOfRange)
 }
 
-/// Users or roles have changed since the token was made, or while the request was under way. etcd-client asks for a new
-/// token only when it is told that the old one is invalid.
+/// Whether users or roles changed after the auth token was issued, or while the request was in flight. etcd-client
+/// does not refresh the token in this case, only when the server calls it invalid.
 pub(crate) fn wants_a_new_token(error: &EtcdError) -> bool {
     matches!(error, EtcdError::GRpcStatus(status) if is_of_old_users(status.message()))
 }
 
-/// In the words of etcd 3.4 and later, and of older ones, which have no code for it (etcd #13300).
+/// Matches the message of etcd 3.4 and later, and that of older versions, which send no status code (etcd #13300).
 fn is_of_old_users(message: &str) -> bool {
     message.contains("revision of auth store is old") || message.contains("auth: revision in header is old")
 }
@@ -100,7 +100,7 @@ fn kind_of(error: &EtcdError) -> Kind {
         EtcdError::IoError(_) | EtcdError::EndpointError(_) | EtcdError::WatchError(_) => Kind::Unavailable,
         EtcdError::TransportError(error) => transport_kind(&chain(error)),
         EtcdError::GRpcStatus(status) => status_kind(status),
-        // "lease not found": the first answer of a keep-alive stream had no TTL left.
+        // "lease not found": the first response on a keep-alive stream had a TTL of zero.
         EtcdError::LeaseKeepAliveError(_) => Kind::SessionLost,
         EtcdError::Utf8Error(_)
         | EtcdError::ElectError(_)
@@ -110,9 +110,9 @@ fn kind_of(error: &EtcdError) -> Kind {
     }
 }
 
-/// What one server says that cannot serve now, while others may: it has no leader to propose to, or its leader is handing over;
-/// it is being removed; it is behind; it only learns. By these words, as etcd has no code for some, and another one for others
-/// since 3.6.
+/// Messages of a server that cannot serve now while others may: it has no leader, leadership is being transferred, it
+/// is being removed, it lags, or it is a learner. Matched by text, because some have no status code and others
+/// changed theirs in etcd 3.6.
 const NOT_NOW: [&str; 5] = [
     "raft proposal dropped",
     "raft: stopped",
@@ -125,7 +125,7 @@ fn status_kind(status: &Status) -> Kind {
     let message = status.message();
     match status.code() {
         _ if NOT_NOW.iter().any(|words| message.contains(words)) => Kind::Unavailable,
-        // An HTTP proxy or another server: etcd may come back, or another server of the list may be one.
+        // An HTTP proxy or some other server responded. etcd may come back, or another endpoint may work.
         _ if message.contains(NO_GRPC) => Kind::Unavailable,
         Code::DeadlineExceeded | Code::Cancelled => Kind::Timeout,
         Code::Unauthenticated | Code::PermissionDenied => Kind::PermissionDenied,
@@ -140,14 +140,14 @@ fn status_kind(status: &Status) -> Kind {
         }
         Code::FailedPrecondition if message.contains("authentication is not enabled") => Kind::InvalidConfig,
         Code::NotFound if message.contains("lease not found") => Kind::SessionLost,
-        // We have sent what etcd does not take.
+        // etcd rejected the request as invalid.
         Code::Ok
         | Code::InvalidArgument
         | Code::NotFound
         | Code::AlreadyExists
         | Code::FailedPrecondition
         | Code::OutOfRange => Kind::Unexpected,
-        // The server has a trouble of its own, which may pass: its disk is full, its data corrupt, its connection broken.
+        // A server-side problem that may be temporary: a full disk, corrupt data, a broken connection.
         Code::Unavailable
         | Code::Unknown
         | Code::Aborted
@@ -158,15 +158,15 @@ fn status_kind(status: &Status) -> Kind {
     }
 }
 
-/// What tonic says of an answer that is none of gRPC.
+/// tonic's message for an HTTP response that is not gRPC.
 const NO_GRPC: &str = "grpc-status header missing";
 
-/// A refused certificate will be refused again; every other broken connection may come back.
+/// A rejected certificate is fatal; any other connection failure is retryable.
 fn transport_kind(text: &str) -> Kind {
     tls_advice(text).map_or(Kind::Unavailable, |(kind, _)| kind)
 }
 
-/// Why TLS fails, and whether that may pass without a change of our settings.
+/// Classifies a TLS failure and says how to fix it. It is retryable if the fix needs no change of our settings.
 fn tls_advice(text: &str) -> Option<(Kind, &'static str)> {
     let says = |words: &[&str]| words.iter().any(|words| text.contains(words));
     if says(&[
@@ -227,7 +227,7 @@ fn text_of(error: &EtcdError) -> String {
     }
 }
 
-/// The message of a status, and what lies below it, each said once.
+/// Joins the messages of an error and its sources, skipping repetitions.
 pub(crate) fn chain(error: &(dyn StdError + 'static)) -> String {
     let first = match error.downcast_ref::<Status>() {
         Some(status) => status.message().to_owned(),
@@ -245,7 +245,7 @@ pub(crate) fn chain(error: &(dyn StdError + 'static)) -> String {
     text
 }
 
-/// etcd-client's error with a readable text: its own prints the whole tree in Debug form.
+/// Wraps an etcd-client error with a readable message: its own `Display` prints the whole chain in `Debug` form.
 #[derive(Debug)]
 struct Cause {
     text: String,
@@ -366,7 +366,7 @@ mod tests {
         let after = |before| more_telling(Some(before), error(Code::Cancelled, "Timeout expired")).kind();
         let full = error(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
         assert_eq!(after(full), Kind::Unavailable);
-        // `lead` would end for good.
+        // Reporting the fatal error would end `lead` permanently.
         let refused = error(Code::Unavailable, "invalid peer certificate: UnknownIssuer");
         assert_eq!(after(refused), Kind::Timeout);
     }

@@ -1,4 +1,4 @@
-//! Fencing inside etcd: writes that are obeyed only while a leadership's record exists.
+//! Fenced writes to etcd: transactions that succeed only while a leadership's record exists.
 
 use election_core::{FencingToken, Kind, LeadershipHandle, Operation, Result};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
@@ -8,14 +8,14 @@ use crate::error;
 use crate::requests;
 
 impl EtcdCoordinator {
-    /// The comparison that holds exactly as long as the record of this leadership exists: its create revision is
-    /// the token.
+    /// Returns a comparison that holds exactly as long as this leadership's record exists: the record's create
+    /// revision equals the token.
     ///
-    /// Put it into the `when` of a transaction of your own. Unlike
-    /// [`check`](LeadershipHandle::check) it cannot be outrun: etcd compares when it writes.
+    /// Put it in the `when` clause of your own transaction. Unlike [`check`](LeadershipHandle::check) it has no race:
+    /// etcd evaluates it atomically with the write.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the leadership has ended, or is not one of this coordinator.
+    /// [`Kind::NotLeader`] if the leadership has ended or belongs to another coordinator.
     pub fn fence(&self, leadership: &LeadershipHandle) -> Result<Compare> {
         let token = leadership.check().map_err(|loss| not_leader(leadership).source(loss))?;
         let record = i64::try_from(FencingToken::get(token))
@@ -30,17 +30,17 @@ impl EtcdCoordinator {
 
     /// Applies `operations` in one transaction if the record of this leadership exists at that moment.
     ///
-    /// It is sent again when an answer is lost, and an attempt that was given up can still take effect, also after a later
-    /// write of this leadership: `operations` must be such that twice is as good as once, and late as good as at once. To write a value that
-    /// replaces an older one, a cursor, say, put [`fence`](Self::fence) into a transaction of your own that also compares that key's
+    /// The transaction is retried when a response is lost, and an abandoned attempt can still be applied, even after
+    /// a later write of the same leadership. So `operations` must be idempotent and safe to reorder. To overwrite a
+    /// value such as a cursor, use [`fence`](Self::fence) in your own transaction that also compares that key's
     /// `mod_revision`.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the record does not exist any more: nothing was written. `Unavailable` or
-    /// `Timeout`: it may have been written, also by an attempt whose answer was lost and after which the record went.
+    /// [`Kind::NotLeader`] if the record no longer exists: nothing was written. `Unavailable` or `Timeout`: the
+    /// outcome is unknown, for example because a response was lost and the record was deleted before the retry.
     ///
     /// # Cancel safety
-    /// Dropping the future leaves open whether it was written.
+    /// If the future is dropped, the write may or may not be applied.
     pub async fn fenced(&self, leadership: &LeadershipHandle, operations: Vec<TxnOp>) -> Result<TxnResponse> {
         let shared = self.shared();
         let txn = Txn::new().when([self.fence(leadership)?]).and_then(operations);
@@ -53,7 +53,8 @@ impl EtcdCoordinator {
     }
 }
 
-/// What it means that the record is not there, if that is the answer to the first time it was sent.
+/// The error for a failed fence comparison. Unless the transaction was sent only once, an earlier attempt may have
+/// been applied.
 fn refusal(leadership: &LeadershipHandle, once: bool) -> election_core::Error {
     if once {
         return not_leader(leadership).message("the record of that leadership is gone: nothing was written");

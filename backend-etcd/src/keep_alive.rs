@@ -1,8 +1,9 @@
-//! Keep-alives: the lease stays the same, and an answer counts as proof.
+//! Mutant: renews by keep-alives on one lease, and takes a response as proof.
 //!
-//! It is none. An etcd leader that hung and was deposed goes on answering while its successor lets the lease expire; and when
-//! it wakes it revokes the leases that it believes expired, and is obeyed (etcd #15247). The fix of that is undone in 3.5.16
-//! and later: a member that has just ticked is not asked whether it still leads (#18428).
+//! A response proves nothing. A deposed etcd leader that was paused keeps answering while its successor lets the
+//! lease expire. When it resumes, it also revokes the leases that it believes expired, and the revocations are
+//! applied (etcd #15247). The fix is ineffective from 3.5.16 on: a member that has ticked recently skips the
+//! leadership check (#18428).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::error;
 use crate::servers::Servers;
 use crate::session::Session;
 
-/// The stream of keep-alives of one lease. etcd-client's is bare: it neither reconnects nor times out.
+/// The keep-alive stream of one lease. etcd-client's own neither reconnects nor times out.
 pub(crate) struct KeepAlive {
     open: Option<Open>,
 }
@@ -31,7 +32,7 @@ impl KeepAlive {
         Self { open: None }
     }
 
-    /// Renews the session and takes that for proven. One attempt.
+    /// Sends one keep-alive, and extends the deadline if it is answered.
     pub(crate) async fn renew(&mut self, servers: &Arc<Servers>, session: &Session) -> Result<()> {
         let lease = session.lease();
         let sent = session.state.clock().now();
@@ -40,7 +41,7 @@ impl KeepAlive {
         let ttl = match answered {
             Ok(answer) => answer,
             Err(error) => {
-                // Whatever state the stream is in: the next attempt opens another one, elsewhere.
+                // Drop the stream: the next attempt opens a new one on another server.
                 servers.avoid(self.open.take().map_or(servers.preferred(), |open| open.server));
                 return Err(error);
             }
@@ -52,18 +53,18 @@ impl KeepAlive {
         session.state.prove(sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
     }
 
-    /// The TTL, zero if the lease is gone.
+    /// Returns the remaining TTL, or zero if the lease is gone.
     async fn keep_alive(&mut self, servers: &Servers, lease: i64) -> Result<Duration> {
         let etcd = |error| error::from_etcd(error, Operation::Renew);
         if self.open.as_ref().is_none_or(|open| open.keeper.id() != lease) {
             self.open = None;
             let server = servers.preferred();
-            // A wrapper without a bound of its own: the caller's holds.
+            // No timeout here: the caller has one.
             let opened = servers.call_at(server, Operation::Renew, Duration::MAX, |client| {
                 let mut client = client.lease_client();
                 async move { client.keep_alive(lease).await }
             });
-            // This sends a keep-alive, too, and fails if the lease is gone; its answer's header is not shown.
+            // Opening the stream also sends a keep-alive, and fails if the lease is gone.
             match opened.await {
                 Ok((keeper, answers)) => self.open = Some(Open { keeper, answers, server }),
                 Err(error) if error.kind() == Kind::SessionLost => return Ok(Duration::ZERO),

@@ -1,38 +1,38 @@
-//! Leader election on etcd: KV, leases and watches; never the server's own `Campaign`.
+//! Leader election on etcd, built on KV, leases and watches. It does not use etcd's `Campaign` RPC.
 //!
-//! | our word | etcd's |
+//! | our word | etcd's word |
 //! | --- | --- |
-//! | election | the prefix `<root>/<election>/` |
-//! | candidacy | a key under it, `<lease in hex>-<nonce>-<candidate id>`, with the candidate's value |
+//! | election | the key prefix `<root>/<election>/` |
+//! | candidacy, record | a key under that prefix, `<lease in hex>-<nonce>-<candidate id>`, with the candidate's value |
 //! | session | the lease that the keys are attached to; each renewal replaces it |
 //! | leader | the key with the smallest create revision |
 //! | fencing token | that create revision |
-//! | a proven renewal | a new lease was granted, and the keys were moved to it |
-//! | resign | delete the key; no other candidacy has used its name in the meantime |
-//! | wait | a watch on the key directly ahead; after its end another look, if others may still be ahead |
+//! | proven renewal | a new lease was granted, and the keys were moved to it |
+//! | resign | delete the key |
+//! | wait | watch the preceding key; after its deletion, read the queue again if older keys may remain |
 //! | observe | a watch on the prefix, one per election and process |
 //!
-//! Keys are laid out as Go's `concurrency.Election` and `etcdctl elect` do it: their candidates and ours contend
-//! in one election, `etcdctl elect /election/billing` with `elector("billing")`. Other keys below an election are ignored,
-//! with a warning; Go's candidates wait for them.
+//! The key layout is that of Go's `concurrency.Election` and `etcdctl elect`, so their candidates and ours can share
+//! an election: `etcdctl elect /election/billing` competes with `elector("billing")`. We ignore other keys under an
+//! election's prefix and log a warning; Go's candidates wait for them.
 //!
-//! **Switch on etcd's automatic compaction** (`--auto-compaction-retention=10m`). Each renewal writes every record
-//! again, and etcd keeps the old versions until it compacts, which it never does by default. Its database would fill
-//! up, and then nobody could lead. Keep the candidates' values short.
+//! **Enable etcd's automatic compaction** (`--auto-compaction-retention=10m`). Each renewal rewrites every record,
+//! and etcd keeps old versions until it compacts, which by default it never does. Once its database is full, no
+//! candidate can lead. Keep candidate values short.
 //!
-//! **Thousands of elections** cost each server memory and disk, because every record is renewed three times per TTL; a
-//! longer TTL costs less. These figures are calculated for keys of 60 bytes, not measured on such a cluster.
+//! **Thousands of elections** cost each server memory and disk, because every record is rewritten three times per
+//! TTL; a longer TTL costs less. The figures below are calculated for 60-byte keys, not measured.
 //!
-//! - *Memory.* Renewing 128 records adds an entry of 27 KB to etcd's Raft log, and a server keeps the last
-//!   `--snapshot-count` entries and 5,000 more. With 100,000, the default before etcd 3.6, that grows to 2.8 GB; with
+//! - *Memory.* Renewing 128 records adds a 27 KB entry to etcd's Raft log, and a server keeps the last
+//!   `--snapshot-count` + 5,000 entries in memory. With 100,000, the default before etcd 3.6, that is 2.8 GB; with
 //!   `--snapshot-count=10000` it is 0.4 GB.
 //! - *Quota.* The database holds the renewals of up to two retention periods: (135 bytes + value) × records × 6 ×
 //!   retention / TTL. That is 1.1 GB for 10,000 records with values of 20 bytes, a retention of 10 minutes and a TTL of
 //!   5 s. Set `--quota-backend-bytes` (2 GB by default) to twice that size.
 //!
-//! This backend avoids three faults of Go's `concurrency` package: candidates that stay in the queue after a failed call (etcd
-//! #21128, #22123), winners without a record (#19597), and leaders that trust the keep-alives of a server that no longer
-//! leads (#15247, #12528).
+//! This backend avoids three known problems of Go's `concurrency` package: candidates that stay queued after a failed
+//! call (etcd #21128, #22123), winners whose key is gone (#19597), and leaders that trust keep-alive responses from a
+//! deposed etcd leader (#15247, #12528).
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
@@ -52,7 +52,7 @@ mod config;
 mod coordinator;
 mod error;
 mod fence;
-/// What other clients do. It is no proof, and here to show it: see `cargo xtask zoo`.
+/// Renewal by keep-alives, which is unsafe. Exists only as a mutant.
 #[cfg(zoo)]
 mod keep_alive;
 mod observe;
@@ -74,9 +74,11 @@ pub use config::Config;
 pub use coordinator::EtcdCoordinator;
 pub use etcd_client;
 
-/// Connects to the cluster at a URL. List every server by its own address: if one name stands for several of them (a
-/// load balancer, a Kubernetes service), the process stays with one server, even while that is cut off from the others.
-/// All of them must belong to one cluster: if two do not, sessions end, and campaigns fail with an error that names them.
+/// Connects to the cluster that a URL names.
+///
+/// List every server by its own address. If one name resolves to several servers (a load balancer, a Kubernetes
+/// service), the process sticks to one of them even while that one is partitioned from the rest. All servers must
+/// belong to one cluster: otherwise sessions end, and campaigns fail with an error that names the two servers.
 ///
 /// `etcd://[user:password@]host[:2379][,host…][?parameters]`, or `etcds://` for TLS. Special characters in the
 /// user, the password and the parameters are percent-encoded.
@@ -94,13 +96,13 @@ pub use etcd_client;
 ///
 /// All files are read once: restart the process before a certificate expires.
 ///
-/// If no server answers within `timeout`, that is logged and the coordinator returned all the same: campaigns fail with a
-/// retryable error, [`lead`](election_core::ElectorExt::lead) and observers go on trying, and all is well once etcd is up.
+/// If no server responds within `timeout`, this logs a warning and still returns the coordinator. Until etcd is up,
+/// campaigns fail with a retryable error, and [`lead`](election_core::ElectorExt::lead) and observers keep retrying.
 ///
 /// # Errors
-/// What no retry can mend: [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig) naming the part of the URL that is
-/// wrong, or two servers that belong to different clusters; `PermissionDenied` if the password or the certificate is
-/// refused. No message holds the password.
+/// Only errors that are not retryable: [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig), naming the
+/// invalid part of the URL or two servers of different clusters; `PermissionDenied` if the password or the
+/// certificate is rejected. No message contains the password.
 ///
 /// # Cancel safety
 /// Cancel safe: a session that was being opened expires with its TTL.

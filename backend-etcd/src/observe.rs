@@ -1,7 +1,7 @@
-//! How an election is followed, and how its queue is listed.
+//! Observing an election, and listing its queue.
 //!
-//! One watch on the election's prefix tells of every record that is created, changed or deleted. What happened before it began
-//! is read. An observer that begins later is answered by a read of its own, as the watch may lag behind.
+//! One watch on the election's prefix reports every record that is created, changed or deleted; a read supplies the
+//! state at its start. An observer that subscribes later gets a read of its own, because the watch may lag.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -22,11 +22,11 @@ use crate::requests::{self, WITH_VALUES};
 use crate::servers::{self, Bound};
 use crate::watch::{Change, Extent, Notice, Put, Spec};
 
-/// An interruption shorter than this (a failover to another server) is not shown to observers.
+/// Interruptions shorter than this, such as a failover to another server, are hidden from observers.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// How long a cluster may answer with a state that is older than one already seen. A server that was paused does so for
-/// moments; one that was restored from a backup, until it has got as far again.
+/// How long we tolerate reads older than a revision already seen. A server that was paused serves them briefly; a
+/// cluster restored from a backup does until it has caught up.
 const STALE: Duration = Duration::from_secs(10);
 
 impl Observe for Shared {
@@ -46,7 +46,8 @@ impl Observe for Shared {
             let (notices, mut heard) = mpsc::unbounded_channel();
             let (key, extent) = (follower.prefix.clone(), Extent::Prefix);
             let mut interrupted = false;
-            // Once for an outage: nothing is received while the election is read, and that may take days.
+            // Queue only one `Interrupted` per outage: the channel is not drained while a read is being retried,
+            // which may take days.
             let sink = move |notice| {
                 let before = std::mem::replace(&mut interrupted, matches!(notice, Notice::Interrupted));
                 if !(before && interrupted) {
@@ -59,17 +60,17 @@ impl Observe for Shared {
     }
 }
 
-/// What is known of an election that is followed.
+/// Follows one election for all observers of this process.
 struct Follower<'a> {
     shared: &'a Shared,
     prefix: Vec<u8>,
-    /// The revision of the newest state that was shown.
+    /// The revision of the newest published state.
     shown: i64,
-    /// The cluster that it comes from; 0 before the first.
+    /// The id of the cluster that this state came from; 0 before the first read.
     cluster: u64,
 }
 
-/// An election as it was at `revision`.
+/// The state of an election at `revision`.
 struct Read {
     revision: i64,
     /// Empty if only the first record was read.
@@ -83,14 +84,14 @@ impl<'a> Follower<'a> {
         Self { shared, prefix, shown: 0, cluster: 0 }
     }
 
-    /// Follows one watch until what comes next was compacted away.
+    /// Publishes the changes that one watch reports. Returns `Ok` when compaction has cancelled the watch.
     async fn follow_watch(
         &mut self,
         heard: &mut mpsc::UnboundedReceiver<Notice>,
         feed: &mut LeaderFeed,
     ) -> Result<()> {
         let mut known = None;
-        // Since when the watch is interrupted, and when observers are told.
+        // When the watch was interrupted, and when to report that to the observers.
         let (mut interrupted, mut tell) = (None, None);
         loop {
             let (servers, cluster) = (&self.shared.servers, self.cluster);
@@ -119,14 +120,14 @@ impl<'a> Follower<'a> {
                     (interrupted, tell) = (None, None);
                 }
                 Some(Notice::Watching(since)) => {
-                    // What the watch tells from here on joins what is read now: nothing is missed, and what is
-                    // told twice changes nothing.
+                    // Read the state that the watch continues from. Nothing is missed, and events that the read
+                    // already covers are skipped.
                     known = Some(self.list(feed, since, interrupted).await?);
                     (interrupted, tell) = (None, None);
                 }
                 Some(Notice::Changes(changes)) => {
                     let Some((seen, queue)) = &mut known else { continue };
-                    // Several may be of one revision: a lease that ends takes all its records with it.
+                    // Changes can share a revision: an expiring lease deletes all its records at once.
                     let before = *seen;
                     for change in changes.into_iter().filter(|change| change.revision > before) {
                         *seen = change.revision;
@@ -134,7 +135,7 @@ impl<'a> Follower<'a> {
                     }
                     let seen = *seen;
                     match self.leader(queue).await {
-                        // Else what was shown is newer.
+                        // Otherwise a newer state has already been published.
                         Ok(leader) if seen >= self.shown => {
                             self.shown = seen;
                             feed.publish(leader)?;
@@ -158,7 +159,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Reads the whole queue as it was at `since` or later, and shows who leads.
+    /// Reads the whole queue at revision `since` or later, and publishes the leader.
     async fn list(
         &mut self,
         feed: &mut LeaderFeed,
@@ -171,8 +172,8 @@ impl<'a> Follower<'a> {
         Ok((read.revision, read.queue))
     }
 
-    /// Reads the first record or the whole queue until that succeeds, at `since` or later, and no older than what was shown
-    /// before.
+    /// Reads the whole queue or only its head. Retries until the result is at least as new as `since` and the last
+    /// published state.
     async fn read(
         &mut self,
         feed: &mut LeaderFeed,
@@ -191,7 +192,7 @@ impl<'a> Follower<'a> {
                     (self.shown, self.cluster) = (read.revision, servers.cluster.get());
                     return Ok(read);
                 }
-                // What happened up to the beginning of the watch would be missed for good.
+                // Accepting a stale read would lose the changes between it and the start of the watch.
                 Ok(_) => {
                     stale_since.get_or_insert_with(|| clock.now());
                     requests::stale(Operation::Observe)
@@ -222,11 +223,11 @@ impl<'a> Follower<'a> {
         Ok(Read { revision, queue: QueueView::default(), leader: first.map(leads) })
     }
 
-    /// All records at one revision, the first ones with their values, and who leads.
+    /// Reads all keys at one revision, and the values of the oldest ones.
     async fn try_list(&self) -> Result<Read> {
         self.shared.servers.yield_to_renewal(self.shared.bound().total).await;
         match self.list_with(WITH_VALUES).await {
-            // Other clients' values may have more than a megabyte each.
+            // Other clients may write values larger than a megabyte.
             Err(error) if error::is_too_long(&error) => self.list_with(1).await,
             listed => listed,
         }
@@ -251,7 +252,7 @@ impl<'a> Follower<'a> {
         Ok(Read { revision, queue, leader })
     }
 
-    /// Who leads; an error if the queue must be read again to know that.
+    /// Returns the leader, fetching its value if that is not cached. After an error the queue must be read again.
     async fn leader(&self, queue: &mut QueueView) -> Result<Option<Leader>> {
         let (key, created) = match queue.head() {
             Head::Vacant => return Ok(None),
@@ -260,7 +261,7 @@ impl<'a> Follower<'a> {
         };
         let (operation, options) = (Operation::Observe, GetOptions::new());
         let mut read = requests::get(&self.shared.servers, operation, self.once(), &key, options).await?;
-        // A record that was created since with the same key is at the end of the queue.
+        // If the key was recreated meanwhile, it is now at the back of the queue.
         let kv = read.take_kvs().pop().filter(|kv| kv.create_revision() == created).ok_or_else(|| {
             error::new(Kind::Unavailable, operation)
                 .message("the leader's record has gone before it was read")
@@ -270,14 +271,14 @@ impl<'a> Follower<'a> {
         Ok(Some(leader(&self.prefix, &key, created, value)))
     }
 
-    /// One attempt: observers are to know soon that no server answers.
+    /// A single attempt, so that observers learn of an outage quickly.
     fn once(&self) -> Bound {
         Bound::once(self.shared.bound().attempt)
     }
 }
 
-/// The revision at which this process got its newest record. No read may be older: after a pause of its server even a
-/// linearizable one can be stale (etcd #20418).
+/// The create revision of this process's newest record. No read may be older: after a server pause, even a
+/// linearizable read can be stale (etcd #20418).
 fn newest_own_record(shared: &Shared) -> i64 {
     shared.sessions.get().map_or(0, |session| session.newest())
 }
@@ -300,24 +301,24 @@ pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Resu
     Ok(listed.iter().enumerate().map(status).collect())
 }
 
-/// The largest value that is kept for a candidate who only waits. A larger one is read when it is elected.
+/// The largest value that is cached for a waiting candidate. A larger one is fetched when the candidate is elected.
 const KEPT_VALUE: usize = 4096;
 
-/// All records of an election, as a watch on its prefix shows them: the one with the smallest create revision leads.
+/// A local copy of an election's queue, updated by a watch. The record with the smallest create revision leads.
 #[derive(Debug, Default)]
 pub(crate) struct QueueView {
     prefix: Vec<u8>,
-    /// By create revision and key: a foreign transaction may create several at once.
+    /// Ordered by create revision, then by key: another client's transaction may create several keys at once.
     queue: BTreeMap<(i64, Vec<u8>), Option<Bytes>>,
     created: HashMap<Vec<u8>, i64>,
 }
 
-/// Who leads.
+/// The head of the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Head {
     Vacant,
     Leader(Leader),
-    /// The value of this record was too large to keep.
+    /// The leader's value is not cached and must be fetched.
     Unread {
         key: Vec<u8>,
         created: i64,
@@ -325,7 +326,7 @@ pub(crate) enum Head {
 }
 
 impl QueueView {
-    /// The records of one look: `first` with their values, `all` without.
+    /// Builds the view from one read: `first` has the oldest records with their values, `all` has every key.
     pub(crate) fn new(prefix: Vec<u8>, first: &[KeyValue], all: &[KeyValue]) -> Self {
         let mut view = Self { prefix, ..Self::default() };
         for kv in all {
@@ -339,12 +340,12 @@ impl QueueView {
         view
     }
 
-    /// Adds a record, or the value of one. Keys that are no candidate's are ignored.
+    /// Adds a record or updates its value. Keys that are not candidate keys are ignored.
     pub(crate) fn insert(&mut self, key: &[u8], created: i64, value: Option<Bytes>) {
         if record::candidate_id(&self.prefix, key).is_none() {
             return;
         }
-        // A key that was deleted and created again between two looks.
+        // The key was deleted and recreated.
         if let Some(old) = self.created.insert(key.to_vec(), created)
             && old != created
         {
@@ -353,7 +354,7 @@ impl QueueView {
         self.queue.insert((created, key.to_vec()), value);
     }
 
-    /// Applies a change; changes come in the order of their revisions.
+    /// Applies a change. Changes must be applied in revision order.
     pub(crate) fn apply(&mut self, change: Change) {
         match change.put {
             Some(Put { created, value }) => {
@@ -380,7 +381,7 @@ impl QueueView {
     }
 }
 
-/// A candidate's record as observers see it.
+/// Converts a record to a [`Leader`].
 pub(crate) fn leader(prefix: &[u8], key: &[u8], created: i64, value: Bytes) -> Leader {
     let id = record::candidate_id(prefix, key).unwrap_or_default().to_owned();
     Leader { id, value, token: FencingToken::new(created.unsigned_abs()) }
@@ -414,7 +415,7 @@ mod tests {
         assert_eq!(view.head(), Head::Vacant);
         view.apply(put("f", 5, 5, b"first"));
         view.apply(put("a", 6, 6, b"second"));
-        // A move to another lease changes the record, not its place.
+        // Moving a record to another lease does not change its position.
         view.apply(put("f", 5, 7, b"first"));
         assert_eq!(token(&view), Some(5));
         view.apply(deleted("f", 8));

@@ -1,5 +1,7 @@
-//! [`OwnRecordWatch`]: the watch on our own records, so that their deletion by others is noticed at once. What it misses,
-//! because the stream breaks or is refused, the next renewal notices, which compares every record.
+//! Watches our own records, so that a deletion by another client is noticed at once.
+//!
+//! This is best effort. If the stream breaks or the watch is denied, the next renewal notices the deletion, because
+//! it compares every record.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,25 +14,25 @@ use tokio::time::{Instant, sleep_until};
 use crate::record::Record;
 use crate::watch::{Extent, Notice, Spec, WatchGuard, Watches};
 
-/// How old a record must be to be watched. A watch begins at the record's creation, so it misses nothing; and a
-/// campaign that is resigned within a millisecond, as in a queue that drains, costs no watch at all.
+/// How old a record must be before it is watched. The watch starts at the create revision, so it misses nothing, and
+/// a short-lived candidacy needs no watch at all.
 const DELAY: Duration = Duration::from_millis(10);
 
 enum Message {
-    /// There is a record in the queue of the young again.
+    /// The pending queue is no longer empty.
     Young,
     Forget(i64),
-    /// The watch on this record says something.
+    /// An event from the watch on the record with this create revision.
     Heard(i64, Notice),
 }
 
-/// Records in the order of their creation, which is the order in which they come of age.
+/// Records that are not watched yet, with the time when each is due, oldest first.
 type Young = Arc<Mutex<VecDeque<(Instant, Arc<Record>)>>>;
 
-/// The handle to the task, which ends when the handle is dropped.
+/// A handle to the watching task, which ends when the handle is dropped.
 pub(crate) struct OwnRecordWatch {
     messages: mpsc::UnboundedSender<Message>,
-    /// Shared, so that a campaign adds to it without waking the task each time.
+    /// Shared with the task, so that a campaign can append without waking it.
     young: Young,
 }
 
@@ -45,7 +47,7 @@ impl OwnRecordWatch {
         Self { messages, young }
     }
 
-    /// Watches a record until it is forgotten.
+    /// Watches a record until [`forget`](Self::forget) is called.
     pub(crate) fn watch(&self, record: &Arc<Record>) {
         let mut young = lock(&self.young);
         young.push_back((Instant::now() + DELAY, record.clone()));
@@ -63,7 +65,7 @@ struct Task {
     watches: Watches,
     messages: mpsc::WeakUnboundedSender<Message>,
     young: Young,
-    /// By create revision; no hash map, which keeps its room for the most that there ever were.
+    /// By create revision. Not a hash map, which would keep its peak capacity.
     watched: BTreeMap<i64, Watched>,
 }
 
@@ -88,7 +90,7 @@ impl Task {
     }
 
     fn come_of_age(&mut self) {
-        // In rounds: a busy process has many that are not worth a watch by then.
+        // Handle all due records at once. In a busy process many have ended by now and need no watch.
         let now = Instant::now();
         loop {
             let mut young = lock(&self.young);
@@ -100,7 +102,8 @@ impl Task {
             if let Some((_, record)) = record
                 && record.mark_watched()
             {
-                // No revision to come: newer servers answer no heartbeat on a stream that waits for one (etcd #20229).
+                // Never start at a future revision: newer servers then ignore progress requests on the stream (etcd
+                // #20229).
                 let from = record.created;
                 self.watch(record, from);
             }
@@ -133,7 +136,8 @@ impl Task {
     fn heard(&mut self, created: i64, notice: Notice) {
         let Some(watched) = self.watched.get(&created) else { return };
         match notice {
-            // Deletions only. A member that lags may tell of the record that had the name before.
+            // The watch reports only deletions. A lagging member may report that of an earlier record with the same
+            // key.
             Notice::Changes(changes) if changes.iter().any(|change| change.revision > created) => {
                 watched.record.mark_gone();
                 self.watched.remove(&created);
@@ -142,7 +146,7 @@ impl Task {
                 let record = watched.record.clone();
                 self.watch(record, 0);
             }
-            // The stream is opened anew.
+            // After an interruption the watch is restored automatically.
             Notice::Changes(_) | Notice::Watching(_) | Notice::Interrupted => {}
             Notice::Refused(error) => {
                 if log_due(&error.reason()) {
@@ -168,7 +172,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_deletion_of_an_earlier_record_with_the_same_key_does_not_depose() {
-        // Nobody listens there: the test says what a server would.
+        // No server listens there: the test supplies the events.
         let address = Address::parse("etcd://127.0.0.1:1").unwrap();
         let watches = Watches::start(Arc::new(Servers::at(&address).await.unwrap()), Duration::from_secs(1));
         let (messages, _received) = mpsc::unbounded_channel();

@@ -1,13 +1,13 @@
-//! [`Record`]: the key of a candidate.
+//! A candidate's record: the layout of its key, and its state in this process.
 //!
-//! Layout: `<root>/<election>/<lease in hex>-<nonce>-<candidate id>`. The prefix and the lease in hex are what
-//! Go's `concurrency.Election` and `etcdctl elect` write (`<election>/<lease in hex>`), so their candidates and
-//! ours contend in one election; they, too, go by the create revision and not by the name. The nonce makes a
-//! key unique, so that it can be created, found again and deleted without knowing what became of a request; where
-//! that is known the key is reused (see [`KeyReuse`](crate::campaign::KeyReuse)).
+//! The key is `<root>/<election>/<lease in hex>-<nonce>-<candidate id>`. Go's `concurrency.Election` and
+//! `etcdctl elect` write `<election>/<lease in hex>` and also order by create revision, so their candidates and ours
+//! can share an election. The nonce makes the key unique, so that it can be created, found and deleted without
+//! knowing the outcome of earlier requests. When all outcomes are known, the key is reused (see
+//! [`KeyReuse`](crate::campaign::KeyReuse)).
 //!
-//! A later version may append fields to the id (see [`record_id`]). What is before it stays as it is: an older version would
-//! take the record for no candidate's, and lead beside it.
+//! A later version may append fields to the id (see [`record_id`]). The part before the id must never change: an
+//! older version would not recognise the key as a candidate's, and there would be two leaders.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -16,15 +16,15 @@ use election_core::backend::{check_record_format, log_due, record_id};
 use election_core::{CandidateId, ElectionName, FencingToken, LeadershipHandle, Loss, Result};
 use tokio::sync::Notify;
 
-/// Hexadecimal digits of a nonce.
+/// The length of the nonce in hexadecimal digits.
 const NONCE_DIGITS: usize = 16;
 
-/// The prefix of all records of an election; it ends with `/`, so `billing` and `billing.eu` stay apart.
+/// The prefix of an election's records. It ends with `/`, so that `billing` does not match `billing.eu`.
 pub(crate) fn prefix(root: &str, election: &ElectionName) -> Vec<u8> {
     if root.is_empty() { format!("{election}/") } else { format!("{root}/{election}/") }.into_bytes()
 }
 
-/// A new key. It names the lease that the candidacy began with, whatever lease holds it later.
+/// Generates a key. It contains the lease that the candidacy started with, and keeps it when the record is moved.
 pub(crate) fn new_key(prefix: &[u8], lease: i64, id: &CandidateId) -> Vec<u8> {
     let nonce = rand::random::<u64>();
     #[cfg(zoo)]
@@ -33,13 +33,15 @@ pub(crate) fn new_key(prefix: &[u8], lease: i64, id: &CandidateId) -> Vec<u8> {
     [prefix, name.as_bytes()].concat()
 }
 
-/// The candidate's id, if the key is a candidate's. Those of Go and `etcdctl elect` are called by their record, a lease in hex.
+/// The candidate id in a key. For a candidate of Go or `etcdctl elect` this is its lease in hex.
 ///
-/// Whatever else lies below the election (a setting, the elections of a longer root) does not contend in it.
+/// `None` for any other key under the prefix, such as a setting or the elections of a nested root.
 pub(crate) fn candidate_id<'a>(prefix: &[u8], key: &'a [u8]) -> Option<&'a str> {
     id_and_fields(prefix, key).map(record_id)
 }
 
+/// Checks that this version can read the record's format.
+///
 /// # Errors
 /// As [`check_record_format`].
 pub(crate) fn check_format(prefix: &[u8], key: &[u8]) -> Result<()> {
@@ -55,7 +57,7 @@ fn id_and_fields<'a>(prefix: &[u8], key: &'a [u8]) -> Option<&'a str> {
     (is_lease(lease) && nonce.len() == NONCE_DIGITS && is_hex(nonce) && !id.is_empty()).then_some(id)
 }
 
-/// Names a key that lies below an election and does not contend in it.
+/// Logs a key under an election's prefix that is not a candidate key.
 pub(crate) fn warn_of_stranger(prefix: &[u8], key: &[u8]) {
     let [election, key] = [prefix, key].map(String::from_utf8_lossy);
     if log_due(&format!("a key below {election}")) {
@@ -67,30 +69,29 @@ pub(crate) fn warn_of_stranger(prefix: &[u8], key: &[u8]) {
     }
 }
 
-/// A record that was created; shared by the candidacy, the session and the watch on it.
+/// A record that was created in etcd. Shared by the candidacy, the session and the watch on it.
 pub(crate) struct Record {
     pub(crate) election: ElectionName,
     pub(crate) key: Vec<u8>,
-    /// Its create revision: never changes while the record lives, and is the token of its leadership.
+    /// The create revision. It never changes, and is the fencing token if the candidate wins.
     pub(crate) created: i64,
     version: Mutex<Version>,
-    /// Set once the record is known to have vanished.
+    /// Set once the record is known to be deleted.
     gone: AtomicBool,
     vanished: Notify,
     /// Set once its candidacy or leadership has ended.
     over: AtomicBool,
-    /// Set once a watch on it has begun.
+    /// Set once a watch on it has been started.
     watched: AtomicBool,
-    /// Set once it was elected.
+    /// Set once the candidate is elected.
     leader: OnceLock<LeadershipHandle>,
 }
 
-/// The lease that a record is on; it changes with each renewal.
+/// The lease and mod revision of a record. Both change with each renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Version {
     pub(crate) lease: i64,
-    /// Its modification revision. A move compares it, so that a late duplicate of an earlier move, which a
-    /// network may deliver whenever it likes, changes nothing.
+    /// The mod revision. A move compares it, so that a delayed duplicate of an earlier move has no effect.
     pub(crate) modified: i64,
 }
 
@@ -122,17 +123,17 @@ impl Record {
         *self.version.lock().unwrap_or_else(PoisonError::into_inner) = version;
     }
 
-    /// It has been written at this revision, and is on the same lease.
+    /// Notes a write at this revision that did not change the lease.
     pub(crate) fn set_modified(&self, revision: i64) {
         let mut version = self.version.lock().unwrap_or_else(PoisonError::into_inner);
         version.modified = version.modified.max(revision);
     }
 
-    /// The record is known to be gone: the leader is deposed, a waiter learns it.
+    /// Notes that the record was deleted: deposes its leader, or wakes its waiting candidate.
     pub(crate) fn mark_gone(&self) {
         self.gone.store(true, Ordering::SeqCst);
         if let Some(leader) = self.leader.get() {
-            // A session that has ended is the reason, not what became of its records.
+            // If the session has already ended, keep that as the reason for the loss.
             if leader.check().is_ok() {
                 leader.end(Loss::Deposed);
             }
@@ -148,36 +149,36 @@ impl Record {
     pub(crate) async fn gone(&self) {
         let vanished = self.vanished.notified();
         tokio::pin!(vanished);
-        // Registered before the look, so that a loss between the two is not missed.
+        // Register before checking the flag, so that a notification in between is not missed.
         vanished.as_mut().enable();
         if !self.is_gone() {
             vanished.await;
         }
     }
 
-    /// From now on the loss of the record ends this leadership.
+    /// Attaches the leadership, which ends when the record is deleted.
     pub(crate) fn set_leader(&self, handle: LeadershipHandle) {
         let handle = self.leader.get_or_init(|| handle);
-        // The loss may have come between the verification and now.
+        // The record may have been deleted since the win was verified.
         if self.is_gone() {
             handle.end(Loss::Deposed);
         }
     }
 
-    /// Its candidacy or leadership has ended. Returns whether it was watched.
+    /// Notes that the candidacy or leadership has ended. Returns whether the record was being watched.
     pub(crate) fn mark_over(&self) -> bool {
         self.over.store(true, Ordering::SeqCst);
         self.watched.load(Ordering::SeqCst)
     }
 
-    /// A watch on it begins; `false` if its candidacy has ended. Of this and [`mark_over`](Self::mark_over)
-    /// at the same time at least one sees the other.
+    /// Notes that a watch is starting. Returns `false` if the candidacy has ended. If this races with
+    /// [`mark_ended`](Self::mark_ended), at least one call sees the other.
     pub(crate) fn mark_watched(&self) -> bool {
         self.watched.store(true, Ordering::SeqCst);
         !self.over.load(Ordering::SeqCst)
     }
 
-    /// Whether it was elected: then nobody was ahead of it, and nobody ever will be.
+    /// Whether the candidate was elected. If so, no older record exists or ever will.
     pub(crate) fn has_led(&self) -> bool {
         self.leader.get().is_some()
     }

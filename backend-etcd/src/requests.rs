@@ -1,4 +1,4 @@
-//! The requests to etcd, each in the one form in which it may be repeated.
+//! The requests that we send to etcd. Each is written so that it is safe to retry.
 
 use election_core::{Backoff, Kind, Operation, Result};
 use etcd_client::{
@@ -11,47 +11,47 @@ use crate::error;
 use crate::record::{self, Record, Version};
 use crate::servers::{Bound, Servers, header, malformed};
 
-/// How many records are read with their values: 32 of the largest are 2 MiB.
+/// How many records one read fetches with their values: 32 values of the maximum size are 2 MiB.
 pub(crate) const WITH_VALUES: i64 = 32;
 
-/// The largest answer that is taken, in bytes; gRPC's own limit is 4 MiB. One renewal may rewrite 128 records of 64 KiB
-/// in one revision, which a watch tells in one answer. It is also the names of 100,000 candidates of one election.
+/// The largest response that we accept; gRPC's default is 4 MiB. One renewal may rewrite 128 records of 64 KiB in one
+/// revision, which a watch delivers in one response. This also fits the keys of 100,000 candidates.
 pub(crate) const MAX_ANSWER: usize = 16 * 1024 * 1024;
 
-/// The record right ahead of a candidate's.
+/// The record directly ahead of a candidate's in the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Ahead {
     pub(crate) key: Vec<u8>,
     pub(crate) created: i64,
-    /// Known to have had nobody ahead: when it goes, nobody is ahead of us.
+    /// It is known to be the head of the queue, so its deletion makes us the leader.
     pub(crate) first: bool,
 }
 
-/// The answer to a request to join.
+/// The result of [`create`].
 pub(crate) struct Created {
     pub(crate) created: i64,
     pub(crate) version: Version,
-    /// The revision of the view below.
+    /// The revision at which `view` was read.
     pub(crate) revision: i64,
-    /// Who is ahead; unknown if the record was created by an earlier attempt whose answer was lost, or if the newest key
-    /// before it is no candidate's.
+    /// The predecessor, or `Some(None)` if there is none. `None` if unknown: an earlier attempt whose response was
+    /// lost created the record, or the preceding key is not a candidate key.
     pub(crate) view: Option<Option<Ahead>>,
-    /// It was one request: none that names the record is under way.
+    /// The request was sent only once, so no duplicate is in flight.
     pub(crate) once: bool,
 }
 
-/// The answer to a request to delete.
+/// The result of [`delete`].
 pub(crate) struct Deleted {
-    /// The record was there.
+    /// The key existed.
     pub(crate) existed: bool,
-    /// As in [`Created`].
+    /// The request was sent only once, so no duplicate is in flight.
     pub(crate) once: bool,
 }
 
-/// Creates the record if it is absent and looks who is ahead, in one round trip.
+/// Creates the record if it is absent and reads its predecessor, in one round trip.
 ///
-/// The range is read in the same transaction, after the put: the newest record is our own, the second newest is
-/// our predecessor. Values stay where they are (`keys_only`).
+/// The transaction reads the range after the put, keys only: the newest key is ours, and the second newest is the
+/// predecessor.
 pub(crate) async fn create(
     servers: &Servers,
     bound: Bound,
@@ -68,7 +68,7 @@ pub(crate) async fn create(
             TxnOp::put(key, value, Some(PutOptions::new().with_lease(lease))),
             TxnOp::get(prefix, Some(newest)),
         ])
-        // With its value: from etcd 3.7 on, an answer without values names no lease.
+        // Not `keys_only`: from etcd 3.7 on, such a response omits the lease.
         .or_else([TxnOp::get(key, None)]);
     let (answer, once) = txn_counted(servers, Operation::Campaign, bound, txn).await?;
     let revision = header(answer.header(), Operation::Campaign)?.revision();
@@ -76,30 +76,30 @@ pub(crate) async fn create(
     let range = ranges.pop().ok_or_else(|| malformed(Operation::Campaign))?;
     let own = range.kvs().first().filter(|own| own.key() == key);
     let own = own.ok_or_else(|| malformed(Operation::Campaign))?;
-    // The count is of the whole range: two means that the predecessor has nobody ahead.
+    // `count` covers the whole range, so 2 means that the predecessor is the head of the queue.
     let first = range.count() == 2;
     let view = match range.kvs().get(1) {
         _ if !answer.succeeded() => None,
         None => Some(None),
-        // There may be candidates behind what is none.
+        // A foreign key may hide older candidates.
         Some(kv) => record::candidate_id(prefix, kv.key()).is_some().then(|| Some(ahead(kv, first))),
     };
-    // An earlier attempt, whose answer was lost, may have created it on another lease.
+    // An earlier attempt, whose response was lost, may have attached it to another lease.
     let lease = if answer.succeeded() { lease } else { own.lease() };
     let version = Version { lease, modified: own.mod_revision() };
     Ok(Created { created: own.create_revision(), version, revision, view, once })
 }
 
-/// What a look at the queue shows, at one revision.
+/// A record's position in the queue at one revision.
 pub(crate) enum Standing {
-    /// Our record exists and nobody is ahead.
+    /// Our record exists and is the oldest.
     First,
     Behind(Ahead),
     /// Our record does not exist.
     Gone,
 }
 
-/// Looks whether a record exists and who is ahead of it, in one revision, which is at least `not_before`.
+/// Reads whether a record exists and which record precedes it, at a single revision that is at least `not_before`.
 pub(crate) async fn standing(
     servers: &Servers,
     bound: Bound,
@@ -142,10 +142,10 @@ pub(crate) async fn standing(
     }
 }
 
-/// So many times more keys are read if none of them is a candidate's.
+/// The factor by which a read's limit grows when it returned only foreign keys.
 const MORE: i64 = 64;
 
-/// The records among the keys of an election.
+/// Keeps the candidate keys, and logs the others.
 pub(crate) fn candidates<'a>(
     prefix: &'a [u8],
     keys: &'a GetResponse,
@@ -159,7 +159,7 @@ pub(crate) fn candidates<'a>(
     })
 }
 
-/// Who leads an election, and the revision in which that was read.
+/// Reads the leader's record. Also returns the revision of the read.
 pub(crate) async fn first(servers: &Servers, bound: Bound, prefix: &[u8]) -> Result<(i64, Option<KeyValue>)> {
     let mut limit = 1;
     loop {
@@ -167,7 +167,7 @@ pub(crate) async fn first(servers: &Servers, bound: Bound, prefix: &[u8]) -> Res
             .with_prefix()
             .with_sort(SortTarget::Create, SortOrder::Ascend)
             .with_limit(limit);
-        // The values of many may be too much for one answer.
+        // That many values could exceed the response size limit.
         let options = if limit == 1 { first } else { first.with_keys_only() };
         let answer = get(servers, Operation::Observe, bound, prefix, options).await?;
         let revision = header(answer.header(), Operation::Observe)?.revision();
@@ -186,17 +186,17 @@ pub(crate) async fn first(servers: &Servers, bound: Bound, prefix: &[u8]) -> Res
     }
 }
 
-/// All candidates of an election in the order of its queue, as of one revision, with their values.
+/// Reads all candidates with their values, in queue order, at one revision.
 pub(crate) async fn list(servers: &Servers, bound: Bound, prefix: &[u8]) -> Result<(i64, Vec<KeyValue>)> {
-    // The prefix ends with '/', and its keys before the next byte.
+    // The range end: '0' is the byte after the prefix's final '/'.
     let end = [prefix.strip_suffix(b"/").unwrap_or(prefix), b"0"].concat();
     let (mut from, mut revision, mut limit) = (prefix.to_vec(), 0, WITH_VALUES);
     let mut listed = Vec::new();
     loop {
-        // In the order of the keys: the server would read all of them for each part in another order.
+        // Page in key order. For any other order the server would scan the whole range for each page.
         let options = GetOptions::new().with_range(end.clone()).with_revision(revision).with_limit(limit);
         let part = match get(servers, Operation::Observe, bound, &from, options).await {
-            // Other clients' values may have more than a megabyte each.
+            // Other clients may write values larger than a megabyte.
             Err(error) if limit > 1 && error::is_too_long(&error) => {
                 limit = 1;
                 continue;
@@ -216,10 +216,10 @@ pub(crate) async fn list(servers: &Servers, bound: Bound, prefix: &[u8]) -> Resu
     Ok((revision, listed))
 }
 
-/// Changes the value of a record, on whatever lease it is.
+/// Changes the value of a record and keeps its lease.
 ///
-/// It compares the record's modification revision, so a request that arrives late, after a later change or after the
-/// record's end, writes nothing.
+/// The transaction compares the mod revision, so a request that arrives after a later change, or after the record's
+/// deletion, writes nothing.
 pub(crate) async fn set_value(servers: &Servers, bound: Bound, record: &Record, value: &[u8]) -> Result<()> {
     let key = record.key.as_slice();
     loop {
@@ -238,7 +238,7 @@ pub(crate) async fn set_value(servers: &Servers, bound: Bound, record: &Record, 
             record.mark_gone();
             return Err(error::new(Kind::NotLeader, Operation::SetValue));
         };
-        // It was renewed meanwhile, or an attempt was obeyed whose answer was lost.
+        // A renewal rewrote the record, or an attempt whose response was lost was applied.
         record.set_modified(found.mod_revision());
         if found.value() == value {
             return Ok(());
@@ -246,9 +246,9 @@ pub(crate) async fn set_value(servers: &Servers, bound: Bound, record: &Record, 
     }
 }
 
-/// Which of these keys exist with these create revisions, in one revision, which is at least `not_before`.
+/// Reads which of these keys exist with these create revisions, at a single revision that is at least `not_before`.
 ///
-/// Unlike [`standing`] it costs the server one look-up per key, however long the queue is.
+/// Unlike [`position`], it costs the server one lookup per key regardless of the queue's length.
 pub(crate) async fn exist(
     servers: &Servers,
     bound: Bound,
@@ -272,11 +272,12 @@ pub(crate) async fn exist(
     Ok((revision, found.collect()))
 }
 
-/// Reads at one member, without a quorum round; and linearizably if that member's view is older than asked for.
+/// Reads at revision `not_before` or later: first serializably, which needs no quorum, then linearizably if the
+/// member lags.
 ///
-/// No newer view is needed: what was ahead of a record once and is no more never comes back, as a key that is
-/// created again has a newer create revision. (A linearizable read alone would not do: after a pause of the
-/// server it can be stale, etcd #20418.)
+/// No newer revision is needed: a deleted predecessor never comes back, because a recreated key has a higher create
+/// revision. The revision is checked even for a linearizable read, which can be stale after a server pause (etcd
+/// #20418).
 async fn at_least<T, F>(
     not_before: i64,
     bound: Bound,
@@ -304,11 +305,11 @@ where
     }
 }
 
-/// Deletes the record.
+/// Deletes a record by its key.
 ///
-/// By its key alone: whatever has this key is the record of this candidacy, and no successor's (see
-/// [`KeyReuse`](crate::campaign::KeyReuse)). A transaction that compares the token as well would say the same and cost twice as much:
-/// etcd 3.4 copies the buffer of all writes of the last 100 ms for each transaction that it applies.
+/// The key alone is enough, because it never belongs to a later candidacy while this request can be in flight (see
+/// [`KeyReuse`](crate::campaign::KeyReuse)). A transaction that also compared the token would cost twice as much: for
+/// each transaction, etcd 3.4 copies its buffer of the last 100 ms of writes.
 pub(crate) async fn delete(
     servers: &Servers,
     operation: Operation,
@@ -324,7 +325,6 @@ pub(crate) async fn delete(
     Ok(Deleted { existed: answer.deleted() > 0, once })
 }
 
-/// Grants a lease.
 pub(crate) async fn grant(
     servers: &Servers,
     operation: Operation,
@@ -339,7 +339,7 @@ pub(crate) async fn grant(
         .await
 }
 
-/// Revokes a lease, and with it what hangs on it; no error if there is none.
+/// Revokes a lease, which deletes its keys. Succeeds if the lease does not exist.
 pub(crate) async fn revoke(servers: &Servers, bound: Bound, id: i64) -> Result<()> {
     let answer = servers
         .call(Operation::Close, bound, |client| {
@@ -377,7 +377,7 @@ pub(crate) async fn txn(
     Ok(txn_counted(servers, operation, bound, txn).await?.0)
 }
 
-/// The same, and whether it was sent once: see [`Servers::call_counted`].
+/// Like [`txn`], and also returns whether it was sent only once: see [`Servers::call_counted`].
 pub(crate) async fn txn_counted(
     servers: &Servers,
     operation: Operation,
@@ -393,7 +393,7 @@ pub(crate) async fn txn_counted(
         .await
 }
 
-/// The answers of a transaction's gets, in order.
+/// The responses to a transaction's range reads, in order.
 pub(crate) fn ranges(answer: &TxnResponse) -> Vec<GetResponse> {
     let range = |answer| match answer {
         TxnOpResponse::Get(range) => Some(range),

@@ -1,5 +1,5 @@
-//! The connections to the cluster, and the one way to send a request: bounded, retried, at a server that
-//! answers and belongs to the cluster.
+//! The connections to the cluster. Every request goes through [`Servers`], which adds timeouts, retries and failover,
+//! and checks that all servers belong to one cluster.
 
 use std::fmt;
 use std::future::Future;
@@ -25,15 +25,15 @@ use tonic::transport::Channel;
 use crate::config::{Address, Tls};
 use crate::error::{self, BACKEND};
 
-/// How long connecting may take, with the login: a server that hangs in the middle of it is connected to anew.
+/// The timeout for connecting and logging in. After it, a new connection is attempted.
 const CONNECTING: Duration = Duration::from_secs(30);
 
-/// How long a request may take.
+/// The timeouts of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Bound {
-    /// One attempt, at one server.
+    /// For one attempt on one server.
     pub(crate) attempt: Duration,
-    /// All attempts together.
+    /// For all attempts together.
     pub(crate) total: Duration,
 }
 
@@ -44,26 +44,27 @@ impl Bound {
     }
 }
 
-/// The servers of the cluster. Requests go to one of them, and to the next when it fails: etcd-client's
-/// balanced channel picks at random and does not retry, so that with one server of three paused a third of
-/// all requests would hang.
+/// The servers of the cluster. Requests go to one server and fail over to the next.
+///
+/// etcd-client's balanced channel is not used: it picks a server at random and does not retry, so with one of three
+/// servers paused, a third of all requests would hang.
 pub(crate) struct Servers {
     endpoints: Vec<Endpoint>,
-    /// The one that answered last; staying with it keeps reads and watches at one view of the store.
+    /// The server that responded last. Sticking to it gives reads and watches the same view of the store.
     preferred: AtomicUsize,
-    /// How many records they move in one transaction, as far as is known.
+    /// How many records to move per transaction. Lowered when a server rejects a transaction as too large.
     pub(crate) batch: AtomicUsize,
-    /// The cluster that every answer must come from.
+    /// The cluster that every response must come from.
     pub(crate) cluster: ClusterId,
-    /// Campaigns that join an election. Renewals have no such limit: they never wait.
+    /// Limits concurrent joins. Renewals are never limited.
     joins: RequestLimiter,
-    /// A renewal takes long, as the servers are busy.
+    /// True while a renewal is slow or failing. Other requests then yield to it.
     pub(crate) renewal_is_late: watch::Sender<bool>,
-    /// Removals of records: a resignation does not wait for ten thousand campaigns.
+    /// Limits concurrent deletes, separately, so that a resignation does not queue behind thousands of joins.
     pub(crate) removals: RequestLimiter,
-    /// Reads of waiting candidates and of observers.
+    /// Limits concurrent reads by waiting candidates and observers.
     reads: RequestLimiter,
-    /// When the last new authentication tokens came, or were refused; locked while they are asked for.
+    /// When the auth tokens were last refreshed, and whether the credentials were accepted. Locked during a refresh.
     refreshed: Mutex<Option<(Instant, bool)>>,
 }
 
@@ -71,26 +72,27 @@ struct Endpoint {
     name: String,
     url: String,
     options: ConnectOptions,
-    /// The connection that is being made.
+    /// The connection attempt in progress.
     connecting: Mutex<Option<JoinHandle<Result<Client, EtcdError>>>>,
-    /// Connected on first use: with a password, connecting needs an answer of the server.
+    /// Connected on first use, because logging in needs a reachable server.
     client: OnceCell<Client>,
 }
 
 impl Servers {
-    /// The servers of a URL. No request is sent.
+    /// Prepares the connections to the servers of a URL. Sends no request.
     ///
     /// # Errors
-    /// `InvalidConfig` if a file for TLS cannot be read or used.
+    /// `InvalidConfig` if a TLS file cannot be read or used.
     pub(crate) async fn at(address: &Address) -> Result<Self> {
         let timeout = address.config.timeout;
         let mut options = ConnectOptions::new()
-            // Without these a stream on a server that is stopped or cut off hangs for ever. etcd answers pings
-            // closer than 5 s apart with GOAWAY (`grpc-keepalive-min-time`); our own heartbeat is faster.
+            // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. etcd answers pings
+            // less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`); the heartbeat of the watch stream detects
+            // a failure sooner.
             .with_keep_alive(Duration::from_secs(6), Duration::from_secs(3))
             .with_keep_alive_while_idle(true)
             .with_connect_timeout(timeout)
-            // Else a stream on a member without a leader is silent for ever.
+            // Otherwise a stream on a member without a leader stays silent forever.
             .with_require_leader(true)
             .with_auto_token_refresh(true);
         if let Some((user, password)) = &address.user {
@@ -111,7 +113,7 @@ impl Servers {
         Ok(Self::new(address.hosts.iter().map(endpoint).collect()))
     }
 
-    /// A client that the caller has configured.
+    /// Wraps a client that the application has configured.
     pub(crate) fn from_client(client: Client) -> Self {
         let endpoint = Endpoint {
             name: "the given client's endpoints".to_owned(),
@@ -141,18 +143,18 @@ impl Servers {
         self.endpoints.len()
     }
 
-    /// The address of one server, as it was given.
+    /// The address of a server, as given in the URL.
     pub(crate) fn name(&self, index: usize) -> &str {
         &self.endpoints[index].name
     }
 
-    /// Sends a request until it is answered, each attempt at the next server.
+    /// Sends a request, failing over to the next server until one responds.
     ///
-    /// An attempt that is given up may still take effect: whatever is sent must be idempotent.
+    /// An abandoned attempt may still be applied, so the request must be idempotent.
     ///
     /// # Errors
-    /// `Unavailable` or `Timeout`, naming the servers, when the bound has passed; at once what every server would answer,
-    /// and what each of them has answered.
+    /// `Unavailable` or `Timeout`, naming the servers, after the total timeout. Fails at once if the request itself
+    /// caused the error, or if every server in turn has rejected it.
     pub(crate) async fn call<T, F, Fut>(&self, operation: Operation, bound: Bound, request: F) -> Result<T>
     where
         T: Answer,
@@ -183,7 +185,7 @@ impl Servers {
                     .source(format!("{} did not answer", self.endpoints[index].name)),
             };
             let passes = matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
-            // In a row: one server may refuse what the others accept.
+            // Count consecutive rejections only: one server may reject what the others accept.
             refusals = if passes { 0 } else { refusals + 1 };
             if refusals == self.len() || error::is_of_the_cluster(&error) {
                 return Err(error);
@@ -191,10 +193,10 @@ impl Servers {
             self.avoid(index);
             failures += 1;
             let error = error::more_telling(last, error);
-            // A pause only when all of them have failed.
+            // Back off only after every server has failed.
             let pause = if failures % self.len() == 0 { backoff.next_delay() } else { Duration::ZERO };
             if start.elapsed() + pause >= bound.total {
-                // The others may be well: they were not asked.
+                // Do not blame servers that were not tried.
                 let all_failed = failures >= self.len();
                 return Err(if all_failed { self.gave_up(error, bound.total) } else { error });
             }
@@ -203,21 +205,21 @@ impl Servers {
         }
     }
 
-    /// Waits until a campaign may join.
+    /// Waits for a permit to join an election.
     pub(crate) async fn turn_to_join(&self, patience: Duration) -> Result<RequestPermit<'_>> {
         let permit = self.turn(&self.joins, patience).await?;
         self.yield_to_renewal(patience).await;
         Ok(permit)
     }
 
-    /// Waits while a renewal is late, with a permit, so that fewer requests are sent: but not for ever, as the renewal may only
-    /// wait for a server that hangs.
+    /// Waits while a renewal is late, to take load off the servers. Call it while holding a permit. The wait is
+    /// bounded, because the renewal may just be stuck on a hung server.
     pub(crate) async fn yield_to_renewal(&self, patience: Duration) {
         let mut late = self.renewal_is_late.subscribe();
         let _ = timeout(patience / 3, late.wait_for(|late| !late)).await;
     }
 
-    /// Waits until a request may be sent, of which `limiter` lets some be under way.
+    /// Waits for a permit from `limiter`.
     pub(crate) async fn turn<'a>(
         &self,
         limiter: &'a RequestLimiter,
@@ -226,7 +228,7 @@ impl Servers {
         limiter.acquire(patience).await.map_err(|error| self.gave_up(error.backend(BACKEND), patience))
     }
 
-    /// Reads when its turn comes: after an interruption, thousands of candidates and observers look at once.
+    /// Runs a read under the read limiter: after an outage, thousands of candidates and observers read at once.
     pub(crate) async fn read_in_turn<T>(
         &self,
         bound: Bound,
@@ -240,7 +242,8 @@ impl Servers {
         answer
     }
 
-    /// The same, and whether it was sent once: no attempt that was not answered may have taken effect before.
+    /// Like [`call`](Self::call), and also returns whether the request was sent only once. If not, an unanswered
+    /// attempt may have been applied too.
     pub(crate) async fn call_counted<T, F, Fut>(
         &self,
         operation: Operation,
@@ -282,20 +285,20 @@ impl Servers {
         }
     }
 
-    /// The server to open a stream at: the one that answered last.
+    /// The server that responded last. Streams are opened on it.
     pub(crate) fn preferred(&self) -> usize {
         self.preferred.load(Ordering::Relaxed)
     }
 
-    /// Goes on to the next server, unless another request already has.
+    /// Switches from this server to the next, unless another request already has.
     pub(crate) fn avoid(&self, index: usize) {
         let next = (index + 1) % self.len();
         let _ = self.preferred.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Gets new authentication tokens, unless some have come since the refused request was sent: a change of users
-    /// refuses all that are under way, and the servers make a login slow on purpose. False if they know the user no more, or
-    /// the password.
+    /// Refreshes the auth tokens, unless that has happened since the rejected request was `sent`: a change of users
+    /// rejects all requests in flight, and logins are deliberately slow. Returns `false` if the credentials are no
+    /// longer valid.
     pub(crate) async fn refresh_tokens(&self, bound: Duration, sent: Instant) -> bool {
         let Ok(mut refreshed) = timeout(bound, self.refreshed.lock()).await else { return true };
         if let Some((at, known)) = *refreshed
@@ -303,7 +306,7 @@ impl Servers {
         {
             return known;
         }
-        // All at once: one that hangs must not keep the others from theirs.
+        // Concurrently, so that a hung server does not delay the others.
         let clients = self.endpoints.iter().filter_map(|endpoint| endpoint.client.get());
         let logins = join_all(clients.map(|client| timeout(bound, client.refresh_token()))).await;
         let refuses = |error| error::from_etcd(error, Operation::Connect).kind() == Kind::PermissionDenied;
@@ -320,14 +323,14 @@ impl Servers {
         let endpoint = &self.endpoints[index];
         let connect = async || {
             let mut connecting = endpoint.connecting.lock().await;
-            // A failure of the past says nothing of now.
+            // Use the result of an earlier attempt only if it succeeded.
             if let Some(before) = connecting.take_if(|before| before.is_finished())
                 && let Ok(Ok(client)) = before.await
             {
                 return Ok(client);
             }
-            // One that is given up goes on, and the next attempt waits for it: servers make a login slow on purpose, and begun
-            // anew by every process at once it would never end.
+            // The connection attempt outlives a request that times out, and the next request waits for it. Logins are
+            // deliberately slow: if every process kept restarting its own, none would finish.
             let connected = connecting.get_or_insert_with(|| {
                 let (url, options) = (endpoint.url.clone(), endpoint.options.clone());
                 runtime().spawn(async move {
@@ -340,11 +343,11 @@ impl Servers {
             connected.unwrap_or_else(|error| Err(EtcdError::IoError(error.into())))
         };
         let client = endpoint.client.get_or_try_init(connect).await?;
-        // Boxed: these futures have some kilobytes, which every layer above would move around.
+        // Boxed: these futures are several kilobytes, which every calling future would have to move.
         Box::pin(request(client)).await
     }
 
-    /// Says which servers were asked, and for how long; unless the message has better advice.
+    /// Adds the servers and the timeout to the message, unless it already has more specific advice.
     pub(crate) fn gave_up(&self, error: Error, total: Duration) -> Error {
         if error::has_advice(&error) {
             return error;
@@ -370,7 +373,7 @@ impl fmt::Display for Servers {
     }
 }
 
-/// By hand: the options hold the password.
+/// Not derived: the connect options contain the password.
 impl fmt::Debug for Servers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Servers({self})")
@@ -395,7 +398,8 @@ async fn tls_options(tls: &Tls, hosts: &[String]) -> Result<TlsOptions> {
     if let Some(domain) = &tls.domain {
         options = options.domain_name(domain);
     }
-    // etcd-client would look into them with each connection only, and take what is wrong for a server that is down.
+    // Validate the files now. etcd-client parses them only when it connects, and reports a bad one like a server that
+    // is down.
     for host in hosts {
         let endpoint = Channel::from_shared(format!("https://{host}"));
         let usable = endpoint
@@ -412,10 +416,10 @@ async fn tls_options(tls: &Tls, hosts: &[String]) -> Result<TlsOptions> {
     Ok(options)
 }
 
-/// etcd's default for `--max-txn-ops`: so many comparisons or operations fit in one transaction.
+/// etcd's default for `--max-txn-ops`: the maximum number of comparisons or operations in a transaction.
 pub(crate) const MAX_TXN_OPS: usize = 128;
 
-/// An answer that says which cluster it comes from.
+/// A response with a header, which carries the cluster id.
 pub(crate) trait Answer {
     fn header(&self) -> Option<&ResponseHeader>;
 }
@@ -440,60 +444,61 @@ pub(crate) fn malformed(operation: Operation) -> election_core::Error {
     error::new(Kind::Unexpected, operation).message("the server's answer lacks a part: is it an etcd v3?")
 }
 
-/// How long a server may take to answer: one that was paused answers when it goes on.
+/// The timeout for comparing servers. It is long, so that a paused server is compared as soon as it resumes.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The time between two attempts to compare two servers.
+/// The delay between attempts to compare two servers.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// The TTL of the leases by which servers are compared, in seconds.
+/// The TTL of the leases that are used to compare servers, in seconds.
 const TTL: i64 = 60;
 
-/// The cluster that the servers belong to, as far as they have answered.
+/// The identity of the cluster, as far as its servers have responded.
 #[derive(Default)]
 pub(crate) struct ClusterId {
     known: watch::Sender<Known>,
-    /// Those that are one cluster. Locked while others are compared with them.
+    /// The servers that are confirmed to be one cluster. Locked during a comparison.
     compared: Mutex<Vec<Member>>,
-    /// Set when campaigns need not wait for the comparison any more.
+    /// Set once new sessions no longer have to wait for the first comparison.
     waited: OnceCell<()>,
-    /// A server has answered for another cluster: compare all of them anew.
+    /// Notified when a response carries another cluster id. All servers are then compared again.
     doubt: Notify,
 }
 
 #[derive(Default)]
 struct Known {
-    /// etcd's own id of the cluster; 0 before the first answer.
+    /// etcd's cluster id; 0 before the first response.
     id: u64,
-    /// Two servers that are not one cluster.
+    /// The error message, if two servers belong to different clusters.
     conflict: Option<Arc<str>>,
 }
 
-/// A server that answers.
+/// A server that has responded.
 #[derive(Clone, Copy)]
 struct Member {
-    /// Its place in the list.
+    /// Its index in `endpoints`.
     index: usize,
     cluster: u64,
 }
 
 impl ClusterId {
-    /// 0 before the first answer.
+    /// The cluster id; 0 before the first response.
     pub(crate) fn get(&self) -> u64 {
         self.known.borrow().id
     }
 
-    /// The servers are not one cluster: nothing may be done through any of them.
+    /// An error if the servers belong to different clusters. None of them may be used then.
     pub(crate) fn conflict(&self, operation: Operation) -> Option<Error> {
         let conflict = self.known.borrow().conflict.clone()?;
         Some(error::new(Kind::InvalidConfig, operation).message(&*conflict))
     }
 
-    /// Waits until the servers turn out to be no cluster, or another one than `id`; 0 stands for any.
+    /// Waits until the servers turn out to be several clusters, or a cluster other than `id`. An `id` of 0 matches
+    /// any cluster.
     pub(crate) async fn lost(&self, id: u64, operation: Operation) -> Error {
         let mut known = self.known.subscribe();
         let lost = |known: &Known| known.conflict.is_some() || id != 0 && known.id != id;
-        // The sender is in self.
+        // Cannot fail: `self` owns the sender.
         let _ = known.wait_for(lost).await;
         self.conflict(operation).unwrap_or_else(|| {
             error::new(Kind::Unavailable, operation).message(format!(
@@ -504,13 +509,16 @@ impl ClusterId {
     }
 }
 
-/// The servers of one URL must be one cluster.
+/// Checks that the servers of a URL are one cluster.
 ///
-/// Two clusters in one list would elect two leaders, each through the servers that it reaches. So every answer must come from
-/// the cluster of the first one, and the servers that answer are compared before the first campaign. The others are compared in
-/// the background, as soon as they answer.
+/// Two clusters in one URL would elect two leaders. So every response must carry the cluster id of the first, and the
+/// reachable servers are compared before the first session opens. The others are compared in the background as soon
+/// as they respond.
+///
+/// A single endpoint is not compared, even if its name resolves to several servers, because they cannot be addressed
+/// individually. Its responses are still checked, so a replaced cluster is detected.
 impl Servers {
-    /// Refuses an answer that comes from another cluster than the first one did.
+    /// Rejects a response whose cluster id differs from that of the first response.
     pub(crate) fn recognise(
         &self,
         index: usize,
@@ -539,8 +547,8 @@ impl Servers {
         )))
     }
 
-    /// Waits until the servers that answer have been compared. One that is silent for `patience` counts as down, and only the
-    /// first campaign waits for it.
+    /// Waits until the reachable servers have been compared. A server that is silent for `patience` counts as down.
+    /// Only the first call waits.
     ///
     /// # Errors
     /// `InvalidConfig` if they are not one cluster.
@@ -550,7 +558,7 @@ impl Servers {
         self.cluster.conflict(Operation::Connect).map_or(Ok(()), Err)
     }
 
-    /// Compares the servers until each has answered, and again when one of them answers for another cluster.
+    /// Compares the servers until all have responded, and again after each cluster id mismatch.
     pub(crate) async fn keep_comparing(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(500), PATIENCE);
         loop {
@@ -567,7 +575,8 @@ impl Servers {
         }
     }
 
-    /// Asks all servers at once that have not been compared. True if none is left, and all are one cluster.
+    /// Compares all remaining servers concurrently. Returns `true` if all servers are now confirmed to be one
+    /// cluster.
     async fn compare(&self) -> bool {
         let mut compared = self.cluster.compared.lock().await;
         let is_left = |index: &usize| compared.iter().all(|member| member.index != *index);
@@ -576,7 +585,7 @@ impl Servers {
         while let Some(granted) = asked.next().await {
             let Ok((member, lease)) = granted else { continue };
             let other = compared.first().copied().unwrap_or(member);
-            // Both have just answered: what fails now may only wait for a new leader of theirs.
+            // Both have responded before, so a failure may just be a leader election in etcd. Retry.
             let until = Instant::now() + PATIENCE;
             let conflict = loop {
                 let conflict = self.conflict(other, member, lease).await;
@@ -595,11 +604,11 @@ impl Servers {
                     compared.clear();
                     return false;
                 }
-                // The other one may be down by now: it is compared with the rest when it answers.
+                // The reference server may be down by now. It is compared again when it responds.
                 Err(_) => compared.retain(|member| member.index != other.index),
             }
         }
-        // One that does not answer may still belong to the cluster that is known.
+        // Adopt a new id only if all servers agree: a silent one may still belong to the old cluster.
         let all = compared.len() == self.len();
         if all && let Some(&Member { cluster: id, .. }) = compared.first() {
             self.cluster.known.send_if_modified(|known| {
@@ -614,10 +623,10 @@ impl Servers {
         all
     }
 
-    /// Why two servers are not one cluster. `lease` was granted by the second.
+    /// Returns an error message if two servers belong to different clusters. `lease` was granted by `other`.
     ///
-    /// Copies of a cluster have its id, but not its leases. To revoke one is an entry in the cluster's Raft log: unlike a look
-    /// at the lease, it cannot be answered by a member that lags.
+    /// A copy of a cluster has the same id, but not its new leases. The test revokes the lease instead of reading it:
+    /// a revocation goes through the Raft log, so a lagging member cannot give a wrong answer.
     async fn conflict(&self, one: Member, other: Member, lease: i64) -> Result<Option<String>> {
         let (names, id) = ([one, other].map(|member| self.name(member.index)), one.cluster);
         if id != other.cluster {
@@ -629,7 +638,7 @@ impl Servers {
         if self.revoke_at(one.index, lease).await? {
             return Ok(None);
         }
-        // Else it had expired before.
+        // If `other` does not know the lease either, it has expired, and the test is inconclusive.
         if !self.revoke_at(other.index, lease).await? {
             return Err(error::new(Kind::Timeout, Operation::Connect));
         }
@@ -650,7 +659,7 @@ impl Servers {
         Ok((Member { index, cluster }, granted.id()))
     }
 
-    /// False if there is no such lease.
+    /// Returns `false` if the lease does not exist.
     async fn revoke_at(&self, index: usize, lease: i64) -> Result<bool> {
         let revoked = self.call_at(index, Operation::Connect, PATIENCE, |client| {
             let mut client = client.lease_client();

@@ -1,18 +1,18 @@
-//! One session: a lease, the records that it holds, and their move to the next lease, which proves a renewal.
+//! A session: a lease and the records attached to it. A renewal grants a new lease and moves the records to it.
 //!
-//! Why the move proves it: the new lease was granted after `sent`, by a committed entry; the etcd leader of then and every later
-//! one keep it for a full TTL from the grant, and a deposed leader that hangs does not know it. So a record on that lease exists
-//! until `sent` + TTL, unless it is deleted.
+//! Why that proves the renewal: the new lease was granted after `sent`, by a committed Raft entry. The etcd leader at
+//! that time, and every later one, keeps it for a full TTL from the grant, and a deposed leader that hangs does not
+//! know it. So a record on that lease exists until `sent` + TTL, unless it is deleted.
 //!
-//! What can go wrong:
-//! - *Some records were moved, the next request failed*: the rest is tried again, on the same new lease, until all of
-//!   it is moved or the session's deadline has passed. Nothing is proven and nothing revoked before.
-//! - *A request's outcome is unknown*: it is sent again. A move compares the modification revision, so that the
-//!   late duplicate of a move changes nothing.
-//! - *A record vanished*: the comparison fails, the failed transaction says which, that candidacy is deposed
-//!   and the others are moved. So it is with a record that the user may not write any more.
-//! - *A candidacy joins meanwhile*: if it began with the old lease, it is moved by its creator before it counts
-//!   ([`Session::settle`]), and the old lease is not revoked before.
+//! Failure cases:
+//! - *A request fails after some records were moved.* The rest is retried on the same new lease, until all are moved
+//!   or the session's deadline passes. Until then the deadline is not extended and no lease is revoked.
+//! - *The outcome of a request is unknown.* It is retried. A move compares the mod revision, so a delayed duplicate
+//!   has no effect.
+//! - *A record was deleted.* The comparison fails and the transaction reports which record is missing. That candidacy
+//!   is deposed, and the others are moved. A record that the user may no longer write is treated the same way.
+//! - *A candidate joins during a renewal.* If its record was created on the old lease, the campaign moves it before
+//!   registering it ([`Session::register`]). The old lease is not revoked before that.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -44,15 +44,15 @@ pub(crate) struct EtcdSessions {
     pub(crate) clock: Arc<dyn Clock>,
     /// The TTL of the first session.
     pub(crate) granted_ttl: Arc<OnceLock<Duration>>,
-    /// Compares the servers; ends with the sessions.
+    /// The task that compares the servers. Dropping it aborts the task.
     pub(crate) _comparison: JoinSet<()>,
     #[cfg(zoo)]
     pub(crate) keep_alive: tokio::sync::Mutex<KeepAlive>,
 }
 
 impl EtcdSessions {
-    /// How long one attempt to open a session may take: a session that is older than that when it begins is no good, and three
-    /// attempts fit in the timeout, each at another server.
+    /// The timeout of one attempt to open a session. It is short enough that most of the TTL is left afterwards, and
+    /// that three attempts on different servers fit in the configured timeout.
     pub(crate) fn opening_attempt(config: &Config) -> Duration {
         (config.ttl / 4).max(Duration::from_millis(50)).min(config.timeout / 3)
     }
@@ -85,7 +85,7 @@ impl EtcdSessions {
 impl SessionService for EtcdSessions {
     const BACKEND: &'static str = BACKEND;
 
-    /// Each renewal writes to etcd.
+    /// Each renewal writes to etcd, so an unused session is not worth keeping.
     const ENDS_UNUSED: bool = true;
 
     type Session = Session;
@@ -111,7 +111,7 @@ impl SessionService for EtcdSessions {
             replace_lease(&self.servers, session, self.config.ttl_seconds()).await
         };
         tokio::pin!(renewal);
-        // Ten thousand records take a while, and more while ten thousand campaigns join.
+        // Moving thousands of records is slow under load. If it takes long, make other requests yield.
         let renewed = match timeout(session.state.timing().renew_every / 8, &mut renewal).await {
             Ok(renewed) => renewed,
             Err(_) => {
@@ -125,18 +125,18 @@ impl SessionService for EtcdSessions {
         renewed
     }
 
-    /// The records must be in the one cluster that answers.
+    /// Ends the session if its cluster is replaced, or if the servers turn out to be several clusters.
     async fn watch(&self, session: &Arc<Session>) {
         let error = self.servers.cluster.lost(session.cluster, Operation::Renew).await;
         tracing::error!(%error, "etcd: the session ends");
         session.state.end(Loss::SessionExpired);
     }
 
-    /// Revokes its leases.
+    /// Revokes the session's leases.
     async fn close(&self, session: Arc<Session>) -> Result<()> {
         let timing = session.state.timing();
         let total = match session.state.valid() {
-            // The coordinator is being closed, and its caller waits.
+            // The caller of `close` is waiting.
             Err(Loss::Closed) => self.config.timeout,
             _ => timing.ttl.max(self.config.timeout),
         };
@@ -145,11 +145,11 @@ impl SessionService for EtcdSessions {
     }
 }
 
-/// An etcd lease of this session. A request that names it holds a clone until the answer.
+/// A lease id. A request that uses it holds a clone of its `Arc` until the response, which delays the revocation.
 #[derive(Debug)]
 pub(crate) struct Lease(pub(crate) i64);
 
-/// One session: the deadline, and what hangs on it.
+/// A session: its deadline, its leases and its records.
 pub(crate) struct Session {
     pub(crate) state: Arc<SessionState>,
     /// The cluster that granted its first lease.
@@ -160,10 +160,10 @@ pub(crate) struct Session {
 struct Inner {
     closed: bool,
     lease: Arc<Lease>,
-    /// Leases of the past that are not revoked yet.
+    /// Replaced leases that have not been revoked yet.
     retired: Vec<Arc<Lease>>,
-    /// By create revision. Every one of them is on `lease`, or about to be moved there:
-    /// [`Session::settle`] and [`Session::switch`] see to that under one lock.
+    /// By create revision. Each record is on `lease` or about to be moved there: [`Session::register`] and
+    /// [`Session::switch_lease`] ensure this under one lock.
     records: BTreeMap<i64, Arc<Record>>,
 }
 
@@ -184,13 +184,13 @@ impl Session {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The lease that holds the records at present.
+    /// The current lease.
     pub(crate) fn lease(&self) -> Arc<Lease> {
         self.inner().lease.clone()
     }
 
-    /// Takes a record in, if it is on the present lease. Else its creator must move it there and ask again: the
-    /// deadline rests on the records that are in, so none of them may be on a lease that was given up.
+    /// Registers a record for renewal, if it is on the current lease. Otherwise returns `false`, and the caller must
+    /// move it and try again: the deadline covers every registered record, so none may be left on a retired lease.
     pub(crate) fn settle(&self, record: &Arc<Record>) -> bool {
         let mut inner = self.inner();
         let settled = record.version().lease == inner.lease.0;
@@ -200,52 +200,52 @@ impl Session {
         settled
     }
 
-    /// Lets go of a record that has vanished or is being removed: it is not moved any more.
+    /// Stops renewing a record that was deleted or is being deleted.
     pub(crate) fn leave(&self, record: &Record) {
         self.inner().records.remove(&record.created);
     }
 
-    /// Whether a record on `lease` may have been removed by our own revocation of that lease.
+    /// Whether we may have revoked `lease`, and so deleted the records on it.
     pub(crate) fn may_have_revoked(&self, lease: i64) -> bool {
         let inner = self.inner();
         inner.closed || inner.lease.0 != lease
     }
 
-    /// The record with this create revision, if it is one of ours.
+    /// The registered record with this create revision.
     pub(crate) fn record(&self, created: i64) -> Option<Arc<Record>> {
         self.inner().records.get(&created).cloned()
     }
 
-    /// The create revision of its newest record; 0 without one.
+    /// The create revision of the newest record; 0 if there is none.
     pub(crate) fn newest(&self) -> i64 {
         self.inner().records.last_key_value().map_or(0, |(created, _)| *created)
     }
 
-    /// Makes `lease` the present one: later candidacies begin with it. Those that are in must be moved.
+    /// Makes `lease` the current lease. New records use it, and the caller must move the registered ones.
     fn switch(&self, lease: i64) {
         let mut inner = self.inner();
         let old = std::mem::replace(&mut inner.lease, Arc::new(Lease(lease)));
         inner.retired.push(old);
     }
 
-    /// The records that are not on the present lease.
+    /// The records that are not on the current lease.
     fn unmoved(&self) -> Vec<Arc<Record>> {
         let inner = self.inner();
         let unmoved = |record: &&Arc<Record>| record.version().lease != inner.lease.0;
         inner.records.values().filter(unmoved).cloned().collect()
     }
 
-    /// Takes the leases of the past that no request in flight names: revoking them removes no record.
+    /// Takes the retired leases that no request in flight uses. Once all records are moved, they are safe to revoke.
     fn disused(&self) -> Vec<i64> {
         let mut inner = self.inner();
-        // No clone can be taken from a retired lease, so a count of one stays one.
+        // A retired lease is never handed out again, so a count of one cannot grow.
         let (unused, used) = inner.retired.drain(..).partition(|lease| Arc::strong_count(lease) == 1);
         inner.retired = used;
         let unused: Vec<Arc<Lease>> = unused;
         unused.iter().map(|lease| lease.0).collect()
     }
 
-    /// Closes it for good and takes all leases, to be revoked.
+    /// Marks the session as closed, and returns all its leases for revocation.
     fn close(&self) -> Vec<i64> {
         let mut inner = self.inner();
         inner.closed = true;
@@ -253,7 +253,7 @@ impl Session {
         inner.retired.drain(..).map(|lease| lease.0).chain([present]).collect()
     }
 
-    /// How long a request may take before it is given up and sent again.
+    /// The timeout of one request attempt.
     pub(crate) fn attempt(&self) -> Duration {
         self.state.timing().attempt_timeout
     }
@@ -264,12 +264,12 @@ struct Granted {
     lease: i64,
     /// The cluster that granted it.
     cluster: u64,
-    /// Read before the request was sent: the TTL counts from here.
+    /// Taken before the request was sent. The TTL counts from here.
     sent: Instant,
     ttl: Duration,
 }
 
-/// Grants a lease. One whose answer was lost ends with its TTL; nothing hangs on it.
+/// Grants a lease. If the response is lost, that lease has no keys and simply expires.
 async fn grant(
     servers: &Servers,
     operation: Operation,
@@ -295,13 +295,13 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
             break;
         }
         if let Err(error) = move_all(servers, attempt, &unmoved, granted.lease).await {
-            // Nothing is proven: the deadline stands where it was. What was moved stays moved.
+            // The deadline is not extended. Records that were moved stay on the new lease.
             if log_due(&error.reason()) {
                 tracing::warn!(%error, records = unmoved.len(), "moving records to a new lease failed, trying again");
             }
             state.valid().map_err(|loss| loss.during(Operation::Renew))?;
             if error.kind() == Kind::SessionLost {
-                // The new lease is gone already: begin anew, with another one.
+                // The new lease is already gone. The next renewal grants another.
                 return Err(error);
             }
             sleep(attempt / 16).await;
@@ -310,7 +310,7 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
             session.leave(record);
         }
     }
-    // The server may grant less than it did at first, after a change of its configuration.
+    // After a configuration change, the server may grant a shorter TTL than it did at first.
     let timing = state.timing();
     let less = timing.validity().saturating_sub(Timing { ttl: granted.ttl, ..*timing }.validity());
     state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;
@@ -319,7 +319,7 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     Ok(())
 }
 
-/// Moves records to a lease, in batches. Those that have vanished, or may not be moved, are marked.
+/// Moves records to a lease, in batches. Records that were deleted or may not be written are marked as gone.
 pub(crate) async fn move_all(
     servers: &Servers,
     attempt: Duration,
@@ -329,7 +329,7 @@ pub(crate) async fn move_all(
     let mut batches: Vec<_> = records.chunks(servers.batch.load(Relaxed)).collect();
     let (mut running, mut outcome) = (FuturesUnordered::new(), Ok(()));
     loop {
-        // Four at a time: ten thousand records are 79 batches, and the TTL's third must suffice.
+        // Four batches at a time: 10,000 records are 79 batches, which must finish within a third of the TTL.
         while outcome.is_ok()
             && running.len() < 4
             && let Some(batch) = batches.pop()
@@ -344,9 +344,9 @@ pub(crate) async fn move_all(
                 servers.batch.fetch_min(half, Relaxed);
                 batches.extend(batch.chunks(half));
             }
-            // The user has lost the right to one election, and etcd refuses the others with it.
+            // Permission for one election was revoked, which fails the whole batch. Bisect it to find the record.
             Some((batch, Err(error))) if error::forbids_a_key(&error) => match batch {
-                // Its old lease ends by itself.
+                // The record expires with its old lease.
                 [record] => {
                     tracing::warn!(%error, election = %record.election, "a record may not be renewed any more");
                     record.mark_gone();
@@ -358,12 +358,12 @@ pub(crate) async fn move_all(
     }
 }
 
-/// Moves one batch, once; those whose comparison failed are left to the next round.
+/// Tries once to move a batch. If a comparison fails, it updates the records' versions for the next round.
 async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>], lease: i64) -> Result<()> {
     let compare = |record: &Arc<Record>| {
         Compare::mod_revision(record.key.as_slice(), CompareOp::Equal, record.version().modified)
     };
-    // The value stays as it is, also if another client wrote it.
+    // Keep the value, even if another client wrote it.
     let put = PutOptions::new().with_ignore_value().with_lease(lease);
     #[cfg(zoo)]
     if election_core::zoo::planted("etcd-unguarded-renewal") {
@@ -405,8 +405,8 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
     for (record, range) in batch.iter().zip(&ranges) {
         match range.kvs().first() {
             Some(kv) if kv.create_revision() == record.created => {
-                // Its lease is not in an answer without values, from etcd 3.7 on. So it counts as not moved yet, and
-                // the next round moves it, from whatever lease it is on.
+                // From etcd 3.7 on, a keys-only response omits the lease. So treat the record as not moved: the next
+                // round moves it from whichever lease it is on.
                 record.set_version(Version { modified: kv.mod_revision(), ..record.version() });
             }
             _ => record.mark_gone(),
@@ -415,7 +415,7 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
     Ok(())
 }
 
-/// Revokes leases; where that fails they end with their TTL.
+/// Revokes leases. If that fails, they expire with their TTL.
 async fn revoke(servers: Arc<Servers>, bound: Bound, leases: Vec<i64>) -> Result<()> {
     let revoked = join_all(leases.into_iter().map(|lease| requests::revoke(&servers, bound, lease))).await;
     let outcome = revoked.into_iter().collect();

@@ -1,4 +1,4 @@
-//! [`Watches`]: one gRPC stream for all that this process watches, kept alive and opened anew.
+//! Multiplexes all watches of a coordinator over one gRPC stream, with heartbeats and reconnection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,23 +23,22 @@ use crate::servers::Servers;
 pub(crate) struct Spec {
     pub(crate) key: Vec<u8>,
     pub(crate) extent: Extent,
-    /// The first revision of interest; 0 for "from now on".
+    /// The start revision; 0 means "from now on".
     ///
-    /// A revision that the server has passed already is served by a loop that sleeps 100 ms; "from now on" is
-    /// not, but then what has happened before must be read, each time it is watching.
+    /// etcd serves a past revision from a catch-up loop that runs only every 100 ms. Starting now avoids that delay,
+    /// but the watcher must then read the current state after each [`WatchEvent::Watching`].
     pub(crate) from: i64,
     pub(crate) deletes_only: bool,
 }
 
-/// How far a watch reaches from its key.
+/// The keys that a watch covers, starting at its key.
 #[derive(Debug, Clone)]
 pub(crate) enum Extent {
-    /// The key alone.
+    /// Only the key itself.
     Key,
-    /// All keys that begin with it.
+    /// All keys with that prefix.
     Prefix,
-    /// All keys up to this one, itself included. A watch tells what it sees in the order of revisions; two watches
-    /// do not wait for each other.
+    /// All keys up to and including this one. Events are in revision order within one watch, but not across watches.
     Through(Vec<u8>),
 }
 
@@ -49,7 +48,7 @@ impl Spec {
         options = match &self.extent {
             Extent::Key => options,
             Extent::Prefix => options.with_prefix(),
-            // The smallest key after it.
+            // The range end is exclusive, so use the next possible key.
             Extent::Through(last) => options.with_range([last.as_slice(), &[0]].concat()),
         };
         if self.deletes_only {
@@ -59,18 +58,18 @@ impl Spec {
     }
 }
 
-/// What a watcher is told.
+/// What a watcher receives.
 #[derive(Debug, Clone)]
 pub(crate) enum Notice {
-    /// The server watches: whatever happens after this revision is told. Said again after an interruption; what happened
-    /// in between is not told.
+    /// The watch is established, and reports every change after this revision. Sent again after an interruption;
+    /// changes during the interruption are not reported.
     Watching(i64),
     Changes(Vec<Change>),
-    /// The stream broke, and another one is being opened.
+    /// The stream broke and is being reopened.
     Interrupted,
-    /// What came next was compacted away: the watch is over, look and watch anew.
+    /// The next revision was compacted, which ends the watch. Read the current state and start a new one.
     Compacted,
-    /// The server refuses this watch, or is none that can watch for us: it is over.
+    /// The server denied the watch, or cannot serve our watches at all. The watch has ended.
     Refused(Error),
 }
 
@@ -78,7 +77,7 @@ pub(crate) enum Notice {
 #[derive(Debug, Clone)]
 pub(crate) struct Change {
     pub(crate) key: Vec<u8>,
-    /// When it happened.
+    /// The revision of the change.
     pub(crate) revision: i64,
     /// `None` if the key was deleted.
     pub(crate) put: Option<Put>,
@@ -105,14 +104,14 @@ fn changes(answer: &WatchResponse) -> Vec<Change> {
     answer.events().iter().filter_map(change).collect()
 }
 
-/// So many refusals in a row are believed. Older servers say "permission denied" of an old token, too, and users may change
-/// again while a new one is on its way.
+/// A watch ends after this many consecutive denials. One is not conclusive: older servers also answer a stale token
+/// with "permission denied", and users may change again during a token refresh.
 const REFUSALS: u8 = 5;
 
-/// What servers that want a user say to a process that has none.
+/// The message of a server that requires authentication to a client without credentials.
 const NO_USER: &str = "user name is empty";
 
-/// Where a watcher's notices go. Called on the task: it must not block.
+/// Receives a watcher's events. It runs on the stream's task, so it must not block.
 type Sink = Box<dyn FnMut(Notice) + Send + Sync>;
 
 enum Command {
@@ -120,14 +119,14 @@ enum Command {
     Cancel(i64),
 }
 
-/// The handle to the task, which ends when all handles and watchers are dropped.
+/// A handle to the stream's task, which ends when all handles and watch guards are dropped.
 #[derive(Clone)]
 pub(crate) struct Watches {
     commands: mpsc::UnboundedSender<Command>,
     ids: Arc<AtomicI64>,
 }
 
-/// A watch; dropping it cancels it.
+/// Cancels its watch when dropped.
 pub(crate) struct WatchGuard {
     id: i64,
     commands: mpsc::UnboundedSender<Command>,
@@ -140,13 +139,13 @@ impl Drop for WatchGuard {
 }
 
 impl Watches {
-    /// Starts the task. `beat` is the time between two heartbeats, and the bound of every request.
+    /// Starts the task. `heartbeat` is the interval between progress requests, and also the request timeout.
     pub(crate) fn start(servers: Arc<Servers>, beat: Duration) -> Self {
         let (commands, received) = mpsc::unbounded_channel();
         let (watches, asked, refused) = (BTreeMap::new(), VecDeque::new(), Vec::new());
         let task = Task { servers, beat, received, watches, asked, refused, stream: None };
         tokio::spawn(task.run());
-        // Ids are ours: etcd takes them from 3.4 on. 0 would let the server choose.
+        // We choose the watch ids, which etcd supports from 3.4 on. An id of 0 would let the server choose.
         Self { commands, ids: Arc::new(AtomicI64::new(1)) }
     }
 
@@ -160,9 +159,9 @@ impl Watches {
 struct Watch {
     spec: Spec,
     sink: Sink,
-    /// The first revision not told yet; 0 as long as nothing is known.
+    /// The first revision that has not been delivered yet; 0 if unknown.
     next: i64,
-    /// How often the server has refused it since it accepted it.
+    /// How often the server has denied the watch since it last accepted it.
     refusals: u8,
 }
 
@@ -170,11 +169,12 @@ struct Task {
     servers: Arc<Servers>,
     beat: Duration,
     received: mpsc::UnboundedReceiver<Command>,
-    /// No hash map, which keeps its room for the most that there ever were; boxed, as a node has room for eleven.
+    /// Not a hash map, which would keep its peak capacity. Boxed, because a B-tree node reserves room for eleven
+    /// values.
     watches: BTreeMap<i64, Box<Watch>>,
-    /// Asked for on the open stream and not answered yet, in order.
+    /// Watches requested on the current stream and not acknowledged yet, in request order.
     asked: VecDeque<i64>,
-    /// Refused on the open stream, with the reasons.
+    /// Watches denied on the current stream, with the reasons.
     refused: Vec<(i64, String)>,
     stream: Option<Stream>,
 }
@@ -182,10 +182,10 @@ struct Task {
 impl Task {
     async fn run(mut self) {
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
-        // How many servers in a row have let us open no stream, for a reason that lasts.
+        // Consecutive failures to open a stream that were caused by credentials or TLS.
         let mut refusals = 0;
         loop {
-            // The stream is kept over times without a watch, and opened for the first one.
+            // Open the stream when the first watch needs it. It stays open when there are no watches.
             if self.stream.is_none() && self.watches.is_empty() {
                 let Some(command) = self.received.recv().await else { return };
                 self.accept(command);
@@ -205,7 +205,7 @@ impl Task {
             };
             match outcome {
                 Ok(Served::Opened) => {}
-                // Each of them twice.
+                // Every server has failed twice.
                 Err(error) if refusals >= self.servers.len() * 2 => self.refuse(&error),
                 Ok(Served::Finished) => return,
                 Err(error) => {
@@ -219,7 +219,7 @@ impl Task {
         }
     }
 
-    /// Waits, and takes commands meanwhile.
+    /// Sleeps while accepting commands. Returns `false` if the task should end.
     async fn rest(&mut self, delay: Duration) -> bool {
         let delay = tokio::time::sleep(delay);
         tokio::pin!(delay);
@@ -250,14 +250,14 @@ impl Task {
         self.asked.clear();
         self.refused.clear();
         for watch in self.watches.values_mut() {
-            // It begins again at that moment. What happened in between is found by looking: that is one request, and a
-            // server that catches up may have hours of renewals to go through first.
+            // Resume from the current revision, and let the watcher read what it missed. That is one request, whereas
+            // replaying the history could mean hours of renewals.
             watch.next = 0;
             (watch.sink)(Notice::Interrupted);
         }
     }
 
-    /// Opens a stream and asks for every watch on it, each from where it stopped.
+    /// Opens a stream and requests every watch on it.
     async fn open(&mut self) -> Result<Served> {
         let mut watches = self.watches.iter();
         let Some((&id, first)) = watches.next() else { return Ok(Served::Opened) };
@@ -287,7 +287,7 @@ impl Task {
                         if let Err(error) = self.tell(&stream, &answer) {
                             break Err(error);
                         }
-                        // The others have been answered by then: a refused watch does not blind them.
+                        // Wait until all other watches are acknowledged, so that a denied one does not starve them.
                         if self.asked.is_empty()
                             && !self.refused.is_empty()
                             && let Err(error) = self.judge().await
@@ -302,7 +302,7 @@ impl Task {
                     self.forward(&mut stream, command);
                 }
                 _ = beats.tick() => {
-                    // Without a watch no answer is needed.
+                    // Without watches, no heartbeat is needed.
                     if self.watches.is_empty() {
                         stream.rested();
                     } else if let Err(error) = stream.beat(self.beat) {
@@ -314,7 +314,8 @@ impl Task {
         if result.is_err() {
             self.servers.avoid(server);
         }
-        // Not at its first answers: they only say that the server watches, and what breaks a stream comes next.
+        // Reset the backoff only if the stream has lasted: one that keeps failing still delivers its first
+        // acknowledgements.
         if opened.elapsed() >= self.beat {
             backoff.reset();
         }
@@ -326,7 +327,7 @@ impl Task {
             Command::Watch(id, spec, _) => {
                 let (key, options) = (spec.key.clone(), spec.options(*id, spec.from));
                 self.asked.push_back(*id);
-                // There were no heartbeats while there was nothing to watch.
+                // No heartbeats were sent while there were no watches.
                 if self.watches.is_empty() {
                     stream.rested();
                 }
@@ -341,7 +342,7 @@ impl Task {
         }
     }
 
-    /// Tells a watcher what the server said.
+    /// Delivers a response to its watcher.
     fn tell(&mut self, stream: &Stream, answer: &WatchResponse) -> Result<()> {
         self.servers.recognise(stream.server, answer.header(), Operation::Observe)?;
         let id = answer.watch_id();
@@ -354,7 +355,7 @@ impl Task {
         if id == 0 && answer.created() {
             return Err(self.chooses_ids());
         }
-        // Progress, or the answer to a watch that was cancelled meanwhile.
+        // A progress notification, or a response for a watch that has been cancelled.
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
         if answer.created() {
             let revision = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
@@ -366,7 +367,7 @@ impl Task {
             return Ok(());
         }
         let mut changes = changes(answer);
-        // After a new stream the server may begin anew in the middle of a revision.
+        // On a new stream the server may repeat part of a revision.
         changes.retain(|change| change.revision >= watch.next);
         if let Some(last) = changes.last() {
             watch.next = last.revision + 1;
@@ -375,7 +376,7 @@ impl Task {
         Ok(())
     }
 
-    /// Removes a request that was answered. They are answered in order, as a rule, and there may be thousands.
+    /// Notes that a watch request was answered. There may be thousands, and they are usually answered in order.
     fn answered(&mut self, id: i64) {
         if self.asked.front() == Some(&id) {
             self.asked.pop_front();
@@ -385,15 +386,16 @@ impl Task {
     }
 
     fn cancelled(&mut self, stream: &Stream, id: i64, answer: &WatchResponse) -> Result<()> {
-        // Some versions refuse a watch under the id -1. They answer in the order of the questions.
+        // Some versions deny a watch with the id -1. They respond in request order.
         let id = if id < 0 { self.asked.front().copied().unwrap_or(id) } else { id };
         self.answered(id);
-        // Else it is the confirmation of our own cancel.
+        // An unknown id confirms our own cancellation.
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
         if answer.compact_revision() > 0 {
             (watch.sink)(Notice::Compacted);
             self.watches.remove(&id);
-            // Newer servers go on to keep it among those that lag, and give no sign of life as long as one does.
+            // Cancel it explicitly: newer servers keep it among the unsynced watchers, and ignore progress requests
+            // while there are any.
             stream.cancel(id);
             return Ok(());
         }
@@ -405,15 +407,15 @@ impl Task {
         Err(error::new(Kind::Unavailable, Operation::Observe).message(reason.to_owned()))
     }
 
-    /// Gets new tokens, because the stream's may be old, and has those that were refused asked for once more, on a new stream. What was
-    /// refused often enough is over.
+    /// Handles denied watches. Refreshes the auth tokens, which may be stale, and ends the watches that were denied
+    /// too often. If any others remain, returns an error so that they are retried on a new stream.
     async fn judge(&mut self) -> Result<()> {
         let is_known = self.servers.refresh_tokens(self.beat, Instant::now()).await;
         let mut again = None;
         for (id, reason) in std::mem::take(&mut self.refused) {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
-            // What is said of the token ("invalid auth token", "revision of auth store is old") refuses no watch, unless there is
-            // no new one to be had.
+            // A complaint about the token ("invalid auth token", "revision of auth store is old") counts as a denial
+            // only if the refresh was rejected.
             let refused = ["permission denied", NO_USER].iter().any(|words| reason.contains(words));
             watch.refusals += u8::from(refused || !is_known);
             if watch.refusals == REFUSALS {
@@ -428,14 +430,15 @@ impl Task {
         again.map_or(Ok(()), |reason: String| Err(error(reason)))
     }
 
-    /// Ends all watches.
+    /// Ends all watches with this error.
     fn refuse(&mut self, error: &Error) {
         for (_, mut watch) in std::mem::take(&mut self.watches) {
             (watch.sink)(Notice::Refused(error.clone()));
         }
     }
 
-    /// Answers could not be told apart: waiters would hear nothing, and observers would be told of other elections.
+    /// Ends all watches because the server ignores our watch ids. Responses could not be routed: waiters would miss
+    /// events, and observers would get those of other elections.
     fn chooses_ids(&mut self) -> Error {
         let reason = "it numbers watches by itself, as `etcd grpc-proxy` and servers before 3.4 do: give the addresses of the servers \
                       themselves";
@@ -445,7 +448,7 @@ impl Task {
     }
 }
 
-/// Why the stream is not served any more, short of a failure.
+/// The outcome of a successful step of the task.
 enum Served {
     Opened,
     Finished,
@@ -460,15 +463,15 @@ enum Request {
 /// An open stream.
 struct Stream {
     server: usize,
-    /// To the task that sends. It may have to wait until the server takes a request, and the server may have to
-    /// wait until we take its answers: reading must never wait for writing.
+    /// Feeds a separate sending task. Under flow control, a send can block until we read responses, so reading must
+    /// never wait for writing.
     requests: mpsc::UnboundedSender<Request>,
     answers: WatchResponseStream,
     heard: Instant,
 }
 
 impl Stream {
-    /// Opens a stream at the server that answered last, with a first watch.
+    /// Opens a stream on the preferred server, with a first watch.
     async fn open(servers: &Servers, bound: Duration, key: &[u8], options: WatchOptions) -> Result<Self> {
         let server = servers.preferred();
         let opened = servers
@@ -500,9 +503,9 @@ impl Stream {
         self.request(Request::Cancel(id));
     }
 
-    /// Sends a heartbeat; fails if the last two had no answer.
+    /// Sends a progress request as a heartbeat. Fails if the last two were not answered.
     fn beat(&self, every: Duration) -> Result<()> {
-        // Servers from 3.4.25 and 3.5.8 on do not answer while a watcher is catching up: hence two.
+        // Allow two, because from 3.4.25 and 3.5.8 on, servers do not answer while a watcher is catching up.
         if self.heard.elapsed() > every * 2 + every / 2 {
             return Err(error::new(Kind::Timeout, Operation::Observe));
         }
@@ -510,12 +513,12 @@ impl Stream {
         Ok(())
     }
 
-    /// Starts the count anew, after a time without heartbeats.
+    /// Restarts the heartbeat timeout after a period without heartbeats.
     fn rested(&mut self) {
         self.heard = Instant::now();
     }
 
-    /// The next answer; cancel safe.
+    /// Receives the next response. Cancel safe.
     async fn next(&mut self) -> Result<WatchResponse> {
         let answer = self.answers.message().await;
         self.heard = Instant::now();
@@ -526,12 +529,12 @@ impl Stream {
     }
 
     fn request(&self, request: Request) {
-        // If the stream broke, its answers say so.
+        // If the stream is broken, the receiving side reports it.
         let _ = self.requests.send(request);
     }
 }
 
-/// Ends with the stream: a request that cannot be sent any more fails at once.
+/// Forwards requests to the server until the stream is dropped or breaks.
 async fn send(mut sender: WatchRequestSender, mut queue: mpsc::UnboundedReceiver<Request>) {
     while let Some(request) = queue.recv().await {
         let sent = match request {
@@ -572,20 +575,20 @@ mod tests {
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        // A range that ends before it begins.
+        // An invalid range, which breaks the stream each time.
         let _refused = watches.watch(spec("b", Extent::Through(b"a".to_vec())), drop);
         tokio::time::sleep(Duration::from_secs(2)).await;
         let times = interrupted.load(Ordering::Relaxed);
         assert!((2..=20).contains(&times), "interrupted {times} times in 2 s");
     }
 
-    /// To a server of 3.4 it is the same whether the user may not watch or users have changed once more.
+    /// etcd 3.4 returns the same error for a missing permission and for a stale token.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_watch_that_was_denied_twice_is_retried() {
         if !need::has(Tool::Etcd) {
             return;
         }
-        // Slow logins: there is one after each refusal, so the right comes in time.
+        // Each denial is followed by a login. Make logins slow, so that the permission is granted in time.
         let etcd = Etcd::start(EtcdOptions::new().flag("--bcrypt-cost=11")).await.unwrap();
         let admin = etcd.admin().await.unwrap();
         admin.add_user("worker", "s3cret", "/election/").await.unwrap();
@@ -611,8 +614,8 @@ mod tests {
         }
     }
 
-    /// A leader's record is written anew with every renewal. From its creation on, the server had all of that to go
-    /// through, and the watch was given up before it was done, again and again.
+    /// Regression test. Every renewal rewrites a leader's record. Replaying all of that from the create revision took
+    /// longer than the heartbeat timeout, so the stream broke again and again.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_interrupted_watch_does_not_replay_history() {
         if !need::has(Tool::Etcd) {

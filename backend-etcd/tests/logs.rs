@@ -1,4 +1,4 @@
-//! What is logged. A program by itself, as a process logs few of the candidates that wait.
+//! Log output. This is a separate test binary, because the log of waiting candidates is rate-limited per process.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ async fn a_foreign_key_is_logged() -> Result<()> {
     Ok(())
 }
 
-/// On its only thread.
+/// Uses a single-threaded runtime.
 #[tokio::test]
 async fn a_blocked_runtime_is_logged() -> Result<()> {
     if !need::has(Tool::Etcd) {

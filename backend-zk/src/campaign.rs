@@ -1,4 +1,4 @@
-//! A campaign: join the queue, wait for the candidate ahead, lead, and watch our own record all the while.
+//! A campaign: join the queue, wait for the predecessor, and lead, while watching our own record.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -26,12 +26,11 @@ use crate::record::{self, Standing};
 use crate::session::{Session, pauses};
 use crate::watch_budget::{Watch, depose};
 
-/// A leader who is elected at once watches its record only after this time, so that a short leadership costs the
-/// servers two requests and no more. A record that is deleted within it is missed no longer than that: the watch
-/// is set by a read, which finds it gone.
+/// An uncontested leader sets the watch on its record only after this delay, so that a short leadership costs just
+/// two requests. A deletion during the delay is noticed at its end, by the read that sets the watch.
 const SETTLED: Duration = Duration::from_millis(5);
 
-/// One process's access to one election.
+/// The [`Elector`] of one election.
 pub(crate) struct ZkElector {
     pub(crate) shared: Arc<Shared>,
     pub(crate) election: ElectionName,
@@ -45,7 +44,7 @@ impl Elector for ZkElector {
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let (shared, election) = (self.shared.clone(), self.election.clone());
-        // If the caller has gone, dropping the leadership resigns it.
+        // If the caller is gone when the campaign wins, the leadership is dropped, which resigns it.
         let won = async move { campaign(&shared, &election, candidate).await };
         let won = on_a_task(Operation::Campaign, won).await;
         won.map_err(|error| error.backend(BACKEND).election(&self.election))
@@ -65,7 +64,7 @@ impl fmt::Debug for ZkElector {
 async fn campaign(shared: &Arc<Shared>, election: &ElectionName, candidate: Candidate) -> Result<Leadership> {
     let session = shared.sessions.current(Operation::Campaign).await?;
     let record = Record::new(shared, &session, election, &candidate)?;
-    // Armed before the first request: from here on every way out removes the record.
+    // Created before the first request, so that every exit path deletes the record.
     let candidacy = Candidacy::new(session.state.clone(), session.timing.ttl, record);
     let (node, watch) = session.state.campaign(elect(shared, &session, candidacy.record())).await?;
     let leadership = candidacy.win(election.clone(), candidate, node.token)?;
@@ -73,7 +72,7 @@ async fn campaign(shared: &Arc<Shared>, election: &ElectionName, candidate: Cand
     Ok(leadership)
 }
 
-/// Joins the queue and waits until nobody is ahead. Also returns the watch on our own record, if it was set meanwhile.
+/// Joins the queue and waits until our record is first. Also returns the watch on our record, if one was set.
 async fn elect(shared: &Shared, session: &Arc<Session>, record: &Record) -> Result<(OwnNode, Option<Watch>)> {
     let patience = shared.config.timeout;
     let permit = session.joining.acquire(patience).await;
@@ -89,9 +88,10 @@ async fn elect(shared: &Shared, session: &Arc<Session>, record: &Record) -> Resu
     Ok((own, watch))
 }
 
-/// A candidate's record, from the request that creates it to the one that removes it.
+/// A candidate's record, from the create request to the delete.
 struct Record {
-    /// Weak, because a session ends with its last holder. The coordinator, which is held, keeps it.
+    /// Weak, because a session stays open until its last strong reference is dropped. `_shared` keeps it alive while
+    /// it is current.
     session: Weak<Session>,
     _shared: Arc<Shared>,
     /// The path of the election's znode.
@@ -104,18 +104,18 @@ struct Record {
     _hold: Hold,
 }
 
-/// What is known of the record's znode.
+/// What we know about the record's znode.
 enum Node {
     Absent,
-    /// The request has been sent. It is never cancelled: its answer says what there is to remove.
+    /// The create is in flight. It is never cancelled: its response tells us what to delete.
     Creating(BoxFuture<'static, Result<OwnNode, zk::Error>>),
-    /// The reply was lost: there may be one.
+    /// The create response was lost, so the znode may exist.
     Unknown,
     Created(OwnNode),
 }
 
 impl Node {
-    /// Waits for the answer to the request that creates it, if one is under way.
+    /// Waits for the create response, if the request is in flight.
     async fn answered(&mut self) -> Result<(), zk::Error> {
         let Self::Creating(create) = self else { return Ok(()) };
         let created = create.await;
@@ -153,7 +153,7 @@ impl Record {
         })
     }
 
-    /// Creates the record, and reads the queue if there is one; both again after a lost connection.
+    /// Creates the record, and lists the queue if there are other children. Retries after a connection loss.
     async fn join(&self, session: &Arc<Session>) -> Result<(OwnNode, Vec<String>)> {
         let mut node = self.node.lock().await;
         let mut backoff = pauses();
@@ -205,11 +205,11 @@ impl Record {
 
     async fn try_remove(&self, session: &Session) -> Result<(), zk::Error> {
         let mut node = self.node.lock().await;
-        // An error says no more than the state of the node.
+        // Ignore the error: `node` now holds all that it tells us.
         let _ = node.answered().await;
         self.find_if_unknown(session, &mut node).await?;
         let Node::Created(own) = &*node else { return Ok(()) };
-        // No version is compared: the 122 random bits and the sequence in its path never name another record.
+        // No version check is needed: the path has 122 random bits and a sequence, so it never names another record.
         match session.client.delete(&own.path, None).await {
             Err(zk::Error::NoNode) => Ok(()),
             deleted => deleted,
@@ -218,7 +218,7 @@ impl Record {
 }
 
 impl CandidateRecord for Record {
-    /// No version is compared: no other record ever has this path, and the requests of a session are obeyed in order.
+    /// No version check is needed: no other record ever has this path, and a session's requests are applied in order.
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let path = match &*self.node.lock().await {
             Node::Created(own) => Some(own.path.clone()),
@@ -226,7 +226,7 @@ impl CandidateRecord for Record {
         };
         let written = match (self.session.upgrade(), path) {
             (Some(session), Some(path)) => session.client.set_data(&path, &value, None).await,
-            // Without a session there is no record either.
+            // The session is closed, so the record is gone.
             _ => Err(zk::Error::NoNode),
         };
         match written {
@@ -241,7 +241,7 @@ impl CandidateRecord for Record {
         if election_core::zoo::planted("zk-cancelled-candidate-stays") {
             return ControlFlow::Break(Ok(()));
         }
-        // The records of a closed session went with it.
+        // Closing the session has deleted its records.
         let Some(session) = self.session.upgrade() else { return ControlFlow::Break(Ok(())) };
         session.renewed().await;
         let error = match self.try_remove(&session).await {
@@ -251,13 +251,13 @@ impl CandidateRecord for Record {
         if is_passing(&error) {
             return ControlFlow::Continue(Failure(Operation::Resign, error).into());
         }
-        // The election's znode may be another one by now, which these credentials may not touch. The session may ask what it has.
-        // (Servers before 3.6 cannot say.)
+        // The election's znode may have been recreated with an ACL that denies us, and then our record is already
+        // gone. Listing the session's own ephemerals needs no permission (ZooKeeper 3.6 and later).
         let records = session.client.list_ephemerals(&self.prefix).await;
         if records.is_ok_and(|records| records.is_empty()) {
             return ControlFlow::Break(Ok(()));
         }
-        // It would block the election for as long as its session is renewed.
+        // The record would block the election for as long as the session is renewed.
         tracing::error!(%error, "a record cannot be removed: the session ends, and its leaderships with it");
         session.state.end(Loss::SessionExpired);
         ControlFlow::Break(Err(Failure(Operation::Resign, error).into()))
@@ -268,7 +268,7 @@ impl CandidateRecord for Record {
     }
 }
 
-/// Whether a create that failed so has certainly created nothing.
+/// Whether this error guarantees that the create had no effect.
 fn changed_nothing(error: &zk::Error) -> bool {
     match kind(error) {
         Kind::SessionLost | Kind::PermissionDenied | Kind::InvalidConfig => true,
@@ -279,12 +279,12 @@ fn changed_nothing(error: &zk::Error) -> bool {
     }
 }
 
-/// The znode of a record, which was just created or found again.
+/// The znode of a record that was just created, or found after a lost response.
 #[derive(Clone)]
 struct OwnNode {
     path: Arc<str>,
     token: FencingToken,
-    /// There was no other record when this one was created: it has been the first since.
+    /// It was the only child when it was created, so it has been first ever since.
     alone: bool,
 }
 
@@ -295,8 +295,8 @@ impl OwnNode {
 
     /// Creates a record, and learns in the same transaction whether it is the only one.
     ///
-    /// The election's znode is written for the sake of the answer, which is its state right after the create. It is
-    /// empty, and is written empty. A transaction that writes cannot read in any other way.
+    /// A write transaction cannot contain reads. So it writes empty data to the election's znode, only to get that
+    /// znode's stat in the response.
     async fn create(
         session: &Session,
         election: &str,
@@ -316,14 +316,15 @@ impl OwnNode {
         let alone = stat.num_children == 1;
         #[cfg(zoo)]
         let alone = alone || election_core::zoo::planted("zk-any-rival-overlooked");
-        // One transaction, one zxid. (The state of the record itself is in the answers of 3.8.2 and later only.)
+        // All operations of a transaction share one zxid. (The response has the record's own stat only from 3.8.2
+        // on.)
         Ok(Self::new(path, stat.mzxid, alone))
     }
 
-    /// The record of a create whose reply was lost.
+    /// Looks for the record after a lost create response.
     ///
-    /// The answer is definite: the leader has dealt with everything of the old connection before the `sync`, or
-    /// refuses it now because the session has moved.
+    /// The result is definite: the ensemble's leader has either processed every request of the old connection before
+    /// the `sync`, or rejects it now because the session has moved.
     async fn find(session: &Session, election: &str, prefix: &str) -> Result<Option<Self>, zk::Error> {
         let (synced, listed) =
             join(session.client.sync(election), session.client.list_children(election)).await;
@@ -350,10 +351,10 @@ impl OwnNode {
     }
 }
 
-/// Waits until nobody is ahead. Returns the watch on our own record, if it was set meanwhile.
+/// Waits until our record is first. Returns the watch on it, if one was set.
 ///
-/// Election and ownership are shown together: by a list in which our record is and nobody is ahead of it, or by the end of
-/// the only one ahead, if our own watch has not fired before it on the same connection.
+/// Two things prove both that we are first and that our record exists: a list in which it is first, or the deletion
+/// of the only record ahead, if our own watch has not fired earlier on the same connection.
 async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Result<Option<Watch>> {
     let mut watch = None;
     let parent = own.path.strip_suffix(own.name()).unwrap_or_default();
@@ -373,7 +374,7 @@ async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Re
                     no_candidates.insert(name);
                     continue;
                 }
-                // A queue may be long, and is read again after the wait.
+                // Free the list, which may be long. It is read again after the wait.
                 drop(std::mem::take(&mut children));
                 #[cfg(zoo)]
                 if election_core::zoo::planted("zk-no-ownership-check") {
@@ -397,7 +398,7 @@ async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Re
     }
 }
 
-/// Whether a record goes with a session. Also true when it has gone.
+/// Whether a znode is ephemeral. Also true if it no longer exists.
 async fn is_ephemeral(session: &Session, path: &str) -> Result<bool> {
     let mut backoff = pauses();
     loop {
@@ -409,8 +410,8 @@ async fn is_ephemeral(session: &Session, path: &str) -> Result<bool> {
     }
 }
 
-/// Waits until the record `ahead` is gone, or for a while if the session can have no more watches: then there is none on our own
-/// record either, and the queue must be read. Fails if our own goes first.
+/// Waits until the record `ahead` is deleted, and fails if ours is deleted first. If the watch budget is exhausted,
+/// it instead drops the watch on our record and sleeps for one renewal interval; the caller must then read the queue.
 async fn outwait(session: &Session, own: &OwnNode, ahead: &str, watch: &mut Option<Watch>) -> Result<()> {
     let mut backoff = pauses();
     let ahead_permit = session.watch_budget.for_waiter(ahead);
@@ -423,8 +424,8 @@ async fn outwait(session: &Session, own: &OwnNode, ahead: &str, watch: &mut Opti
             return Ok(());
         }
         let permit = session.permit(&session.joining).await;
-        // With its data, which is not needed: a user that may not read a record can ask whether it is there, but is not told of
-        // its end.
+        // Use `getData`, although we do not need the data. `exists` succeeds without read permission, but its watch
+        // would then never fire.
         let theirs = client.get_and_watch_data(ahead);
         let mine = OptionFuture::from(own_permit.is_some().then(|| client.check_and_watch_stat(&own.path)));
         let (theirs, mine) = join(theirs, mine).await;
@@ -447,7 +448,7 @@ async fn outwait(session: &Session, own: &OwnNode, ahead: &str, watch: &mut Opti
             Err(error) => return Err(Failure(Operation::Campaign, error).into()),
         };
         let (Some(mine), Some((token, watcher))) = (watch.as_mut(), watcher) else {
-            // The connection was lost; the client holds the next request back until there is one again.
+            // The connection was lost. The client queues the next request until it has reconnected.
             sleep(backoff.next_delay()).await;
             continue;
         };
@@ -467,7 +468,7 @@ async fn outwait(session: &Session, own: &OwnNode, ahead: &str, watch: &mut Opti
             zk::EventType::NodeDeleted if is_own => return Err(vanished()),
             zk::EventType::NodeDeleted => return Ok(()),
             zk::EventType::Session => return Err(Loss::SessionExpired.during(Operation::Campaign)),
-            // It was written to: watch it anew.
+            // The data changed. Set the watch again.
             _ => {}
         }
     }
@@ -491,7 +492,7 @@ fn used_up(election: &str) -> Error {
     ))
 }
 
-/// Deposes a leader whose record is deleted. Ends with the record or the session, and keeps neither alive.
+/// Deposes a leader when its record is deleted. Ends with the record or the session, and keeps neither alive.
 async fn watch_leader(
     leadership: LeadershipHandle,
     session: Weak<Session>,
@@ -501,7 +502,7 @@ async fn watch_leader(
     if watch.is_none() {
         sleep(SETTLED).await;
     } else if session.upgrade().is_some_and(|session| session.watch_budget.is_crowded()) {
-        // Its record is checked with each renewal from now on: waiting candidates need the watch more.
+        // Leave the watch budget to waiting candidates. This record is polled from now on.
         watch = None;
     }
     loop {
@@ -515,17 +516,17 @@ async fn watch_leader(
             },
         };
         match set.changed.await.event_type {
-            // By us, if it was resigned: then this changes nothing.
+            // If we deleted it by resigning, this has no effect.
             zk::EventType::NodeDeleted => return depose(&leadership),
-            // The state of the session has the last word.
+            // The session task handles the end of the session.
             zk::EventType::Session => return,
             _ => {}
         }
     }
 }
 
-/// Sets the watch on our own record, or leaves it to the renewals if there are too many; the loss if there is
-/// nothing to watch any more.
+/// Sets the watch on our own record. If the watch budget is exhausted, registers the record for polling and returns
+/// `None`. Fails if the leadership or the record is gone.
 async fn watch_own(
     leadership: &LeadershipHandle,
     session: &Weak<Session>,
@@ -562,7 +563,7 @@ mod tests {
 
     use super::*;
 
-    /// A renewal waits behind all that was sent before it.
+    /// Deletes are limited, because a renewal queues behind all requests sent before it.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_resignation_waits_for_a_request_permit() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {
@@ -577,7 +578,7 @@ mod tests {
             permits.push(session.leaving.acquire(Duration::ZERO).await?);
         }
         drop(leadership);
-        // Requests of a session are served in order: a delete that had been sent would show.
+        // A session's requests are served in order, so this read would see a delete that had been sent.
         let records = session.client.list_children("/election/e").await?;
         anyhow::ensure!(records.len() == 1, "{records:?}");
         drop(permits);

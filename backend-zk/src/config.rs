@@ -1,4 +1,4 @@
-//! [`Config`]: what a coordinator needs to know, and [`Config::parse`], the same from a URL.
+//! Coordinator settings ([`Config`]) and URL parsing ([`Config::parse`]).
 
 use std::fmt;
 use std::time::Duration;
@@ -22,44 +22,44 @@ use crate::error::{BACKEND, invalid};
 ///
 /// Durations are written with their unit: `200ms`, `6s`, `1m`.
 ///
-/// TLS and SASL are features of the crate `zookeeper-client`, 0.11: switch them on there, and hand in clients through
+/// TLS and SASL are features of the `zookeeper-client` crate (0.11). Enable them there, and provide clients through
 /// [`ZkCoordinator::with_clients`](crate::ZkCoordinator::with_clients).
 #[derive(Clone)]
 pub struct Config {
-    /// The servers, as `host:port`; all of one ensemble. May be empty when one client is handed in.
+    /// The servers, as `host:port`, all of one ensemble. May be empty with [`from_client`](crate::from_client).
     pub endpoints: Vec<String>,
-    /// The znode under which elections live. It is created if absent; `<root>/.sessions` belongs to us, too.
+    /// The parent znode of all elections. It is created if absent, and so is `<root>/.sessions`.
     ///
     /// Processes with different [credentials](Self::credentials) can share a root that already exists and lets them
-    /// create znodes. Then everybody can create and delete znodes in `<root>/.sessions`. Deleting one costs nobody a
-    /// leadership, as the next renewal creates it again; but a process that puts a znode of its own in its place ends
-    /// leaderships. So share a root only with those whom you trust that far.
+    /// create znodes. Any client can then create and delete znodes in `<root>/.sessions`. Deleting one is harmless,
+    /// because the next renewal recreates it, but replacing one with another user's znode ends that session's
+    /// leaderships. Share a root only with processes that you trust not to do that.
     pub root: String,
-    /// How long a session lasts without a renewal: ZooKeeper's session timeout. The servers grant 2 to 20 of their ticks (a tick is 2 s by default):
-    /// everything is derived from what they granted.
+    /// ZooKeeper's session timeout: how long a session lasts without a renewal. Servers grant between 2 and 20 ticks
+    /// (a tick is 2 s by default), and all timing is derived from the granted value.
     pub ttl: Duration,
     /// How long to look for a server before an operation fails with
     /// [`Unavailable`](election_core::Kind::Unavailable).
     pub timeout: Duration,
-    /// How much slower our clock may run than the servers': see [`Timing::drift`]. Above 0.1, a leadership can end
-    /// because one server falls silent at the wrong moment: too little of the timeout is left to find another one.
+    /// How much slower our clock may run than the servers' clocks: see [`Timing::drift`]. Above 0.1, a single server
+    /// that hangs at the wrong moment can end a leadership, because too little of the timeout is left to fail over.
     pub drift: f64,
-    /// What is taken off every deadline besides: see [`Timing::margin`].
+    /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
     pub margin: Option<Duration>,
-    /// The user to log in as, in the `digest` scheme. What we create then belongs to that user alone; without
-    /// credentials it belongs to everybody. ZooKeeper treats a wrong password as another user, who is refused at the
-    /// first one's znodes. A process that may not read an election's records sees
-    /// [`Vacant`](election_core::LeaderEvent::Vacant) or an error even if somebody leads, so give all processes of an
-    /// election the same credentials.
+    /// The credentials for the `digest` scheme. With them, only this user can access the znodes that we create;
+    /// without them, any client can. ZooKeeper treats a wrong password as a different user, who is denied access to
+    /// those znodes. A process that may not read an election's records sees
+    /// [`Vacant`](election_core::LeaderEvent::Vacant) or an error even while there is a leader, so give all processes
+    /// of an election the same credentials.
     pub credentials: Option<Credentials>,
 }
 
-/// A user and a password; shown as the user only.
+/// A user name and a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// The name; it must not contain a colon.
+    /// The user name. It must not contain a colon.
     pub user: String,
-    /// The password.
+    /// The password, hidden from `Debug` output. Convert a string with `.into()`.
     pub password: String,
 }
 
@@ -98,18 +98,18 @@ impl fmt::Debug for Config {
 }
 
 impl Config {
-    /// The number of renewals by which proof lags: a write shows that the *previous* one reached the leader.
+    /// The number of renewals by which the proof lags: a write shows that the *previous* one reached the ensemble's
+    /// leader.
     pub(crate) const BEHIND: u32 = 1;
 
-    /// The largest drift bound for which renewals are spread so far apart that each is a proof: see
-    /// [`timing`](Self::timing).
+    /// The largest drift bound that leaves renewals far enough apart to be proofs: see [`timing`](Self::timing).
     const MAX_DRIFT: f64 = 0.25;
 
-    /// Reads a URL: `zk://user:password@h1:2181,h2:2181?ttl=6s&root=/election`.
+    /// Parses a URL such as `zk://user:password@h1:2181,h2:2181?ttl=6s&root=/election`.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), which names the part that is wrong and never shows
-    /// the password.
+    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the invalid part. It never contains the
+    /// password.
     pub fn parse(text: &str) -> Result<Self> {
         let config = parse_url(text).map_err(|error| error.backend(BACKEND))?;
         if config.endpoints.is_empty() {
@@ -119,15 +119,15 @@ impl Config {
         Ok(config)
     }
 
-    /// The servers, for messages.
+    /// The server list, for error messages.
     pub(crate) fn servers(&self) -> String {
         if self.endpoints.is_empty() { "the client handed in".to_owned() } else { self.endpoints.join(", ") }
     }
 
-    /// Refuses settings that do not fit together.
+    /// Checks that the settings are in range and consistent with each other.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), with what was found and what is needed.
+    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         validate_root(&self.root)?;
         if self.timeout < Duration::from_millis(1) || self.timeout > Duration::from_secs(3600) {
@@ -141,12 +141,12 @@ impl Config {
         self.timing(self.ttl).validate(Self::BEHIND).map_err(|error| error.backend(BACKEND))
     }
 
-    /// The durations that follow from the session timeout that the servers granted.
+    /// The session timing for the timeout that the servers granted.
     ///
-    /// Renewals are a third of it apart. As the proof is one renewal behind, this leaves room for one failed attempt:
-    /// 2/3 + 2/7 = 0.952 of the timeout is needed, and 0.98 is there. A third is also longer than the half tick after
-    /// which the leader collects its followers' touches, since a timeout has at least two ticks. With a drift above
-    /// 0.25 it would not be: `validate` refuses that.
+    /// Renewals are a third of the timeout apart. The proof is one renewal behind, which leaves room for one failed
+    /// attempt: 2/3 + 2/7 = 0.952 of the timeout is needed, and 0.98 is available. A third also exceeds the half tick
+    /// in which the ensemble's leader collects session touches from its followers, because a timeout is at least two
+    /// ticks. A drift above 0.25 would need a shorter interval, so `validate` rejects it.
     #[must_use]
     pub fn timing(&self, granted: Duration) -> Timing {
         let timing = Timing {
@@ -178,7 +178,7 @@ fn validate_root(root: &str) -> Result<()> {
     )))
 }
 
-/// By hand: a host list is no authority that a URL library accepts.
+/// Parsed by hand, because the standard URL grammar allows only one host.
 fn parse_url(text: &str) -> Result<Config> {
     let rest = match text.split_once("://") {
         Some(("zk", rest)) => rest,
@@ -190,7 +190,7 @@ fn parse_url(text: &str) -> Result<Config> {
         _ => return Err(invalid("the URL does not begin with zk://")),
     };
     let (authority, query) = url::split_query(rest)?;
-    // The last '@': an unencoded one in a password is thus forgiven.
+    // Split at the last '@', which tolerates an unencoded one in the password.
     let (userinfo, hosts) = match authority.rsplit_once('@') {
         Some((userinfo, hosts)) => (Some(userinfo), hosts),
         None => (None, authority),
@@ -224,7 +224,7 @@ fn set(config: &mut Config, name: &str, value: String) -> Result<()> {
     Ok(())
 }
 
-/// One server; its port is 2181 if left out. An IPv6 address stands in brackets.
+/// Parses `host[:port]`. The default port is 2181, and an IPv6 address must be in brackets.
 fn endpoint(text: &str) -> Result<String> {
     if let Some((server, chroot)) = text.split_once('/') {
         return Err(invalid(format!(

@@ -1,4 +1,4 @@
-//! Opening a session: on the servers of a URL, through the application's clients, or on one client handed in.
+//! Opens, renews and closes sessions, and diagnoses servers that do not open one.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use crate::ensemble_check::{Clients, Ensemble, connector};
 use crate::error::{BACKEND, Failure, invalid, kind};
 use crate::session::{Committed, Session};
 
-/// Where the clients of sessions come from.
+/// Opens sessions, and checks that their servers are one ensemble.
 pub(crate) struct SessionFactory {
     config: Arc<Config>,
     clock: Arc<dyn Clock>,
@@ -28,26 +28,26 @@ pub(crate) struct SessionFactory {
 }
 
 pub(crate) enum ClientSource {
-    /// The endpoints of the configuration.
+    /// We connect to the configured endpoints.
     Servers {
-        /// The timeout that they granted last, if it is not the one that was asked for.
+        /// The last granted session timeout, if it differs from the requested one.
         granted: Option<Duration>,
     },
-    /// The application opens them.
+    /// The application's callback creates each client.
     Clients(Clients),
-    /// One, and no other after it.
+    /// The application has provided a single client, so there is only one session.
     Once(Option<zk::Client>),
 }
 
 /// Opens, renews and closes the sessions of a coordinator.
 pub(crate) struct ZkSessions {
-    /// Locked while a session is opened, and then while it lasts.
+    /// Locked while a session is being opened, and then for its lifetime.
     servers: tokio::sync::Mutex<SessionFactory>,
-    /// One that was opened before the coordinator.
+    /// A session that was opened before the session task started.
     first: Mutex<Option<Session>>,
-    /// Set when an attempt to open a session has ended.
+    /// Set once the first attempt to open a session has finished.
     attempted: AtomicBool,
-    /// Whether there is no session until the servers or the credentials are corrected.
+    /// Whether opening a session will keep failing until the servers or the credentials are fixed.
     outage_lasts: Arc<AtomicBool>,
 }
 
@@ -86,7 +86,7 @@ impl SessionService for ZkSessions {
                 tracing::info!(session = %id, ?timeout, "ZooKeeper session opened");
                 Ok(session)
             }
-            // The settings were accepted when the coordinator was made, so it is the servers that have changed.
+            // The settings passed the first attempt, so the servers have changed, and may change back.
             Err(error) if again && error.kind() == Kind::InvalidConfig => {
                 Err(Error::new(Kind::Unavailable, Operation::Connect).message(error.reason()))
             }
@@ -96,7 +96,7 @@ impl SessionService for ZkSessions {
 
     async fn renew(&self, session: &Session) -> Result<()> {
         let last = session.last_renewal();
-        // So that the leader collects the touches of the last one in between.
+        // Give the ensemble's leader time to collect the touches of the previous renewal.
         let earliest = last.answered + session.renewal_gap();
         while session.state.clock().now() < earliest {
             sleep(earliest.saturating_duration_since(session.state.clock().now())).await;
@@ -108,7 +108,7 @@ impl SessionService for ZkSessions {
             Error::from(Failure(Operation::Renew, error))
         })?;
         session.set_last_renewal(committed);
-        // One renewal behind: this one shows that the leader has counted the touches of the last one.
+        // The proof is one renewal behind: this write shows that the previous renewal's touches reached the leader.
         session.state.prove(last.sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
     }
 
@@ -135,10 +135,10 @@ impl SessionService for ZkSessions {
         }
     }
 
-    /// The client goes with its last holder, its session with the client, and its records with the session.
+    /// Dropping the last reference drops the client, which closes the session and thereby deletes its records.
     async fn close(&self, session: Arc<Session>) -> Result<()> {
         let mut states = session.client.state_watcher();
-        // The client gives a session up when it has not heard from a server for so long. That confirms nothing.
+        // After this long without contact, the client reports `Expired` on its own, which confirms nothing.
         let given_up = session.last_renewal().answered + session.timing.ttl * 7 / 5;
         let clock = session.state.clock().clone();
         drop(session);
@@ -160,7 +160,7 @@ fn is_terminal(state: zk::SessionState) -> bool {
     matches!(state, zk::SessionState::Expired | zk::SessionState::AuthFailed | zk::SessionState::Closed)
 }
 
-/// A client that is connected, with a session that was asked for and created within `opening`.
+/// A connected client. Its session was requested and created during `opening`.
 struct Connected {
     client: zk::Client,
     opening: Committed,
@@ -177,8 +177,8 @@ impl SessionFactory {
         Self { config, clock, kind, ensemble }
     }
 
-    /// Opens a session. A server is reached within the connect timeout, or an error says so; a session whose opening took
-    /// long is then proven anew, for which it has its own timeout.
+    /// Opens a session. Fails if no server is reached within the connect timeout. If connecting was slow, the session
+    /// is then proven by renewals, which may take up to one session timeout.
     pub(crate) async fn open(&mut self) -> Result<Session> {
         let config = self.config.clone();
         if let ClientSource::Once(client) = &mut self.kind {
@@ -187,7 +187,7 @@ impl SessionFactory {
                     "the session of the client that was handed in has ended: connect a new coordinator",
                 )
             })?;
-            // Two renewals, so it may take longer than the connect timeout; the session's own timeout bounds it.
+            // Adopting takes two renewals, which may exceed the connect timeout, so allow a session timeout on top.
             let bound = config.timeout + client.session_timeout();
             let Ok(adopted) = timeout(bound, Session::adopt(client, self.clock.clone(), &config)).await
             else {
@@ -199,13 +199,13 @@ impl SessionFactory {
         }
         let deadline = Instant::now() + config.timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-        // One of several servers may say nothing. The client waits for it for a quarter of the session's timeout; where that
-        // leaves no time for another one, it is begun anew, and begins with any of them: four times, each time with twice as long,
-        // because an opening may well take some time itself.
+        // The client waits a quarter of the session timeout for a silent server. If that leaves no time to try
+        // another, restart it early: it picks a random server each time. Make four attempts, doubling the time,
+        // because a healthy server may be slow too.
         let retried = config.endpoints.len() > 1 && config.ttl > config.timeout * 3;
         let mut attempt = config.timeout / if retried { 15 } else { 1 };
-        // One of several servers may be set up differently and refuse us. Each attempt begins with any of them, so if
-        // none is accepted all refuse.
+        // One server may be configured differently and reject us. Each attempt picks a random server, so conclude
+        // that all reject us only after several attempts per server.
         let mut refusals = if config.endpoints.len() > 1 { config.endpoints.len() * 4 } else { 1 };
         loop {
             let until = deadline.min(Instant::now() + attempt);
@@ -248,7 +248,7 @@ impl SessionFactory {
         let servers = config.endpoints.join(",");
         let client = match kind {
             ClientSource::Clients(clients) => clients(servers).await?,
-            // `open` has taken it.
+            // Unreachable: `open` handles this case.
             ClientSource::Once(_) => return Err(zk::Error::ClientClosed),
             ClientSource::Servers { granted } => {
                 let asked = granted.unwrap_or(config.ttl);
@@ -256,7 +256,8 @@ impl SessionFactory {
                 if client.session_timeout() == asked {
                     client
                 } else {
-                    // The client's own timeouts follow from what it asked for, and would not fit.
+                    // Reconnect: the client derives its internal timeouts from the requested value, not the granted
+                    // one.
                     let fitting = *granted.insert(client.session_timeout());
                     drop(client);
                     sent = clock.now();
@@ -278,14 +279,15 @@ impl SessionFactory {
         let Self { config, clock, .. } = self;
         let lasts = client.session_timeout();
         if opening.answered.saturating_duration_since(opening.sent) > lasts / 5 {
-            // Servers were tried that did not answer, say. Proof is one renewal behind: a deadline that counts from
-            // the beginning would pass before the second renewal moves it, so this session has to be proven anew.
+            // Connecting was slow, perhaps because of silent servers. The proof is one renewal behind, so a deadline
+            // counted from the start would pass before the second renewal extends it. Prove the session by renewals
+            // instead.
             let proven = timeout(lasts, Session::adopt(client, clock.clone(), config)).await;
             return proven.unwrap_or(Err(zk::Error::ConnectionLoss)).map_err(failed);
         }
         let session = Session::fresh(client, opening, clock.clone(), config);
-        // A user who may not write it would lose one session after the other, and not know why. A slow write costs nothing: the
-        // first renewal is not due before.
+        // Check now that we may write the heartbeat znode, or one session after another would be lost without a clear
+        // error. Waiting for this write costs nothing, because the first renewal is not due any earlier.
         match timeout(session.renewal_gap(), session.write_mark()).await {
             Ok(Err(zk::Error::NoAuth)) => Err(root_refused(&session, config).await),
             Ok(Err(error)) => Err(failed(error)),
@@ -294,7 +296,7 @@ impl SessionFactory {
     }
 }
 
-/// Why these credentials may not write below the root.
+/// Explains why these credentials may not write under the root.
 async fn root_refused(session: &Session, config: &Config) -> Error {
     let refused = Error::from(Failure(Operation::Connect, zk::Error::NoAuth));
     match session.client.check_stat(&config.root).await {
@@ -307,7 +309,7 @@ async fn root_refused(session: &Session, config: &Config) -> Error {
     }
 }
 
-/// Refuses a session whose timeout, as the servers granted it, does not fit the settings: it could never be proven.
+/// Rejects a session whose granted timeout is too short for the settings: it could never be proven.
 fn usable(session: Session, config: &Config) -> Result<Session> {
     let granted = session.client.session_timeout();
     if granted != config.ttl
@@ -319,22 +321,22 @@ fn usable(session: Session, config: &Config) -> Result<Session> {
     Ok(session)
 }
 
-/// How long to wait for a server.
+/// The timeout for diagnosing one server.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// A server that has too many connections closes the next one at once, before it is asked for anything.
+/// A server at its connection limit closes a new connection within this time, before any request.
 const AT_ONCE: Duration = Duration::from_millis(100);
 
 const DEMANDS_TLS: &str = "if this is its port for TLS, it needs clients of ZkCoordinator::with_clients, certificates that \
                            have not expired, and a quorum";
 
-/// Whether a server seems to demand TLS: then it may refuse our clients until a setting is changed. The client
-/// library does not say why it got no session.
+/// Whether a server appears to require TLS, and so may reject our clients until a setting is changed. The client
+/// library does not report why it got no session.
 pub(crate) fn demands_tls(error: &Error) -> bool {
     error.reason().contains(DEMANDS_TLS)
 }
 
-/// The error of an opening that has taken as long as it may, with what is the matter with each server.
+/// The error for a connect timeout, with a diagnosis of each server.
 pub(crate) async fn unreachable(config: &Config, error: Option<Error>) -> Error {
     let found = join_all(config.endpoints.iter().map(async |server| {
         let found = timeout(PATIENCE, examine(server)).await.unwrap_or("does not answer".into());
@@ -386,10 +388,10 @@ async fn examine(server: &str) -> String {
     }
 }
 
-/// The first byte of what a server for TLS may answer to plain text.
+/// The first byte of a TLS alert, which a TLS port may send in response to plain text.
 const TLS_ALERT: u8 = 0x15;
 
-/// What the server says about itself; `None` if it does not even wait for the question.
+/// Sends the `srvr` command and returns the response. `None` if the server closes the connection before that.
 async fn status(mut stream: TcpStream) -> io::Result<Option<Vec<u8>>> {
     let mut answer = vec![0; 1024];
     if let Ok(closed) = timeout(AT_ONCE, stream.read(&mut answer)).await
@@ -397,7 +399,7 @@ async fn status(mut stream: TcpStream) -> io::Result<Option<Vec<u8>>> {
     {
         return Ok(None);
     }
-    // The line end is for servers that expect TLS: they say nothing before they have five bytes.
+    // The newline is for TLS ports, which stay silent until they have five bytes.
     stream.write_all(b"srvr\n").await?;
     let length = stream.read(&mut answer).await?;
     answer.truncate(length);

@@ -1,4 +1,4 @@
-//! [`ZkCoordinator`]: what the electors of one process share.
+//! [`ZkCoordinator`], and the state that its electors share.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,15 +20,16 @@ use crate::error::{BACKEND, invalid};
 
 /// The connection of one process to a ZooKeeper ensemble: one session for all its elections.
 ///
-/// It lives until [`close`](election_core::Coordinator::close), or until it and everything made from it is dropped.
+/// It closes on [`close`](election_core::Coordinator::close), or when it and everything created from it has been
+/// dropped.
 pub struct ZkCoordinator(Arc<Shared>);
 
-/// What coordinator, electors, leaderships and observers hold in common.
+/// The state shared by a coordinator and its electors, leaderships and observers.
 pub(crate) struct Shared {
     pub(crate) config: Arc<Config>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) sessions: Sessions<ZkSessions>,
-    /// Whether there is no session until the servers or the credentials are corrected.
+    /// Whether opening a session will keep failing until the servers or the credentials are fixed.
     pub(crate) outage_lasts: Arc<AtomicBool>,
     pub(crate) observers: Observers,
     _busy: BusyWarning,
@@ -37,14 +38,15 @@ pub(crate) struct Shared {
 impl ZkCoordinator {
     /// Connects to the servers that `config` names.
     ///
-    /// If no server opens a session within [`Config::timeout`], this logs why, returns the coordinator and goes on
-    /// trying in the background. So a service may start before ZooKeeper does: until then campaigns fail with
+    /// If no server opens a session within [`Config::timeout`], this logs the reason, returns the coordinator and
+    /// keeps trying in the background, so a service may start before ZooKeeper. Until then, campaigns fail with
     /// [`Unavailable`](Kind::Unavailable), which `lead` retries, and observers see
     /// [`Disconnected`](election_core::LeaderEvent::Disconnected).
     ///
     /// # Errors
-    /// What no retry can mend: [`InvalidConfig`](Kind::InvalidConfig), also if the servers are not one ensemble;
-    /// [`PermissionDenied`](Kind::PermissionDenied) if they refuse the credentials, or these may not write to the root.
+    /// Only errors that are not retryable: [`InvalidConfig`](Kind::InvalidConfig), also if the servers are not one
+    /// ensemble; [`PermissionDenied`](Kind::PermissionDenied) if the credentials are rejected or may not write under
+    /// the root.
     ///
     /// # Cancel safety
     /// Cancel safe: a session that was being opened expires with its timeout.
@@ -54,13 +56,13 @@ impl ZkCoordinator {
 
     /// Creates a coordinator on one client that you have configured (TLS, SASL, a chroot).
     ///
-    /// The age of its session is unknown, so two renewals must prove it first; this takes a third of the session
-    /// timeout. Pass the only copy of the client: its session, and our records with it, ends only when the last copy is
-    /// dropped. After its end campaigns fail with [`Closed`](Kind::Closed), whereas
-    /// [`with_clients`](Self::with_clients) opens a new session.
+    /// The age of its session is unknown, so two renewals must prove it first, which takes a third of the session
+    /// timeout. Pass the only clone of the client: the session and our records last until the last clone is dropped.
+    /// Once the session has ended, campaigns fail with [`Closed`](Kind::Closed); use
+    /// [`with_clients`](Self::with_clients) to get a new session instead.
     ///
-    /// The client runs on the runtime on which you connected it. Work that blocks all threads of that runtime keeps the
-    /// session from being renewed. Nor is it known which servers the client was given: make sure that they are one ensemble.
+    /// The client runs on the runtime that connected it, so blocking all threads of that runtime stops the renewals.
+    /// We cannot see the client's server list: make sure that it names one ensemble.
     ///
     /// # Errors
     /// As [`connect`](Self::connect), and [`Unavailable`](Kind::Unavailable) if no server answers.
@@ -71,13 +73,13 @@ impl ZkCoordinator {
         Self::start(config, ClientSource::Once(Some(client))).await
     }
 
-    /// Creates a coordinator on clients that `clients` opens (TLS, SASL, a chroot): one now, and another one whenever a session
-    /// has ended. It is given the servers to connect to: all of [`Config::endpoints`], or one of them, to ask whether that is of
-    /// the same ensemble. Give each server by a name of its own.
+    /// Creates a coordinator that gets its clients from a callback (for TLS, SASL or a chroot): one now, and another
+    /// whenever a session has ended. The callback receives the servers to connect to: all of [`Config::endpoints`],
+    /// or a single one for the check that they are one ensemble. List each server by its own name.
     ///
-    /// Each call must open a new connection with a **new** session, which counts as proven from the moment of the call.
-    /// Ask for the session timeout that is in [`Config::ttl`], and set `with_connection_timeout` to a quarter of
-    /// it. Keep no copy of the client: until the last copy is dropped our records stay, and nobody else can lead.
+    /// Each call must open a new connection with a **new** session, which counts as proven from the time of the call.
+    /// Request the session timeout in [`Config::ttl`], and set `with_connection_timeout` to a quarter of it. Keep no
+    /// clone of the client: until the last clone is dropped, our records stay and block other candidates.
     ///
     /// ```no_run
     /// use std::{sync::Arc, time::Duration};
@@ -128,7 +130,7 @@ impl ZkCoordinator {
         }
         let (config, clock): (_, Arc<dyn Clock>) = (Arc::new(config), Arc::new(BootClock));
         let mut source = SessionFactory::new(config.clone(), clock.clone(), source);
-        // No other can follow if this one fails.
+        // Open it now and return any error: with a single client there is no second attempt.
         let first = if is_only_one { Some(source.open().await?) } else { None };
         let sessions = ZkSessions::new(source, first);
         let outage_lasts = sessions.outage_lasts();
@@ -150,7 +152,7 @@ impl ZkCoordinator {
 }
 
 impl Shared {
-    /// No server has answered in time.
+    /// The error for a request that timed out.
     pub(crate) fn unavailable(&self, operation: Operation) -> Error {
         Error::new(Kind::Unavailable, operation).backend(BACKEND).message(format!(
             "no server of {} answered within {:?}: check that ZooKeeper runs and has a quorum, then retry",
@@ -159,7 +161,7 @@ impl Shared {
         ))
     }
 
-    /// The znode of an election.
+    /// The path of an election's znode.
     pub(crate) fn path(&self, election: &ElectionName) -> String {
         format!("{}/{election}", self.config.root)
     }
@@ -174,8 +176,8 @@ impl fmt::Debug for ZkCoordinator {
     }
 }
 
-/// Runs a future on a task that ends with its caller. A future that is held, and not polled any more, would keep its session
-/// alive after the coordinator was closed.
+/// Runs a future on its own task, which is cancelled when the caller is dropped. If the caller ran it directly and
+/// stopped polling, it would keep the session open after the coordinator was closed.
 pub(crate) async fn on_a_task<T: Send + 'static>(
     operation: Operation,
     future: impl Future<Output = Result<T>> + Send + 'static,
@@ -188,6 +190,6 @@ pub(crate) async fn on_a_task<T: Send + 'static>(
             output = future => drop(tell.send(output)),
         };
     });
-    // It has panicked.
+    // The task has panicked.
     told.await.unwrap_or_else(|_| Err(Error::new(Kind::Closed, operation)))
 }

@@ -1,9 +1,9 @@
-//! Whether the servers of a coordinator are one ensemble.
+//! Checks that a coordinator's servers are one ensemble.
 //!
-//! If they are not, each of them elects a leader of its own. No answer of ZooKeeper names the ensemble. But all servers of an
-//! ensemble know its sessions, and those of another one do not, not even if it was started from a copy of the data. So
-//! every server is asked for the znode of our session, again until it has answered: when the session has been opened, and
-//! after each reconnect, as a server that has left its ensemble still knows the sessions of before.
+//! Separate ensembles would each elect a leader. No ZooKeeper response identifies the ensemble, but all servers of an
+//! ensemble know its sessions, and other servers do not, even if they were started from a copy of the data. So each
+//! server is asked for our session's heartbeat znode until it responds. This happens when the session is opened and
+//! after each reconnect, because a server that has left its ensemble still knows the older sessions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,22 +19,22 @@ use crate::config::Config;
 use crate::error::invalid;
 use crate::session::Session;
 
-/// Opens a client with a session of its own, on these servers (`host:port`, with commas between several): see
+/// Opens a client with a new session on the given servers (a comma-separated list of `host:port`): see
 /// [`ZkCoordinator::with_clients`](crate::ZkCoordinator::with_clients).
 pub type Clients = Arc<dyn Fn(String) -> BoxFuture<'static, Result<zk::Client, zk::Error>> + Send + Sync>;
 
-/// The servers, and which of them have shown that they know the present session.
+/// Tracks which servers have confirmed that they know the current session.
 pub(crate) struct Ensemble {
     config: Arc<Config>,
-    /// The application's, if it opens its own.
+    /// The application's callback, if it creates the clients.
     clients: Option<Clients>,
-    /// Empty if they are not known.
+    /// Empty for a provided client, whose servers are unknown.
     servers: Vec<String>,
-    /// Those that have not yet answered.
+    /// The servers that have not responded yet.
     unverified: Vec<String>,
-    /// One that knows the session.
+    /// A server that knows the session.
     member: Option<String>,
-    /// What was wrong. Until all servers have answered, it may still be.
+    /// The last conflict that was found. It stands until all servers have confirmed one session.
     conflict: Option<String>,
 }
 
@@ -43,15 +43,14 @@ impl Ensemble {
         Self { config, clients, servers, unverified: Vec::new(), member: None, conflict: None }
     }
 
-    /// Makes sure that a new session is known to all servers that answer soon; to all of them, if they were not one ensemble
-    /// before.
+    /// Checks a new session against the servers that respond quickly. After a conflict, all servers must confirm it.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if one of them does not know it.
+    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if a server does not know the session.
     pub(crate) async fn verify(&mut self, session: &Session) -> Result<()> {
         self.member = None;
         self.unverified.clone_from(&self.servers);
-        // The first renewal must not have to wait.
+        // Keep it short, so that the first renewal is not delayed.
         self.ask(session, session.timing.renew_every / 4).await?;
         if self.unverified.is_empty() {
             self.conflict = None;
@@ -59,8 +58,8 @@ impl Ensemble {
         self.conflict.as_ref().map_or(Ok(()), |conflict| Err(invalid(conflict)))
     }
 
-    /// Asks again and again until all have answered, and anew after each reconnect. Returns only if one of them is of another
-    /// ensemble.
+    /// Retries until all servers have responded, and starts over after each reconnect. Returns only if a server
+    /// belongs to another ensemble.
     pub(crate) async fn find_stranger(&mut self, session: &Session) -> Error {
         let mut states = session.client.state_watcher();
         loop {
@@ -76,13 +75,13 @@ impl Ensemble {
         }
     }
 
-    /// Asks all of them at the same time, and waits for each answer no longer than `patience`.
+    /// Probes all unverified servers concurrently, with a timeout of `patience` for each.
     async fn ask(&mut self, session: &Session, patience: Duration) -> Result<()> {
         let addresses = self.unverified.iter().map(|server| self.addresses(server, patience));
         let addresses: Vec<BTreeSet<String>> = join_all(addresses).await;
         let all: BTreeSet<&String> = addresses.iter().flatten().collect();
         if self.servers.len() == 1 && all.len() == 1 {
-            // It has opened the session.
+            // The only server is the one that opened the session.
             self.unverified.clear();
             return Ok(());
         }
@@ -105,7 +104,8 @@ impl Ensemble {
         Ok(())
     }
 
-    /// A name can stand for several servers. Not for the application's clients: a certificate may be for the name only.
+    /// Resolves a name, which may stand for several servers. For the application's clients the name is kept, because
+    /// a TLS certificate may not cover the addresses.
     async fn addresses(&self, server: &str, patience: Duration) -> BTreeSet<String> {
         if self.clients.is_some() {
             return BTreeSet::from([server.to_owned()]);
@@ -114,24 +114,24 @@ impl Ensemble {
         found.into_iter().flatten().flatten().map(|address| address.to_string()).collect()
     }
 
-    /// Whether that server knows the session.
+    /// Whether this server knows the session.
     async fn knows(&self, address: &str, session: &Session) -> Result<bool, zk::Error> {
-        // An administrator may have deleted the znode in between.
+        // Try twice: an administrator may delete the znode between the write and the read.
         for _ in 0..2 {
             let written = session.write_mark().await?;
             let client = match &self.clients {
                 Some(clients) => clients(address.to_owned()).await?,
                 None => connector(&self.config, session.timing.ttl).connect(address).await?,
             };
-            // A server whose sessions are local may lag behind without the `sync`.
+            // Without the `sync`, a server that uses local sessions may lag.
             let (synced, found) = join(client.sync(session.mark()), client.check_stat(session.mark())).await;
             synced?;
-            // In a copy of the data the znode is an old one.
+            // A copy of the data would have an older version of the znode.
             if found?.is_some_and(|found| found.mzxid >= written) {
                 return Ok(true);
             }
         }
-        // The session still lives, so the znode was there.
+        // Confirm that the session is still alive, so that its expiry cannot explain the missing znode.
         session.write_mark().await.map(|_| false)
     }
 
@@ -145,14 +145,14 @@ impl Ensemble {
     }
 }
 
-/// For clients that try each server once.
+/// A connector that tries each server once.
 pub(crate) fn connector(config: &Config, timeout: Duration) -> zk::Connector {
     let connector = zk::Client::connector()
         .with_session_timeout(timeout)
-        // A silent server is given up after a quarter of the timeout instead of two fifths: then another one has
-        // proven the session before a deadline that is one renewal behind.
+        // Give up on a silent server after a quarter of the timeout, not the default two fifths. Another server can
+        // then prove the session before the deadline, which is one renewal behind.
         .with_connection_timeout(timeout / 4)
-        // Else the client goes on for a whole session timeout before it says that no server answers.
+        // Otherwise the client retries for a whole session timeout before it reports that no server responds.
         .with_fail_eagerly();
     match &config.credentials {
         Some(credentials) => {

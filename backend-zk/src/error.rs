@@ -1,4 +1,4 @@
-//! ZooKeeper's errors become ours here, once.
+//! Classifies ZooKeeper's errors and converts them to [`Error`].
 
 use election_core::{Error, Kind, Operation};
 use zookeeper_client as zk;
@@ -6,19 +6,19 @@ use zookeeper_client as zk;
 /// The name of this backend in errors and in [`Coordinator::backend`](election_core::Coordinator::backend).
 pub(crate) const BACKEND: &str = "zk";
 
-/// Shorthand for an error of configuration from this backend.
+/// Creates a configuration error tagged with this backend.
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::invalid_config(message).backend(BACKEND)
 }
 
-/// A failure of the client, and what was being done.
+/// A client error, and the operation during which it occurred.
 pub(crate) struct Failure(pub(crate) Operation, pub(crate) zk::Error);
 
 impl From<Failure> for Error {
     fn from(Failure(operation, error): Failure) -> Self {
         let base = Error::new(kind(&error), operation).backend(BACKEND);
         let base = match error {
-            // Everything below it we create.
+            // We create everything under the chroot, so only the chroot itself can be missing.
             zk::Error::NoNode if operation == Operation::Connect => invalid(
                 "the znode at which the given client's paths begin (its chroot) does not exist: create it",
             ),
@@ -44,21 +44,21 @@ impl From<Failure> for Error {
     }
 }
 
-/// What an error of the client means, variant by variant.
+/// Classifies a client error.
 pub(crate) fn kind(error: &zk::Error) -> Kind {
     use zk::Error as E;
     match error {
-        // The connection; whatever was in flight may or may not have happened.
+        // A connection problem. A request in flight may or may not have been applied.
         E::NoHosts | E::ConnectionLoss | E::Throttled | E::NotReadOnly | E::Custom(_) => Kind::Unavailable,
-        // One server's trouble, or a proxy's: another one, or the next connection, may do better.
+        // A problem with one server or a proxy. The next connection may work.
         E::UnmarshalError { .. }
         | E::UnexpectedError(_)
         | E::UnexpectedErrorCode(_)
         | E::MarshallingError => Kind::Unavailable,
-        // It is used less when others have left.
+        // Quota is freed when other candidates leave.
         E::QuotaExceeded => Kind::Unavailable,
         E::Timeout => Kind::Timeout,
-        // A client that is closed is one that we closed: its session had ended.
+        // We close a client only after its session has ended.
         E::SessionExpired | E::SessionMoved | E::ClientClosed => Kind::SessionLost,
         E::NoAuth | E::AuthFailed => Kind::PermissionDenied,
         E::BadArguments(_) | E::InvalidAcl | E::NoChildrenForEphemerals => Kind::InvalidConfig,
@@ -75,7 +75,7 @@ pub(crate) fn kind(error: &zk::Error) -> Kind {
     }
 }
 
-/// Whether the request may be sent again on the same session once the connection is back.
+/// Whether to retry the request on the same session once the client has reconnected.
 pub(crate) fn is_passing(error: &zk::Error) -> bool {
     matches!(kind(error), Kind::Unavailable | Kind::Timeout) && *error != zk::Error::QuotaExceeded
 }

@@ -1,4 +1,4 @@
-//! [`FencedRecord`]: writes to ZooKeeper that succeed only while a leadership lasts.
+//! Fenced writes to ZooKeeper: transactions that succeed only while a leadership's record exists.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::record;
 
 const UNKNOWN: &str = "no answer: the write may or may not have been committed";
 
-/// Makes writes to ZooKeeper that the servers refuse once the record of a leadership is gone.
+/// Makes writes that ZooKeeper rejects once a leadership's record is gone.
 ///
-/// `check()` only says what was true a moment ago. These writes are transactions that begin with a check of the
-/// leader's record, so the servers refuse them when it is gone, however late they arrive. Use them for data in
-/// ZooKeeper itself.
+/// The result of `check()` can be out of date by the time a write arrives. These writes are transactions that begin
+/// with a check of the leader's record, so the servers reject them once it is gone, however late they arrive. Use
+/// them for data in ZooKeeper itself.
 ///
 /// ```no_run
 /// # async fn demo(coordinator: &election_zookeeper::ZkCoordinator, leadership: &election_core::Leadership) -> election_core::Result<()> {
@@ -47,14 +47,14 @@ impl ZkCoordinator {
         leadership.check().map_err(|loss| not_leader(leadership).source(loss))?;
         let session = shared.sessions.current(Operation::Fence).await?;
         let parent = shared.path(leadership.election());
-        // By its token, and not by its place: a server that lags may show those who led before.
+        // Identify it by its token, not by its position: a lagging server may still list earlier leaders.
         let find = async {
             let children = match session.client.list_children(&parent).await {
                 Err(zk::Error::NoNode) => return Ok(None),
                 children => children?,
             };
             let id = leadership.candidate().id().as_str();
-            // Nearly always it is the first.
+            // It is almost always the first.
             let names = record::first(&children).into_iter().chain(children.iter().map(String::as_str));
             for name in names.filter(|name| record::candidate_id(name) == id) {
                 let path = format!("{parent}/{name}");
@@ -75,15 +75,15 @@ impl ZkCoordinator {
 }
 
 impl FencedRecord {
-    /// Commits what `add` adds, all of it or nothing, if the record is still there.
+    /// Atomically commits the operations that `add` adds, if the record still exists.
     ///
     /// # Errors
-    /// [`NotLeader`](Kind::NotLeader) if the leadership has ended, here or at the servers: then nothing was
-    /// written. [`Timeout`](Kind::Timeout) and [`Unavailable`](Kind::Unavailable): it may or may not have been.
-    /// Other kinds: one of the operations was refused, and nothing was written.
+    /// [`NotLeader`](Kind::NotLeader) if the leadership has ended or its record is gone: nothing was written.
+    /// [`Timeout`](Kind::Timeout) or [`Unavailable`](Kind::Unavailable): the outcome is unknown. Any other kind: an
+    /// operation was rejected, and nothing was written.
     ///
     /// # Cancel safety
-    /// Dropping the future loses the outcome, not the write.
+    /// If the future is dropped, the write may still be committed.
     pub async fn commit<F>(&self, add: F) -> Result<Vec<zk::MultiWriteResult>>
     where
         F: FnOnce(&mut zk::CheckWriter<'_>) -> Result<(), zk::Error>,

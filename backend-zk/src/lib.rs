@@ -1,23 +1,23 @@
 //! Leader election on ZooKeeper: the backend of `election` for `zk://`.
 //!
-//! | our word | ZooKeeper's |
+//! | our word | ZooKeeper's word |
 //! | --- | --- |
 //! | coordinator | a client with one session; when that ends, a new client opens the next |
-//! | session | a session, proven by committed writes to `<root>/.sessions/<session id>` |
+//! | session | a session, proven by committed writes to its heartbeat znode, `<root>/.sessions/<session id>` |
 //! | election | the znode `<root>/<election>` |
-//! | candidate | an ephemeral sequential znode `_c_<guid>-<id>-latch-<sequence>` below it, its data the value |
-//! | queue | the children in the order of their sequence; each watches the one ahead |
-//! | leadership | the first child, as long as the session is proven |
-//! | fencing token | the child's `czxid` (the sequence starts anew when the election's znode is re-created) |
-//! | resign | deleting one's own child |
+//! | candidacy, record | an ephemeral sequential child, `_c_<guid>-<id>-latch-<sequence>`, with the candidate's value |
+//! | queue | the children in sequence order; each candidate watches its predecessor |
+//! | leadership | the first child, for as long as the session is proven |
+//! | fencing token | the child's `czxid` (the sequence restarts when the election's znode is recreated) |
+//! | resign | delete the child |
 //! | observe | one persistent recursive watch on the election's znode, for all observers of the process |
 //!
-//! The layout is that of Apache Curator's `LeaderLatch`: its latches and our candidates contend in one election,
-//! and the value is what Curator shows as the participant's id.
+//! The layout is that of Apache Curator's `LeaderLatch`, so its latches and our candidates can share an election.
+//! Curator shows our value as the participant's id.
 //!
-//! Use a znode of its own for each recipe. If another one, such as kazoo's `Lock` or `Election`, uses the znode of an
-//! election, our candidates wait while such a record is ahead of theirs, and warn of it. The other clients do not wait for
-//! ours unless they are told to, as kazoo's `Lock` can be: `extra_lock_patterns=["latch-"]`.
+//! Give each recipe its own znode. If another recipe, such as kazoo's `Lock` or `Election`, uses an election's znode,
+//! our candidates wait behind its records and log a warning. Those clients do not wait for ours unless configured to;
+//! for kazoo's `Lock`, set `extra_lock_patterns=["latch-"]`.
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
@@ -34,41 +34,41 @@
 //!
 //! # One ensemble
 //!
-//! All servers of a URL must be of one ensemble, or each ensemble elects a leader. ZooKeeper's answers do not say to which
-//! one a server belongs. So whenever a session has been opened or has reconnected, each server of the URL is asked whether it
-//! knows that session, through a short session of its own; a server that does not answer is asked again later. If one does not
-//! know it, [`connect`] fails. A coordinator that runs closes its session, and leads again only when all servers have shown that
-//! they are one ensemble.
-//! Servers behind one address, such as a load balancer's, cannot be told apart.
+//! All servers of a URL must belong to one ensemble, or each ensemble elects its own leader. ZooKeeper's responses do
+//! not identify the ensemble. So after a session is opened and after each reconnect, we ask each server of the URL,
+//! over a short extra session, whether it knows our session. A server that does not respond is asked again later. If
+//! one does not know the session, [`connect`] fails; a running coordinator closes its session, and leads again only
+//! after all servers have been confirmed as one ensemble. Servers behind one address, such as a load balancer, cannot
+//! be told apart.
 //!
 //! # How many elections
 //!
-//! When a session ends, the servers remove all its records in one transaction that lists their paths. A transaction
-//! larger than their `jute.maxbuffer` can take the ensemble down for good (ZOOKEEPER-4306). So the paths of one
-//! coordinator's records are limited to 1,000,000 bytes, enough for some ten thousand elections with names of usual
-//! length. Beyond that, campaigns fail with [`InvalidConfig`](election_core::Kind::InvalidConfig): use another
-//! coordinator for the other elections. Servers with a `jute.maxbuffer` below the default of 1 MiB can take less.
+//! When a session ends, the servers delete all its records in one transaction that lists their paths. A transaction
+//! larger than `jute.maxbuffer` can take the ensemble down permanently (ZOOKEEPER-4306). So the record paths of one
+//! coordinator are limited to 1,000,000 bytes, enough for about 10,000 elections with typical names. Beyond that,
+//! campaigns fail with [`InvalidConfig`](election_core::Kind::InvalidConfig): use another coordinator for the
+//! remaining elections. If `jute.maxbuffer` is below its default of 1 MiB, the safe limit is lower.
 //!
-//! A session has room for the watches of some five hundred waiting candidates. The others read their queue three times
-//! per session timeout instead, so they take over up to a third of it later.
+//! A session can hold the watches of about 500 waiting candidates. Any others poll their queue three times per
+//! session timeout, so they take over up to a third of the timeout later.
 //!
 //! # What proves that a candidate has won
 //!
-//! A candidate has won if its own record exists and nobody is ahead of it, both in the same revision. Three answers
-//! show this:
+//! A candidate has won if its record exists and no record is ahead of it, both at the same zxid. Any of these shows
+//! that:
 //!
-//! - **The answer to the create.** One transaction creates the record and writes to the election's znode; the answer
-//!   has the state of that znode right after the create. If it has one child, that is our record: a campaign without
-//!   rivals takes one request. Nothing is remembered from one campaign to the next, so nothing can be out of date. The
-//!   price: each campaign erases the data of the election's znode, and its ACL must let us write, besides create, read
-//!   and delete.
-//! - **The list of the children**, if there are others.
-//! - **The end of the only record ahead.** No record can come between two others. So if the list showed one record
-//!   ahead, its deletion makes us the leader, provided that our own record still exists. Events on one connection
-//!   arrive in the order of the changes: had our record been deleted first, its watch would have fired already. After a
-//!   reconnect they can arrive in any order, so the list is read again. One case is left: an administrator's
-//!   transaction that deletes the record ahead and then ours. That leadership ends with the next event, as always when
-//!   a leader's record is deleted.
+//! - **The create response.** One transaction creates the record and writes to the election's znode, so the response
+//!   has that znode's stat right after the create. If it has one child, that is our record, and an uncontested
+//!   campaign takes one request. Nothing is cached between campaigns, so nothing can be stale. The cost: each
+//!   campaign erases the data of the election's znode, and its ACL must allow write as well as create, read and
+//!   delete.
+//! - **The list of children**, if there are others.
+//! - **The deletion of the only record ahead.** No record can be inserted between two others. So if the list showed
+//!   one record ahead, its deletion makes us the leader, provided that our record still exists. Events on one
+//!   connection arrive in the order of the changes: if our record had been deleted first, its watch would already
+//!   have fired. After a reconnect they can arrive in any order, so the list is read again. One case remains: an
+//!   administrator's transaction deletes the predecessor and then our record. That leadership ends with the next
+//!   event, as it does whenever a leader's record is deleted.
 //!
 #![doc = include_str!("proof.md")]
 
@@ -98,7 +98,7 @@ pub use ensemble_check::Clients;
 pub use fence::FencedRecord;
 pub use zookeeper_client;
 
-/// Connects to the servers of a URL: see [`Config`] for its parts.
+/// Connects to the servers that a URL names. See [`Config`] for the syntax.
 ///
 /// # Errors
 /// As [`Config::parse`] and [`ZkCoordinator::connect`].

@@ -1,9 +1,9 @@
-//! How an election is followed.
+//! Observing an election, and listing its queue.
 //!
-//! One persistent recursive watch on the election's znode tells of every record that is created or deleted, also while the
-//! znode does not exist; the one request per change of leadership reads the new leader's value. The client does
-//! not set such a watch again after a reconnect (its `resend_watches` never counts them in), and events of the
-//! time between would be lost anyway (ZOOKEEPER-4698), so after each reconnect it is set and all is read anew.
+//! One persistent recursive watch on the election's znode reports every record that is created or deleted, even while
+//! that znode does not exist. A change of leader costs one request, which reads the new leader's value. After each
+//! reconnect we set the watch again and read everything again: the client does not restore such a watch (its
+//! `resend_watches` omits them), and events during the gap would be lost anyway (ZOOKEEPER-4698).
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -35,7 +35,7 @@ impl Observe for Shared {
         self.sessions.closed().await;
     }
 
-    /// Follows the election from session to session.
+    /// Follows the election across sessions.
     async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
         let election = self.path(election);
         loop {
@@ -53,16 +53,16 @@ impl Observe for Shared {
                 {
                     return Err(error);
                 },
-                // Told as well, instead of waiting.
+                // A new observer gets `Disconnected` at once instead of waiting.
                 () = feed.read_requested() => {}
             }
         }
     }
 }
 
-/// Why an election is not followed any more.
+/// Why following an election has stopped.
 enum Stop {
-    /// The connection or the session was lost: go on with the next.
+    /// The connection or the session was lost. Continue on the next one.
     Broken,
     Failed(Error),
 }
@@ -82,13 +82,14 @@ impl From<zk::Error> for Stop {
     }
 }
 
-/// An election on one session.
+/// Follows one election on one session.
 struct View<'a> {
     shared: &'a Shared,
     session: &'a Session,
-    /// The path of its znode.
+    /// The path of the election's znode.
     election: &'a str,
-    /// The newest leader that was read on this session. A service that was restored from a backup has other sessions.
+    /// The highest token that was read on this session. Kept per session, because tokens may restart after a restore
+    /// from backup, which also ends the session.
     newest: Option<FencingToken>,
 }
 
@@ -96,14 +97,14 @@ struct View<'a> {
 #[derive(Default)]
 struct Queue {
     children: HashSet<String>,
-    /// The leader as read, and the name of its record.
+    /// The name of the leader's record, and its cached contents.
     leader: Option<(String, Leader)>,
 }
 
-/// The watch on an election's znode. The next one is set when this one is gone at the servers, which a drop of the client's
-/// watcher would not tell.
+/// The watch on an election's znode. It holds the path's lock until the server has confirmed the watch's removal,
+/// which merely dropping the client's watcher would not wait for.
 struct ElectionWatch {
-    /// The request that sets it. It is never cancelled.
+    /// The request that sets the watch. It is never cancelled.
     setting: Option<BoxFuture<'static, Result<zk::PersistentWatcher, zk::Error>>>,
     watcher: Option<zk::PersistentWatcher>,
     turn: Option<OwnedMutexGuard<()>>,
@@ -136,15 +137,15 @@ impl Drop for ElectionWatch {
 }
 
 impl View<'_> {
-    /// Follows the election from connection to connection.
+    /// Follows the election across reconnects.
     async fn follow(&mut self, feed: &mut LeaderFeed) -> Result<Infallible, Stop> {
         let Self { session, .. } = *self;
         let mut states = session.client.state_watcher();
-        // For as long as the session lasts: the client keeps the watch while it is disconnected.
+        // Held for the whole session, because the client keeps the watch while it is disconnected.
         let _permit = session.watch_budget.for_observers(self.election)?;
         let mut backoff = Backoff::default();
         loop {
-            // The client keeps requests for a later connection, and says nothing of that.
+            // Watch the connection state: while disconnected, the client queues requests instead of failing them.
             let disconnected = async {
                 while states.state() == zk::SessionState::SyncConnected {
                     states.changed().await;
@@ -159,11 +160,11 @@ impl View<'_> {
             let Err(Stop::Broken) = stopped else { return stopped };
             feed.disconnected(self.shared.clock.now());
             tokio::select! {
-                // This holds the session, which should close at once.
+                // We hold a reference to the session, which would delay closing it.
                 _ = session.state.ended() => return Err(Stop::Broken),
                 () = sleep(backoff.next_delay()) => {}
             }
-            // Requests wait in the client while it is disconnected; the observers should not wait with them.
+            // Until the client has reconnected, tell new observers that it is disconnected.
             while states.state() != zk::SessionState::SyncConnected {
                 tokio::select! {
                     _ = session.state.ended() => return Err(Stop::Broken),
@@ -186,8 +187,8 @@ impl View<'_> {
         let permit = permit.map_err(|_| Stop::Broken)?;
         session.renewed().await;
         let question = feed.begin_read();
-        // The watch first, so that no change falls between it and the list; the write makes the list no older
-        // than any claim that was made before (a `sync` is answered by a deposed leader, too).
+        // Set the watch first, so that no change falls between it and the list. The write ensures that the list
+        // includes every leadership won before now. A `sync` would not: a deposed ensemble leader answers it too.
         let (watching, path) = (client.clone(), election.to_owned());
         let set = async move { watching.watch(&path, zk::AddWatchMode::PersistentRecursive).await };
         let mut watch = ElectionWatch { setting: Some(set.boxed()), watcher: None, turn };
@@ -198,7 +199,7 @@ impl View<'_> {
         self.show(&mut queue, feed, Some(question)).await?;
         permit.answered();
         backoff.reset();
-        // Servers send no events to a client that may not read the znode any more, and do not say so.
+        // Poll for permission errors: servers silently stop sending events to a client that loses read access.
         let mut look = interval(session.timing.ttl * 3);
         look.reset();
         loop {
@@ -211,7 +212,7 @@ impl View<'_> {
                 event = watcher.changed() => queue.apply(election, &event)?,
                 () = feed.read_requested() => {
                     question = Some(feed.begin_read());
-                    // The events of all that was committed before come before its answer.
+                    // The events of all earlier commits arrive before the response to this write.
                     session.write_mark().await?;
                 }
             }
@@ -229,7 +230,7 @@ impl View<'_> {
         }
     }
 
-    /// Reads the leader if it has changed, and shows the state.
+    /// Publishes the leader, after reading its record if it has changed.
     async fn show(
         &mut self,
         queue: &mut Queue,
@@ -255,13 +256,13 @@ impl View<'_> {
             }
             let name = name.to_owned();
             match self.session.client.get_data(&format!("{}/{name}", self.election)).await {
-                // A number, but no candidate: see `record`.
+                // A persistent sequential znode is not a candidate: see `record`.
                 Ok((_, stat)) if record::is_foreign(&name) && stat.ephemeral_owner == 0 => {
                     queue.children.remove(&name);
                 }
                 Ok((value, stat)) => {
                     let token = FencingToken::new(stat.czxid.unsigned_abs());
-                    // Servers have lost its deletion, and nobody leads with it: see `own_records`.
+                    // The servers have resurrected a deleted record, which no candidate holds: see `own_records`.
                     if self.newest > Some(token) {
                         tracing::warn!(record = name, "servers have brought back a record that was deleted");
                         queue.children.remove(&name);
@@ -271,7 +272,7 @@ impl View<'_> {
                     let id = record::candidate_id(&name).to_owned();
                     queue.leader = Some((name, Leader { id, value: value.into(), token }));
                 }
-                // Gone already; its event follows.
+                // It has just been deleted, and the event will follow.
                 Err(zk::Error::NoNode) => {
                     queue.children.remove(&name);
                 }
@@ -284,10 +285,10 @@ impl View<'_> {
 impl Queue {
     fn apply(&mut self, election: &str, event: &zk::WatchedEvent) -> Result<(), Stop> {
         let child = event.path.strip_prefix(election).map(|rest| rest.strip_prefix('/').unwrap_or(rest));
-        // The watch is recursive, and an election's znode may be the root of other elections.
+        // Ignore deeper znodes: the watch is recursive, and this znode may be the root of other elections.
         let child = child.filter(|child| !child.contains('/'));
         match (event.event_type, child) {
-            // A terminal state is the last event that there is; after any other all is read anew.
+            // No event follows a terminal state, and after any other state change everything is read again.
             (zk::EventType::Session, _) => return Err(Stop::Broken),
             (zk::EventType::NodeCreated, Some(child)) if !child.is_empty() => {
                 self.children.insert(child.to_owned());
@@ -304,7 +305,7 @@ impl Queue {
     }
 }
 
-/// Lists the queue: see [`Coordinator::candidates`].
+/// Lists the queue: see [`Coordinator::candidates`](election_core::Coordinator::candidates).
 pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
     let session = shared.sessions.current(Operation::Observe).await?;
     let path = shared.path(election);
@@ -327,9 +328,9 @@ pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Resu
     }
 }
 
-/// Reads the queue, and then each record in it; `None` if all of them have gone in between.
+/// Lists the queue, then reads each record. `None` if all of them were deleted in between.
 async fn list(session: &Session, path: &str) -> Result<Option<Vec<CandidateStatus>>, zk::Error> {
-    // After the answer the server has applied all that was committed before.
+    // After this write, our server has applied every earlier commit.
     session.write_mark().await?;
     let queue = record::queue(session.candidates(path).await?);
     let reads = queue.into_iter().map(|name| read(session, path, name));
@@ -337,7 +338,7 @@ async fn list(session: &Session, path: &str) -> Result<Option<Vec<CandidateStatu
     let (mut candidates, mut gone) = (Vec::new(), false);
     while let Some(read) = reads.next().await {
         match read {
-            // The first that is still there leads: those ahead of it had gone.
+            // The first record that still exists is the leader's.
             Ok(Some(candidate)) if candidates.is_empty() => candidates.push(candidate),
             Ok(Some(candidate)) => candidates.push(CandidateStatus { token: None, ..candidate }),
             Ok(None) => {}
@@ -348,13 +349,13 @@ async fn list(session: &Session, path: &str) -> Result<Option<Vec<CandidateStatu
     Ok(Some(candidates).filter(|candidates| !(gone && candidates.is_empty())))
 }
 
-/// Reads a record; `None` if it is no candidate's.
+/// Reads a record. `None` if the znode is not a candidate.
 async fn read(session: &Session, path: &str, name: String) -> Result<Option<CandidateStatus>, zk::Error> {
     let permit = session.permit(&session.observing).await;
     let read = session.client.get_data(&format!("{path}/{name}")).await;
     permit.answered();
     let (value, stat) = read?;
-    // A number, but no candidate: see `record`.
+    // A persistent sequential znode is not a candidate: see `record`.
     let is_candidate = !record::is_foreign(&name) || stat.ephemeral_owner != 0;
     Ok(is_candidate.then(|| CandidateStatus {
         id: record::candidate_id(&name).to_owned(),

@@ -1,11 +1,12 @@
-//! [`OwnRecords`]: the records of a session that belong to a candidacy of this process.
+//! Tracks which records of a session belong to a live candidacy, and limits their total size.
 //!
-//! A record without a candidacy would block its election for as long as its session lives. We leave none; but servers
-//! of 3.8.0 have been seen to lose a deletion that they had confirmed: after a change of their leader the record was
-//! back, with its old `czxid` (ZOOKEEPER-4712 and its siblings). So after each reconnect the session removes such records.
+//! A record without a candidacy would block its election for the lifetime of the session. We never leave one, but
+//! ZooKeeper 3.8.0 has been seen to lose a confirmed deletion: after a change of the ensemble's leader the record was
+//! back, with its old `czxid` (ZOOKEEPER-4712 and related bugs). So the session deletes such records after each
+//! reconnect.
 //!
-//! It also makes sure that a session can end. Since 3.6 its end is one transaction with the paths of all its records, and
-//! one that is larger than the servers can read takes them down, and again whenever they are started (ZOOKEEPER-4306).
+//! The size limit ensures that the session can be closed. Since 3.6, closing is one transaction with the paths of all
+//! its records. One that is too large for the servers to read crashes them, also on every restart (ZOOKEEPER-4306).
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,23 +18,23 @@ use rand::seq::IteratorRandom;
 use crate::error::BACKEND;
 use crate::record;
 
-/// Bytes of paths in all records of a session: fewer than the servers' `jute.maxbuffer`, which is 1,048,575 unless it is
-/// set. They read twice as much, so there is room for records that are still being removed.
+/// The limit on the total length of a session's record paths, in bytes. It is below the default `jute.maxbuffer` of
+/// 1,048,575. Servers read up to twice that, which leaves room for records that are still being deleted.
 const LIMIT: usize = 1_000_000;
 
-/// What a record's path has besides its prefix, in that transaction: the sequence, and four bytes for the length.
+/// The bytes per record in that transaction besides its prefix: the sequence, and a four-byte length.
 const BESIDES: usize = 10 + 4;
 
-/// The records by their paths without the sequence: known before they are created.
+/// The records, identified by their paths without the sequence, which are known before the create.
 #[derive(Default)]
 pub(crate) struct OwnRecords {
     prefixes: Mutex<HashSet<Arc<str>>>,
     bytes: AtomicUsize,
-    /// The length of the client's chroot: the servers' paths begin with it.
+    /// The length of the client's chroot, which the servers prepend to every path.
     chroot: usize,
 }
 
-/// The claim of a candidacy on its record.
+/// Keeps a record registered until it is dropped.
 pub(crate) struct Hold {
     records: Arc<OwnRecords>,
     prefix: Arc<str>,
@@ -48,17 +49,17 @@ impl OwnRecords {
     ///
     /// # Errors
     ///
-    /// `InvalidConfig` if the session has too many.
+    /// `InvalidConfig` if the session's size limit would be exceeded.
     pub(crate) fn hold(self: &Arc<Self>, prefix: Arc<str>) -> Result<Hold> {
         let bytes = self.size(&prefix);
         let used = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.prefixes().insert(prefix.clone());
-        // One that is refused is given back by its drop.
+        // If the limit is exceeded, dropping this undoes the registration.
         let hold = Hold { records: self.clone(), prefix };
         if used <= LIMIT { Ok(hold) } else { Err(full()) }
     }
 
-    /// An election with one of the records, picked at random.
+    /// The election of a randomly chosen record.
     pub(crate) fn some_election(&self) -> Option<String> {
         let prefix = self.prefixes().iter().choose(&mut rand::rng()).cloned()?;
         prefix.rsplit_once('/').map(|(election, _)| election.to_owned())
@@ -68,7 +69,7 @@ impl OwnRecords {
         self.chroot + prefix.len() + BESIDES
     }
 
-    /// Whether this is the record of a candidate and belongs to no candidacy.
+    /// Whether this path is a candidate record that is not registered.
     pub(crate) fn is_stale(&self, path: &str) -> bool {
         record::without_sequence(path).is_some_and(|prefix| !self.prefixes().contains(prefix))
     }
@@ -106,7 +107,7 @@ mod tests {
         assert!(!records.is_stale(&path));
         drop(hold);
         assert!(records.is_stale(&path));
-        // The mark of the session, and what is no candidate's.
+        // Neither the heartbeat znode nor a foreign znode is stale.
         assert!(!records.is_stale("/election/.sessions/0000000000000001"));
         assert!(!records.is_stale("/election/e/notes"));
     }

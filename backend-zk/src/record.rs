@@ -1,11 +1,12 @@
 //! The name of a candidate's znode, in the layout of Apache Curator's `LeaderLatch`.
 //!
-//! `_c_<guid>-<candidate id>-latch-<sequence>`; Curator's own latches leave out the id. Curator orders the
-//! children of a latch by what follows the last `latch-` (`StandardLockInternalsDriver.standardFixForSorting`),
-//! and so do we: both kinds contend in one election.
+//! The name is `_c_<guid>-<candidate id>-latch-<sequence>`; Curator's own latches omit the id. Curator orders the
+//! children by what follows the last `latch-` (`StandardLockInternalsDriver.standardFixForSorting`), and so do we, so
+//! both can share an election.
 //!
-//! Other recipes (kazoo's `Lock` and `Election`, Curator's mutex) use other names, but the servers number all children
-//! alike. Whatever has a number and goes with a session has a place in the queue, so that we do not lead beside it.
+//! Other recipes (kazoo's `Lock` and `Election`, Curator's mutex) use other names, but draw from the same sequence
+//! counter. Every ephemeral sequential child has a position in the queue, so that we do not lead while it holds its
+//! lock.
 //!
 //! A later version may append fields to the id: see [`record_id`].
 
@@ -20,11 +21,11 @@ const PROTECTED: &str = "_c_";
 const LATCH: &str = "latch-";
 const GUID_LEN: usize = 36;
 
-/// The name of a new record without its sequence, which the server appends. Unique by its 122 random bits: it
-/// finds the record of a create whose reply was lost, and no other.
+/// Generates a record name without the sequence, which the server appends. Its 122 random bits identify the record
+/// after a lost create response.
 pub(crate) fn new_prefix(id: &CandidateId) -> String {
     let mut bytes: [u8; 16] = rand::rng().random();
-    // A version 4 UUID, as Curator's.
+    // A version 4 UUID, as Curator uses.
     bytes[6] = bytes[6] & 0x0f | 0x40;
     bytes[8] = bytes[8] & 0x3f | 0x80;
     let mut name =
@@ -41,7 +42,7 @@ pub(crate) fn new_prefix(id: &CandidateId) -> String {
     name
 }
 
-/// The path of a record of ours without its sequence; `None` for what is no such record.
+/// Strips the sequence from the path of a record in our layout. `None` for any other path.
 pub(crate) fn without_sequence(path: &str) -> Option<&str> {
     let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
     Sequence::of(name).filter(|_| name.starts_with(PROTECTED))?;
@@ -49,19 +50,19 @@ pub(crate) fn without_sequence(path: &str) -> Option<&str> {
     Some(&path[..path.len() - sequence])
 }
 
-/// Whether a new record got no place in the queue, because the election's counter has come to its end. Since 3.6 it stays at
-/// the greatest `i32`, which it reaches after 2³¹ joins, and gives that number to everybody; of those who come at the
-/// same time some get a wrapped one.
+/// Whether a new record has no valid position because the election's sequence counter has overflowed, after 2³¹
+/// joins. Since 3.6 the counter sticks at `i32::MAX` and every new child gets that number, except that concurrent
+/// creates may get a negative one.
 pub(crate) fn is_uncounted(own: &str) -> bool {
     Sequence::of(own).is_some_and(|Sequence(number)| number == i64::from(i32::MAX) || number < 0)
 }
 
-/// Where a record stands in the queue: the number that the server appended to its name.
+/// A record's position in the queue: the number that the server appended to its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sequence(i64);
 
 impl Sequence {
-    /// The sequence in a child's name; `None` for a child that is no candidate.
+    /// Parses the sequence in a child's name. `None` if it has none.
     pub(crate) fn of(name: &str) -> Option<Self> {
         if let Some((_, digits)) = name.rsplit_once(LATCH) {
             return digits.parse().ok().map(Self);
@@ -72,15 +73,16 @@ impl Sequence {
     }
 }
 
-/// Whether a child is neither ours nor a Curator latch's. One with a number is a candidate only if it is ephemeral.
+/// Whether a child is neither ours nor a Curator latch. Such a child is a candidate only if it is sequential and
+/// ephemeral.
 pub(crate) fn is_foreign(name: &str) -> bool {
     !name.contains(LATCH)
 }
 
-/// Warns of children of an election's znode that are neither ours nor Curator's.
+/// Logs the children of an election's znode that are neither ours nor Curator's.
 pub(crate) fn warn_of_foreign(election: &str, children: &[String]) {
     let foreign = || children.iter().filter(|child| is_foreign(child));
-    // Those that may be candidates first.
+    // Prefer to report one that may be a candidate.
     let Some(first) = foreign().min_by_key(|child| Sequence::of(child).is_none()) else { return };
     if !log_due(&format!("{election}/{first}")) {
         return;
@@ -107,8 +109,8 @@ pub(crate) fn warn_of_foreign(election: &str, children: &[String]) {
 }
 
 impl Ord for Sequence {
-    /// By the wrapped difference, so that a record with a wrapped number is behind the others until it is withdrawn: see
-    /// [`is_uncounted`]. (Curator compares strings, which would put it before the leader.)
+    /// Compares by wrapping difference, so that a record with an overflowed number sorts last until it is withdrawn:
+    /// see [`has_overflowed`]. (Curator compares strings, which would put it before the leader.)
     fn cmp(&self, other: &Self) -> Ordering {
         match (i32::try_from(self.0), i32::try_from(other.0)) {
             (Ok(a), Ok(b)) => a.wrapping_sub(b).cmp(&0),
@@ -123,23 +125,23 @@ impl PartialOrd for Sequence {
     }
 }
 
-/// Where a candidate stands among the children of its election.
+/// A candidate's position among the children of its election.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Standing<'a> {
-    /// Its own record is not among them.
+    /// Its record is not among them.
     Absent,
-    /// Nobody is ahead.
+    /// Its record is first.
     First,
-    /// Others are ahead.
+    /// Other records are ahead.
     Behind {
-        /// The one directly ahead.
+        /// The predecessor.
         ahead: &'a str,
-        /// Nobody is ahead of that one.
+        /// The predecessor is the only record ahead.
         next: bool,
     },
 }
 
-/// The standing of `own`, which is the name of a record.
+/// The position of the record named `own`.
 pub(crate) fn standing<'a>(children: &'a [String], own: &str) -> Standing<'a> {
     let Some(sequence) = Sequence::of(own) else { return Standing::Absent };
     let mut present = false;
@@ -171,20 +173,22 @@ pub(crate) fn first<'a>(children: impl IntoIterator<Item = &'a String>) -> Optio
     candidates.min_by(|(a, _), (b, _)| a.cmp(b)).map(|(_, name)| name)
 }
 
-/// The candidates among the children of an election, in the order of its queue.
+/// The candidates among the children of an election, in queue order.
 pub(crate) fn queue(mut children: Vec<String>) -> Vec<String> {
-    // Wrapped numbers come last: see `is_uncounted`.
+    // Negative numbers sort last: see `has_overflowed`.
     let place = |name: &String| Sequence::of(name).map(|Sequence(number)| (number < 0, number));
     children.retain(|name| place(name).is_some());
     children.sort_by_key(place);
     children
 }
 
-/// The candidate's id in the name of a record; for a record of another client, the whole name.
+/// The candidate id in a record's name. For another client's record, the whole name.
 pub(crate) fn candidate_id(name: &str) -> &str {
     id_and_fields(name).map_or(name, record_id)
 }
 
+/// Checks that this version can read the record's format.
+///
 /// # Errors
 /// As [`check_record_format`].
 pub(crate) fn check_format(name: &str) -> Result<()> {
@@ -252,7 +256,7 @@ mod tests {
         let behind = |ahead, next| Standing::Behind { ahead, next };
         assert_eq!(standing(&children, CURATOR), behind("b-latch-0000000003", true));
         assert_eq!(standing(&children, "a-latch-0000000010"), behind(CURATOR, false));
-        // A record that is gone never leads, even if nobody is ahead.
+        // A deleted record never leads, even if it has the lowest sequence.
         assert_eq!(standing(&children, "gone-latch-0000000001"), Standing::Absent);
         assert_eq!(first(&children), Some("b-latch-0000000003"));
         assert_eq!(queue(children), ["b-latch-0000000003", CURATOR, "a-latch-0000000010"]);
@@ -267,7 +271,7 @@ mod tests {
         for name in ["x-latch-0000000000", "x-latch-2147483646", "notes"] {
             assert!(!is_uncounted(name), "{name}");
         }
-        // Those that have one go on.
+        // Records from before the overflow keep their positions.
         let children: Vec<String> = ["x-latch--2147483648", "y-latch-2147483646"].map(Into::into).into();
         assert_eq!(first(&children), Some("y-latch-2147483646"));
         assert_eq!(standing(&children, "y-latch-2147483646"), Standing::First);

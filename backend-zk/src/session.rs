@@ -1,4 +1,4 @@
-//! One ZooKeeper session: its client, its deadline, and the write that proves it.
+//! One ZooKeeper session: its client, its deadline, and the write that proves a renewal.
 //!
 #![doc = include_str!("proof.md")]
 
@@ -19,31 +19,31 @@ use crate::own_records::OwnRecords;
 use crate::record;
 use crate::watch_budget::WatchBudget;
 
-/// A live session. Everything but its task holds it for the time of a request only: when the last holder lets go, the client
-/// closes the session and the servers remove its records.
+/// A live session. Only the session task may hold it for longer than a request or a campaign: when the last reference
+/// is dropped, the client closes the session and the servers delete its records.
 pub(crate) struct Session {
     pub(crate) client: zk::Client,
     pub(crate) state: Arc<SessionState>,
     pub(crate) timing: Timing,
     last_renewal: Mutex<Committed>,
-    /// The ephemeral znode that renewals write to: `<root>/.sessions/<session id>`. No election has a name that
-    /// begins with a dot.
+    /// The heartbeat znode, `<root>/.sessions/<session id>`: an ephemeral znode that renewals write to. It cannot
+    /// collide with an election, because election names never begin with a dot.
     mark: String,
     root: String,
     acls: zk::Acls<'static>,
     pub(crate) watch_budget: WatchBudget,
     pub(crate) own_records: Arc<OwnRecords>,
-    /// Whether nobody else uses the client: then records that no candidacy holds are left over.
+    /// Whether only we use the client. If so, any unregistered record of this session is stale.
     exclusive: bool,
-    /// Requests of a session are served in order, so a renewal waits behind all that was sent before it: these limit
-    /// what that can be. For those who join or wait in a queue;
+    /// Limits the requests of joining and waiting candidates. A session's requests are served in order, so a renewal
+    /// queues behind all earlier ones; the three limiters bound that queue.
     pub(crate) joining: RequestLimiter,
-    /// for those who leave one, so that they need not wait for thousands to join;
+    /// Limits deletes, separately, so that they do not queue behind thousands of joins.
     pub(crate) leaving: Arc<RequestLimiter>,
-    /// and for those who begin to observe.
+    /// Limits the reads of observers.
     pub(crate) observing: RequestLimiter,
-    /// Whether a renewal is under way. It takes several requests, one after the other, and must not wait for a full queue each
-    /// time.
+    /// Whether a renewal is in progress. Other requests wait for it: it is several sequential requests, and must not
+    /// queue behind a full backlog for each.
     renewing: watch::Sender<bool>,
 }
 
@@ -53,7 +53,7 @@ impl AsRef<Arc<SessionState>> for Session {
     }
 }
 
-/// A renewal that is under way.
+/// Sets the `renewing` flag until it is dropped.
 struct Renewing<'a>(&'a watch::Sender<bool>);
 
 impl<'a> Renewing<'a> {
@@ -69,31 +69,32 @@ impl Drop for Renewing<'_> {
     }
 }
 
-/// The connection that the client had when this was made. What the servers send over one connection is in the order of
-/// their changes, events and answers alike; what was missed while there was none comes in any order.
+/// The client's connection at the time this was created. On one connection, events and responses arrive in the order
+/// of the changes. Events that were missed while disconnected arrive in any order.
 pub(crate) struct Connection(zk::StateWatcher);
 
 impl Connection {
-    /// Whether it has lasted until now: the client tells of an interruption before it passes on anything that came later.
+    /// Whether the connection has been up ever since. The client reports a disconnect before it delivers anything
+    /// later.
     pub(crate) fn lasts(&mut self) -> bool {
         self.0.changed().now_or_never().is_none()
     }
 }
 
-/// A renewal that was committed.
+/// The timestamps of a committed renewal.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Committed {
-    /// Read before its first request was handed to the client.
+    /// Taken before its first request was passed to the client.
     pub(crate) sent: Instant,
-    /// Read after its answer came: the servers saw it no later.
+    /// Taken after the response arrived, so the servers saw the renewal no later than this.
     pub(crate) answered: Instant,
 }
 
 impl Session {
-    /// Wraps a client whose session was created by `opening`.
+    /// Wraps a client whose session was created during `opening`.
     ///
-    /// Creating a session is itself a committed write, and the leader starts its timeout then: a fresh session
-    /// is proven from the moment before it was asked for.
+    /// Creating a session is itself a committed write, at which the ensemble's leader starts the timeout. So a new
+    /// session is proven from the instant before it was requested.
     pub(crate) fn fresh(
         client: zk::Client,
         opening: Committed,
@@ -103,7 +104,7 @@ impl Session {
         let timing = config.timing(client.session_timeout());
         #[cfg(zoo)]
         let timing = if election_core::zoo::planted("zk-waits-for-expired") {
-            // The client says so after 7/5 of the timeout; until then it leads.
+            // Lead until the client reports `Expired`, which it does after 7/5 of the timeout.
             Timing { ttl: timing.ttl * 10, ..timing }
         } else {
             timing
@@ -128,7 +129,7 @@ impl Session {
         }
     }
 
-    /// Wraps a client of unknown age: its session is proven by two renewals, which takes a third of its timeout.
+    /// Wraps a client whose session is of unknown age. Two renewals prove it, which takes a third of its timeout.
     pub(crate) async fn adopt(
         client: zk::Client,
         clock: Arc<dyn Clock>,
@@ -147,12 +148,12 @@ impl Session {
         Connection(self.client.state_watcher())
     }
 
-    /// The path of the session's own znode: see [`write_mark`](Self::write_mark).
+    /// The path of the heartbeat znode: see [`write_heartbeat`](Self::write_heartbeat).
     pub(crate) fn mark(&self) -> &str {
         &self.mark
     }
 
-    /// Others may have records under this session: its client was handed in.
+    /// Notes that the application provided the client, and may create its own znodes on this session.
     pub(crate) fn may_be_shared(&mut self) {
         self.exclusive = false;
     }
@@ -165,14 +166,13 @@ impl Session {
         *self.last_renewal.lock().unwrap_or_else(PoisonError::into_inner) = committed;
     }
 
-    /// The least time from the answer to one renewal to the sending of the next, so that the leader collects the
-    /// touches of the first one in between: it asks for them every half tick, and a timeout has two ticks.
+    /// The minimum time from one renewal's response to the start of the next, so that the ensemble's leader collects
+    /// the first one's touches in between. It collects them every half tick, and a timeout is at least two ticks.
     pub(crate) fn renewal_gap(&self) -> Duration {
         self.timing.ttl.mul_f64(0.3)
     }
 
-    /// Waits for a permit for as long as the session lives: to give up would cost a candidate its place in the queue, or leave a
-    /// record behind.
+    /// Waits for a permit without a timeout: giving up would cost a candidate its position, or leave a record behind.
     pub(crate) async fn permit<'a>(&self, limiter: &'a RequestLimiter) -> RequestPermit<'a> {
         loop {
             if let Ok(permit) = limiter.acquire(self.timing.ttl).await {
@@ -182,27 +182,27 @@ impl Session {
         }
     }
 
-    /// Waits until no renewal is under way. Call it with a permit, before the first request.
+    /// Waits until no renewal is in progress. Call it while holding a permit, before the first request.
     pub(crate) async fn renewed(&self) {
-        // The session has the sender, so this cannot fail.
+        // Cannot fail: `self` owns the sender.
         let _ = self.renewing.subscribe().wait_for(|renewing| !renewing).await;
     }
 
-    /// Makes one committed write that the leader accepts only while the session lives.
+    /// Makes one committed write, which the ensemble's leader accepts only while the session is alive.
     pub(crate) async fn renew(&self) -> Result<Committed, zk::Error> {
         let clock = self.state.clock();
         #[cfg(zoo)]
         if election_core::zoo::planted("zk-pings-trusted") {
-            // What a ping is: the server that we are connected to answers it by itself.
+            // Equivalent to a ping: the connected server answers it locally.
             let sent = clock.now();
             self.client.check_stat(&self.mark).await?;
             return Ok(Committed { sent, answered: clock.now() });
         }
         let _renewing = Renewing::begin(&self.renewing);
         let sent = clock.now();
-        // The leader's answer passes through the queue in which it asks the follower for touches: with it, the
-        // touches of the renewal before are on their way, ahead of the write below. An answer that was slow may
-        // be that of a leader which has just been resumed and has not asked yet; the second one is not.
+        // The leader's response to a `sync` shares a queue with the pings that collect touches. So once it arrives,
+        // the previous renewal's touches have been sent, ahead of the write below. A slow response may come from a
+        // leader that has just resumed and not pinged yet; a second one cannot.
         self.client.sync(&self.mark).await?;
         if clock.now().saturating_duration_since(sent) > self.timing.ttl / 16 {
             self.client.sync(&self.mark).await?;
@@ -211,19 +211,20 @@ impl Session {
         Ok(Committed { sent, answered: clock.now() })
     }
 
-    /// Deposes the leaders whose records are gone, among those that have no watch: see [`WatchBudget`].
+    /// Deposes the unwatched leaders whose records are gone: see [`WatchBudget`].
     pub(crate) async fn check_unwatched_records(self: Arc<Self>) {
         let checked = tokio::select! {
             _ = self.state.ended() => return,
             checked = self.watch_budget.check_unwatched(&self.client, &self.root) => checked,
         };
         if let Err(error) = checked {
-            // Deadlines and queue are sound without; servers before 3.6 cannot list the records of a session.
+            // Deadlines and the queue stay correct without this check. Servers before 3.6 cannot list a session's
+            // ephemerals.
             tracing::warn!(%error, "could not check the records without a watch");
         }
     }
 
-    /// Warns of other recipes whose candidates have joined one of our elections, picked at random: they do not wait for us.
+    /// Checks one of our elections, chosen at random, for candidates of other recipes, which do not wait for ours.
     pub(crate) async fn warn_of_foreign_records(self: Arc<Self>) {
         let Some(election) = self.own_records.some_election() else { return };
         let listed = tokio::select! {
@@ -235,7 +236,7 @@ impl Session {
         }
     }
 
-    /// Removes the records of this session that no candidacy holds: see [`own_records`](crate::own_records).
+    /// Deletes the records of this session that belong to no candidacy: see [`own_records`](crate::own_records).
     pub(crate) async fn remove_stale_records(self: Arc<Self>) {
         if !self.exclusive {
             return;
@@ -247,18 +248,20 @@ impl Session {
         // Servers before 3.6 cannot list them.
         for path in listed.unwrap_or_default().iter().filter(|path| self.own_records.is_stale(path)) {
             tracing::warn!(path, "a record of this session belongs to no candidacy: it is removed");
-            // One that is there after the next reconnect is tried again then.
+            // If this fails, it is retried after the next reconnect.
             let _ = self.client.delete(path, None).await;
         }
     }
 
-    /// Writes to our znode, or creates it. When this has been answered, the server that we are connected to has
-    /// applied all that was committed before it was asked, and a deposed leader cannot have answered.
+    /// Writes to the heartbeat znode, creating it if necessary, and returns the write's zxid.
     ///
-    /// No version is compared: the znode bears the id of the session and goes with it, so nothing but this
-    /// session writes to it, and a write that is repeated after a lost reply does no harm. Returns the write's zxid.
+    /// After the response, the connected server has applied everything that was committed before the request. A
+    /// deposed ensemble leader cannot produce that response.
+    ///
+    /// No version check is needed: the znode is ephemeral and named after the session, so only this session writes to
+    /// it, and repeating a write is harmless.
     pub(crate) async fn write_mark(&self) -> Result<i64, zk::Error> {
-        // Another attempt is needed when an administrator creates or deletes it between two requests.
+        // Retry in case an administrator creates or deletes it between two requests.
         for _ in 0..4 {
             match self.client.set_data(&self.mark, b"", None).await {
                 Err(zk::Error::NoNode) => {}
@@ -274,13 +277,13 @@ impl Session {
         Err(zk::Error::UnexpectedError(format!("{} comes and goes", self.mark)))
     }
 
-    /// Creates an election's znode and what is above it. Plain and persistent: it costs a few bytes for every
-    /// name that was ever used, and spares the queue a counter that starts anew.
+    /// Creates an election's znode and its parents. It is persistent and not a container: that costs a few bytes per
+    /// election name ever used, and keeps the sequence counter from restarting.
     pub(crate) async fn create_election(&self, path: &str) -> Result<(), zk::Error> {
         self.client.mkdir(path, &zk::CreateMode::Persistent.with_acls(self.acls)).await
     }
 
-    /// The candidates of an election, read again after a lost connection.
+    /// Lists the children of an election, retrying after a connection loss.
     pub(crate) async fn candidates(&self, election: &str) -> Result<Vec<String>, zk::Error> {
         let mut backoff = pauses();
         let permit = self.permit(&self.joining).await;
@@ -297,8 +300,8 @@ impl Session {
         }
     }
 
-    /// Creates the znode above the marks. In a root that was there before us others may have elections, too, and need
-    /// marks, whatever their credentials; a root that we create is ours, with all that is in it.
+    /// Creates `<root>/.sessions`. In an existing root it is open to all, because processes with other credentials
+    /// may need heartbeat znodes too. If we also create the root, both get our own ACL.
     async fn create_folder(&self) -> Result<(), zk::Error> {
         let (folder, _) = self.mark.rsplit_once('/').unwrap_or_default();
         let everybodys = zk::CreateMode::Persistent.with_acls(zk::Acls::anyone_all());
@@ -314,7 +317,7 @@ impl Session {
     }
 }
 
-/// With credentials what we create is ours alone, else everybody's.
+/// With credentials, only their user can access the znodes that we create. Without, any client can.
 fn acls(config: &Config) -> zk::Acls<'static> {
     match config.credentials {
         Some(_) => zk::Acls::creator_all(),
@@ -322,8 +325,8 @@ fn acls(config: &Config) -> zk::Acls<'static> {
     }
 }
 
-/// The pauses between attempts of one request. The client holds requests back while it is disconnected, so they
-/// matter only for servers that refuse at once.
+/// The backoff between attempts of a request. The client queues requests while it is disconnected, so this matters
+/// only for servers that reject them at once.
 pub(crate) fn pauses() -> Backoff {
     Backoff::new(Duration::from_millis(1), Duration::from_millis(200))
 }
@@ -339,7 +342,7 @@ mod tests {
 
     use super::*;
 
-    /// What a deletion that the servers have lost looks like afterwards.
+    /// A stale record is what remains when the servers lose a deletion.
     #[tokio::test(flavor = "multi_thread")]
     async fn stale_records_are_removed_and_registered_ones_stay() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {
@@ -369,7 +372,7 @@ mod tests {
         Ok(())
     }
 
-    /// After a change of servers a deletion may be lost.
+    /// A deletion can be lost when the ensemble's leader changes, which causes a reconnect.
     #[tokio::test(flavor = "multi_thread")]
     async fn stale_records_are_removed_after_a_reconnect() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {

@@ -1,10 +1,11 @@
-//! [`WatchBudget`]: how many watches a session may have.
+//! Limits how many watches a session has.
 //!
-//! After a reconnect the client sets its watches again, and fails when their paths fill more than one frame of
-//! 128 KiB: the frames share one request id, so the second answer matches nothing, and it reconnects until the
-//! session has expired (zookeeper-client 0.11.2, `send_and_clear_watches`). So there is a budget. The records of leaders
-//! beyond it are checked with each renewal, by one request for all of them, and waiting candidates beyond it read their queue
-//! as often. Observers cannot do without a watch, and are refused.
+//! After a reconnect the client restores its watches, and fails if their paths need more than one frame of 128 KiB:
+//! the frames share one request id, so the second response matches no request, and the client keeps reconnecting
+//! until the session expires (zookeeper-client 0.11.2, `send_and_clear_watches`).
+//!
+//! Beyond the budget, leaders' records are polled once per renewal interval, with one request for all of them, and
+//! waiting candidates poll their queue at the same rate. Observers need a watch, so they get an error.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,29 +19,29 @@ use zookeeper_client as zk;
 
 use crate::error::BACKEND;
 
-/// Bytes of paths in all watches up to which leaders may have one: about three hundred of them.
+/// A leader gets a watch while all watched paths total at most this many bytes: about 300 watches.
 const LEADERS: usize = 32 * 1024;
 
-/// The same for candidates who wait, and take over sooner with a watch: about five hundred.
+/// The same limit for waiting candidates, which take over sooner with a watch: about 500 of them.
 const WAITING: usize = 80 * 1024;
 
-/// The same for elections that begin to be observed.
+/// The same limit for observed elections.
 const OBSERVED: usize = 120 * 1024;
 
 #[derive(Default)]
 pub(crate) struct WatchBudget {
     used: Arc<AtomicUsize>,
     unwatched: Mutex<HashMap<Arc<str>, LeadershipHandle>>,
-    /// Serialises the watches on the znode of an election.
+    /// One lock per observed election: see [`lock_path`](Self::lock_path).
     turns: Mutex<HashMap<String, Weak<Turn>>>,
-    /// The length of the client's chroot: it sets its watches again by the servers' paths, which begin with it.
+    /// The length of the client's chroot, which it prepends to every path when it restores its watches.
     chroot: usize,
 }
 
-/// Held while the znode of an election is watched.
+/// Held while an election's znode is watched.
 type Turn = tokio::sync::Mutex<()>;
 
-/// The right to one watch.
+/// The share of the budget for one watch, returned on drop.
 pub(crate) struct WatchPermit {
     used: Arc<AtomicUsize>,
     bytes: usize,
@@ -52,7 +53,7 @@ impl Drop for WatchPermit {
     }
 }
 
-/// A watch that is set. Dropping it takes the watch back.
+/// An active one-shot watch. Dropping it removes the watch.
 pub(crate) struct Watch {
     pub(crate) changed: BoxFuture<'static, zk::WatchedEvent>,
     _permit: WatchPermit,
@@ -74,12 +75,12 @@ impl WatchBudget {
         self.permit_below(path, WAITING)
     }
 
-    /// The same for a leader.
+    /// A permit for the watch of a leader, if one is left.
     pub(crate) fn for_leader(&self, path: &str) -> Option<WatchPermit> {
         self.permit_below(path, LEADERS)
     }
 
-    /// The same for an election that is observed.
+    /// A permit for the watch on an observed election.
     ///
     /// # Errors
     ///
@@ -93,9 +94,9 @@ impl WatchBudget {
         })
     }
 
-    /// Waits until no other watch on the znode of that election exists. The next one may be set only when the last one is gone: the
-    /// client would use memory that it has freed (zookeeper-client 0.11.2, `Depot::push_session` keeps the key of a request
-    /// that it replaces; valgrind shows it).
+    /// Waits until there is no other watch on this election's znode. Setting one before the previous one is removed
+    /// causes a use-after-free in the client (zookeeper-client 0.11.2: `Depot::push_session` keeps the key of a
+    /// request that it replaces; valgrind shows it).
     pub(crate) async fn turn(&self, path: &str) -> OwnedMutexGuard<()> {
         let turn = {
             let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
@@ -110,7 +111,7 @@ impl WatchBudget {
         turn.lock_owned().await
     }
 
-    /// Whether leaders should give up their watches.
+    /// Whether leaders should release their watches.
     pub(crate) fn is_crowded(&self) -> bool {
         self.used.load(Ordering::Relaxed) > LEADERS
     }
@@ -118,21 +119,21 @@ impl WatchBudget {
     fn permit_below(&self, path: &str, limit: usize) -> Option<WatchPermit> {
         let bytes = self.chroot + path.len();
         let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        // One that is refused is given back by its drop.
+        // If the limit is exceeded, dropping the permit returns its bytes.
         Some(WatchPermit { used: self.used.clone(), bytes }).filter(|_| used <= limit)
     }
 
-    /// Checks the record of a leadership with each renewal.
+    /// Registers a leader's record for polling by [`check_unwatched`](Self::check_unwatched).
     pub(crate) fn check_with_renewals(&self, path: Arc<str>, leadership: LeadershipHandle) {
         self.unwatched().insert(path, leadership);
     }
 
-    /// Deposes the leaders whose records are gone, among those that have no watch.
+    /// Deposes the unwatched leaders whose records are gone.
     pub(crate) async fn check_unwatched(&self, client: &zk::Client, root: &str) -> Result<(), zk::Error> {
-        // Records that come after the request are not in its answer.
+        // Collect the paths first: a record that is created after the request is not in its response.
         let expected: Vec<Arc<str>> = {
             let mut unwatched = self.unwatched();
-            // Also where the request below is refused: servers before 3.6 do not know it.
+            // Prune ended leaderships even if the request below fails, as it does on servers before 3.6.
             unwatched.retain(|_, leadership| leadership.check().is_ok());
             unwatched.keys().cloned().collect()
         };
@@ -154,9 +155,9 @@ impl WatchBudget {
     }
 }
 
-/// Ends a leadership whose record is gone; if its session has ended before, that is why.
+/// Ends a leadership whose record is gone. If its session has already ended, that remains the reason.
 pub(crate) fn depose(leadership: &LeadershipHandle) {
-    // The check takes down the loss of the session, and the first reason stays.
+    // `check` records a lost session as the reason, and the first reason wins.
     if leadership.check().is_ok() {
         leadership.end(Loss::Deposed);
     }
@@ -173,7 +174,7 @@ mod tests {
         let first = budget.for_leader(&path).unwrap();
         let _second = budget.for_leader(&path).unwrap();
         assert!(budget.for_leader("x").is_none());
-        // Waiting candidates still get one, up to a limit of their own; and so do observers.
+        // Waiting candidates and observers have higher limits.
         let waiting = budget.for_waiter(&"x".repeat(WAITING - LEADERS)).unwrap();
         assert!(budget.for_waiter("x").is_none());
         let observing = budget.for_observers(&"x".repeat(OBSERVED - WAITING)).unwrap();

@@ -1,4 +1,4 @@
-//! A thousand elections on one session, and what they cost the server.
+//! Thousands of elections on one session, and the number of requests that operations cost.
 
 mod common;
 
@@ -13,7 +13,7 @@ use testkit::need::{self, Tool};
 use testkit::zk::Zk;
 use tokio::time::{Instant, timeout};
 
-/// Packets that the server has received.
+/// The number of packets that the server has received.
 async fn received(zk: &Zk) -> u64 {
     let text = zk.four_letter_word(0, "mntr").await.unwrap();
     let line = text.lines().find(|line| line.starts_with("zk_packets_received")).unwrap();
@@ -43,7 +43,7 @@ async fn a_thousand_elections_share_one_session_and_its_renewals() {
     tokio::time::sleep(idle).await;
     let packets = received(&zk).await - before;
     println!("{packets} packets in {idle:?} of holding them");
-    // For each renewal a sync and a write, the pings of the client library, and our own question.
+    // A sync and a write per renewal, the client's pings, and our `mntr` request.
     assert!(packets <= 30, "{packets} packets in {idle:?}");
     for leader in &leaders {
         leader.check().unwrap();
@@ -70,7 +70,7 @@ async fn a_campaign_is_one_request_and_a_resign_is_another() {
     let elector = elector(&coordinator, "cycle");
     campaign(&elector, "warm-up").await.resign().await.unwrap();
     let mut least = u64::MAX;
-    // Who is slow to resign sets a watch on its record, too: one round without is enough.
+    // A slow cycle also sets a watch on its record, so take the best of five rounds.
     for _ in 0..5 {
         let before = received(&zk).await;
         for _ in 0..100 {
@@ -82,7 +82,7 @@ async fn a_campaign_is_one_request_and_a_resign_is_another() {
         }
     }
     println!("{least} packets for 100 cycles");
-    // Pings and renewals besides.
+    // The slack is for pings and renewals.
     assert!((200..=220).contains(&least), "{least} packets for 100 cycles");
 }
 
@@ -112,7 +112,7 @@ async fn a_handover_in_a_queue_costs_two_requests_however_long_it_is() {
     }
     let packets = received(&zk).await - before;
     println!("{packets} packets for {count} handovers");
-    // The delete, and the list that shows election and ownership at once; pings and renewals besides.
+    // One delete and one list per handover. The slack is for pings and renewals.
     assert!(packets <= count * 2 + 20, "{packets} packets for {count} handovers");
 }
 
@@ -171,11 +171,11 @@ async fn a_hundred_observers_cost_one_request_per_change() {
     }
     let packets = received(&zk).await - before;
     println!("{packets} packets for 20 rounds");
-    // A round: create, own watch, delete, and the one of the observers.
+    // Per round: the create, the own-record watch, the delete, and one read for all observers.
     assert!(packets <= 20 * 4 + 20, "{packets} packets for 20 rounds");
 }
 
-/// Upstream sends the watches of a session in frames of 128 KiB after a reconnect, and fails when there are two.
+/// After a reconnect, zookeeper-client restores watches in frames of 128 KiB, and fails if it needs two.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_thousand_elections_outlive_a_reset_connection() {
     if !need::has(Tool::ZooKeeper) {
@@ -195,11 +195,11 @@ async fn two_thousand_elections_outlive_a_reset_connection() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     proxy.cut().await.unwrap();
     proxy.heal().await.unwrap();
-    // Beyond every deadline that was earned before the reset.
+    // Wait past every deadline that was proven before the reset.
     tokio::time::sleep(Duration::from_secs(14)).await;
     let lost: Vec<_> = leaders.iter().filter_map(|leader| leader.check().err()).collect();
     assert!(lost.is_empty(), "{} lost: {:?}", lost.len(), lost[0]);
-    // All are still watched over, those for which there was no room for a watch by the renewals.
+    // Deletions are still detected, by a watch or by polling.
     let admin = zk.admin().await.unwrap();
     for name in ["reset-3", "reset-1990"] {
         let record = admin.records(&format!("{}/{name}", common::ROOT)).await.unwrap().remove(0);
@@ -217,9 +217,9 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
     }
     let zk = single().await;
     let proxy = testkit::proxy::Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    // Longer than 400 campaigns take on a busy machine.
+    // The session timeout is longer than 400 campaigns take on a busy machine.
     let (first, second) = (connect(&zk.authority(), 20_000).await, connect(&proxy.endpoint(), 20_000).await);
-    // Two watches of some 200 bytes for each that waits: there is room for 200 or so.
+    // Each waiter needs two watches of about 200 bytes, so the budget covers about 200 waiters.
     let names: Vec<String> = (0..400).map(|i| format!("{i:0128}")).collect();
     let leaders: Vec<_> = iter(&names)
         .map(|name| {
@@ -245,7 +245,7 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
     let waiting = async || {
         let mut waiting = 0;
         for name in &names {
-            // The leader's record, and that of whoever waits.
+            // Do not count the leader's record.
             waiting += admin.records(&format!("{}/{name}", common::ROOT)).await.unwrap().len() - 1;
         }
         waiting
@@ -258,7 +258,7 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
     .await;
     proxy.cut().await.unwrap();
     proxy.heal().await.unwrap();
-    // Beyond every deadline that was earned before the reset.
+    // Wait past every deadline that was proven before the reset.
     tokio::time::sleep(Duration::from_secs(24)).await;
     drop(leaders);
     for _ in &names {
@@ -266,11 +266,11 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
     }
 }
 
-/// All at once, and at once again after an outage that costs them the session.
+/// All campaigns start at once, and again after an outage that ends the session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_concurrent_campaigns_all_win() {
     const ELECTIONS: usize = 4_000;
-    /// It takes seconds, but more on a machine that is busy with other tests.
+    /// It normally takes seconds, but longer on a busy machine.
     const PATIENCE: Duration = Duration::from_secs(120);
     if !need::has(Tool::ZooKeeper) {
         return;

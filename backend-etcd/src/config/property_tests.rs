@@ -1,4 +1,4 @@
-//! Whatever is asked for is refused with a reason, or safe.
+//! Property tests: every configuration is either rejected or safe.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ proptest! {
                 let real = timing.validity().as_secs_f64() / (1.0 - drift);
                 prop_assert!(real <= timing.ttl.as_secs_f64() * (1.0 + 1e-9));
                 prop_assert!(timing.validity() >= timing.renew_every + timing.attempt_timeout * 2);
-                // How long one attempt to open a session takes.
+                // Three attempts to open a session fit in the timeout.
                 prop_assert!(crate::session::EtcdSessions::opening_attempt(&config) * 3 <= timeout);
             }
             Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),

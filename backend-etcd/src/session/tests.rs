@@ -1,4 +1,4 @@
-//! Renewals that fail half-way, on a real server.
+//! Session tests, mostly renewals that fail partway on a real server.
 
 use election_core::ElectionName;
 use election_core::clock::BootClock;
@@ -12,7 +12,7 @@ use crate::servers::MAX_TXN_OPS;
 const SECONDS: i64 = 60;
 const TTL: Duration = Duration::from_secs(SECONDS.unsigned_abs());
 
-/// A session with so many records, which nothing renews.
+/// A session with some records, and no task that renews it.
 struct Rig {
     etcd: Etcd,
     admin: EtcdAdmin,
@@ -52,7 +52,7 @@ impl Rig {
         granted.unwrap().lease
     }
 
-    /// The leases that the records are on, as etcd sees it.
+    /// The distinct leases that etcd reports for the records.
     async fn leases_of_records(&self) -> Vec<i64> {
         let records = self.admin.records("/election/billing/").await.unwrap();
         let mut leases: Vec<i64> = records.iter().map(|record| record.session).collect();
@@ -75,7 +75,7 @@ impl Rig {
 async fn the_next_renewal_completes_a_partial_move() {
     let Some(rig) = Rig::new(MAX_TXN_OPS * 2 + 44).await else { return };
     let deadline = rig.session.state.valid().unwrap();
-    // One batch is moved, then the process has no time for the rest.
+    // Move one batch only, as if the renewal had been interrupted.
     let half = rig.lease().await;
     rig.session.switch(half);
     move_all(&rig.servers, TTL, &rig.records[..MAX_TXN_OPS], half).await.unwrap();
@@ -111,7 +111,7 @@ async fn a_lost_response_and_a_late_duplicate_are_harmless() {
     let second = rig.lease().await;
     rig.session.switch(second);
     move_all(&rig.servers, TTL, &rig.records, second).await.unwrap();
-    // The answer was lost: we still believe in the old versions, and move again.
+    // Simulate a lost response: restore the old versions, and move again.
     for (record, version) in rig.records.iter().zip(&versions) {
         record.set_version(*version);
     }
@@ -123,8 +123,8 @@ async fn a_lost_response_and_a_late_duplicate_are_harmless() {
     let third = rig.lease().await;
     rig.session.switch(third);
     move_all(&rig.servers, TTL, &rig.records, third).await.unwrap();
-    // A duplicate of the first move arrives late: it must not bring the records back to the second lease, which
-    // is about to be revoked.
+    // A duplicate of the first move arrives late. It must not put the records back on the second lease, which is
+    // about to be revoked.
     let late: Vec<Arc<Record>> = rig
         .records
         .iter()
@@ -161,7 +161,7 @@ async fn a_renewal_on_a_hung_server_does_not_extend_the_deadline() {
     rig.etcd.resume(0).unwrap();
     replace_lease(&rig.servers, &rig.session, SECONDS).await.unwrap();
     assert!(rig.session.state.valid().unwrap() > deadline);
-    // Whatever was granted meanwhile is revoked, or ends with its TTL; it holds nothing.
+    // A lease that was granted during the pause has no records.
     assert_eq!(rig.leases_of_records().await, [rig.session.lease().0]);
 }
 

@@ -1,4 +1,4 @@
-//! A campaign that is dropped leaves nothing behind, wherever it is dropped.
+//! Dropped futures and lost responses leave no record or lease behind.
 
 use anyhow::Result;
 use election_core::Coordinator;
@@ -11,11 +11,11 @@ async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Res
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    // So long that no renewal sweeps up what was forgotten.
+    // The TTL is so long that no renewal can clean up a leaked record.
     let url = format!("etcd://{}?ttl=300s&timeout=30s", proxy.endpoint());
     let coordinator = election_etcd::connect(&url).await?;
     let elector = coordinator.elector("billing")?;
-    // The record is created, but the answer is held back: the campaign is dropped in between.
+    // Drop the campaign after the record is created and before the response arrives.
     proxy.sever_one_way(Direction::ToClient);
     let campaign = enter(&elector, "w-1");
     records(&etcd, "/election/billing/", 1).await?;
@@ -33,7 +33,7 @@ async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let url = format!("etcd://{}?ttl=10s&timeout=2s", proxy.endpoint());
     let coordinator = election_etcd::connect(&url).await?;
-    // A session that carries nothing when a renewal is due is closed, and none is opened without an answer.
+    // Keep the session in use: an unused one is closed, and no new one can be opened while responses are blocked.
     let _busy = win(&coordinator, "other", "w-1").await?;
     let elector = coordinator.elector("billing")?;
     for _ in 0..3 {
@@ -44,7 +44,7 @@ async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
         proxy.heal().await?;
         records(&etcd, "/election/billing/", 0).await?;
     }
-    // And the next campaign is not disturbed by it, nor by the renewals, which sweep up what was forgotten.
+    // The next campaign is affected neither by those attempts nor by the renewals that clean up after them.
     let leadership = win(&coordinator, "billing", "w-1").await?;
     renewed(&leadership).await?;
     assert!(leadership.check().is_ok());
@@ -63,7 +63,7 @@ async fn a_resignation_succeeds_when_its_first_response_is_lost() -> Result<()> 
     records(&etcd, "/election/billing/", 0).await?;
     proxy.cut().await?;
     proxy.heal().await?;
-    // It is sent again, and finds nothing.
+    // The delete is retried and finds no key.
     within(resigning).await???;
     Ok(())
 }

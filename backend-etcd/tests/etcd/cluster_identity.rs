@@ -1,4 +1,4 @@
-//! Servers that are not one cluster: they would elect a leader each.
+//! URLs whose servers belong to different clusters, each of which would elect its own leader.
 
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -17,13 +17,13 @@ use tokio::task::JoinSet;
 
 use crate::support::{BOUND, PATIENT, candidate, end, event, log, loss, single, three, win, within};
 
-/// Two of them, each a cluster by itself.
+/// Two separate single-server clusters.
 async fn two() -> Result<Option<[Etcd; 2]>> {
     let Some(one) = single().await? else { return Ok(None) };
     Ok(Some([one, Etcd::single().await?]))
 }
 
-/// From connecting; or from a campaign, if no server has answered before.
+/// The error from `connect`, or from a campaign if no server responded in time for `connect`.
 async fn refusal(url: &str) -> Result<election_core::Error> {
     match within(election_etcd::connect(url)).await? {
         Err(error) => Ok(error),
@@ -42,7 +42,7 @@ async fn refused_campaign(coordinator: &EtcdCoordinator) -> Result<election_core
     .await
 }
 
-/// Two processes begin at the same time, and each asks another server first.
+/// Connects two coordinators concurrently, with the servers in opposite orders. Both must fail.
 async fn both_refuse([one, other]: [&str; 2], parameters: &str) -> Result<()> {
     let urls = [(one, other), (other, one)].map(|(one, other)| format!("etcd://{one},{other}?{parameters}"));
     let errors = tokio::try_join!(refusal(&urls[0]), refusal(&urls[1]))?;
@@ -93,7 +93,7 @@ async fn clusters_that_come_up_after_connecting_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// Servers of two hosts that were installed and started without a setting.
+/// Servers that are started with default settings on two hosts get the same cluster id.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
     if !need::has(Tool::Etcd) {
@@ -110,13 +110,14 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
     let clusters = [start().await?, start().await?];
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
     both_refuse([&one, &other], PATIENT).await?;
-    // One server with two names is one cluster.
+    // One server with two addresses is one cluster.
     let twice = format!("etcd://{one},{}", one.replace("127.0.0.1", "localhost"));
     win(&*election_etcd::connect(&twice).await?, "billing", "w-1").await?.resign().await?;
     Ok(())
 }
 
-/// Its data were copied, and are looked into on another machine. It has the cluster's id, and another one than the member beside it.
+/// A server started from a copy of a member's data has the same cluster id, and a member id that differs from the
+/// other endpoint's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_another_member_is_refused() -> Result<()> {
     let Some(production) = three().await? else { return Ok(()) };
@@ -131,7 +132,7 @@ async fn a_copy_of_another_member_is_refused() -> Result<()> {
     both_refuse([&production.endpoints()[0], &copy.endpoints()[0]], PATIENT).await
 }
 
-/// Each process reaches one of them only while it connects.
+/// While it connects, each coordinator can reach only one of the clusters.
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<()> {
     let Some(clusters) = two().await? else { return Ok(()) };
@@ -154,7 +155,7 @@ async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<(
     Ok(())
 }
 
-/// An address behind which one server takes another's place.
+/// A TCP proxy whose upstream server can be replaced.
 struct Address {
     name: String,
     upstream: Arc<Mutex<(String, JoinSet<()>)>>,
@@ -196,7 +197,7 @@ async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()
     let mut events = elector.observe();
     assert!(event(&mut events).await?.leader().is_some());
     address.move_to(&new.endpoints()[0]);
-    // Long before a renewal is due.
+    // The loss is detected long before a renewal is due.
     loss(&leadership).await?;
     let error = end(&mut events).await?;
     println!("{error}");

@@ -1,4 +1,4 @@
-//! `etcdctl elect` contends in our elections, and we in its.
+//! `etcdctl elect` and our candidates share an election.
 
 use anyhow::Result;
 use election_core::Coordinator;
@@ -23,7 +23,7 @@ async fn etcdctl_elect_and_our_candidates_take_turns() -> Result<()> {
     records(&etcd, "/election/billing/", 2).await?;
     let last = enter(&elector, "last");
     records(&etcd, "/election/billing/", 3).await?;
-    // Our moves from lease to lease do not wake them.
+    // Moving our records to a new lease does not wake their candidate.
     renewed(&first).await?;
     assert!(!theirs.leads_now() && !last.is_finished());
     first.resign().await?;

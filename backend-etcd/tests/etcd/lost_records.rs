@@ -1,4 +1,4 @@
-//! Records and leases that vanish behind their owner's back.
+//! Records and leases that another client deletes, and fenced writes.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
     let mut worst = Duration::ZERO;
     for age in [0, 5, 50, 300] {
         let leadership = win(&coordinator, "billing", "w-1").await?;
-        // Before the watch of its record is set, about then, and long after.
+        // Delete before the record's watch starts, around that time, and long after.
         tokio::time::sleep(Duration::from_millis(age)).await;
         let key = records(&etcd, "/election/billing/", 1).await?.remove(0).key;
         let start = Instant::now();
@@ -27,7 +27,7 @@ async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
         worst = worst.max(start.elapsed());
         assert_eq!(leadership.resign().await.unwrap_err().kind(), Kind::NotLeader);
     }
-    // By the watch: the next renewal is due after 20 s.
+    // The watch must have detected it: the next renewal is 20 s away.
     assert!(worst < Duration::from_secs(5), "{worst:?}");
     Ok(())
 }
@@ -39,7 +39,7 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
     let other = connect(&etcd, PATIENT).await?;
     let admin = etcd.admin().await?;
     let leader = win(&coordinator, "billing", "leader").await?;
-    // Many, so that the server has more to say than its buffer of watch events holds.
+    // Enough waiters to overflow the server's buffer of watch events.
     let elector = other.elector("billing")?;
     let waiters: Vec<_> = (0..300).map(|i| enter(&elector, &format!("waiter-{i}"))).collect();
     let lease = records(&etcd, "/election/billing/", 301).await?[1].session;
@@ -49,7 +49,7 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
         let error = within(waiter).await??.unwrap_err();
         assert_eq!(error.kind(), Kind::SessionLost, "{error}");
     }
-    // A session that nobody can use any more is replaced.
+    // The lost session is replaced.
     win(&other, "billing", "anew").await?.resign().await?;
     Ok(())
 }
@@ -57,17 +57,17 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    // So patient that no resignation is sent again: whoever repeats it cannot tell who deleted the record.
+    // The timeout is so long that the delete is not retried: a retry could not tell who deleted the record.
     let coordinator = connect(&etcd, "ttl=60s&timeout=30s").await?;
     let other = connect(&etcd, PATIENT).await?;
     let leader = win(&coordinator, "billing", "leader").await?;
     let waiter = enter(&other.elector("billing")?, "next");
     let key = records(&etcd, "/election/billing/", 2).await?.remove(0).key;
     etcd.admin().await?.delete(&key).await?;
-    // Whether the loss has been noticed by now or not.
+    // This holds whether or not the loss has been noticed yet.
     assert_eq!(leader.resign().await.unwrap_err().kind(), Kind::NotLeader);
     let next = within(waiter).await???;
-    // Nothing may happen meanwhile: a removal in the background would have.
+    // Give a wrong background delete time to happen.
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(next.check().is_ok());
     records(&etcd, "/election/billing/", 1).await?;
@@ -86,7 +86,7 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     let key = records(&etcd, "/election/billing/", 1).await?.remove(0).key;
     let admin = etcd.admin().await?;
     admin.delete(&key).await?;
-    // The comparison is etcd's: it holds however late we notice.
+    // etcd evaluates the comparison, so it fails even before we notice the loss.
     let txn = election_etcd::etcd_client::Txn::new().when([fence]).and_then(write("two"));
     let url = format!("http://{}", etcd.endpoints()[0]);
     let mut client = election_etcd::etcd_client::Client::connect([url], None).await?;

@@ -1,4 +1,4 @@
-//! The backend on real etcd servers: what only they can show.
+//! Tests of the backend against real etcd servers.
 
 mod cancel;
 mod cluster_identity;

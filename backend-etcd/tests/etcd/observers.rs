@@ -1,4 +1,4 @@
-//! Observers see the truth.
+//! Observers: their cost, and their behaviour under compaction, outages and large values.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ async fn a_hundred_observers_cost_no_request_per_change() -> Result<()> {
     for events in &mut observers {
         assert_eq!(event(events).await?, LeaderEvent::Vacant);
     }
-    // The watch that all share may begin after the last of their reads. It has once it tells of a leader.
+    // The shared watch may start after the observers' initial reads. Once it has reported a leader, it is
+    // established.
     let leadership = win(&coordinator, "billing", "w-0").await?;
     event_where(&mut observers[0], |event| event.leader().is_some()).await?;
     leadership.resign().await?;
@@ -39,7 +40,7 @@ async fn a_hundred_observers_cost_no_request_per_change() -> Result<()> {
         leadership.resign().await?;
     }
     let used = calls(&etcd).await? - before;
-    // And the stream of watches, if a round was slow.
+    // The slack is for opening the watch stream, if a round was slow.
     assert!(used <= 25.0, "{used} calls for 10 campaigns and 10 resignations");
     Ok(())
 }
@@ -78,7 +79,7 @@ async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()>
     let Some(etcd) = single().await? else { return Ok(()) };
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let observing = election_etcd::connect(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
-    // So long that no renewal, which writes the record again, tells what was missed.
+    // The TTL is so long that no renewal rewrites the record and thereby reports the missed change.
     let coordinator = connect(&etcd, "ttl=300s").await?;
     let mut leader = win(&coordinator, "billing", "w").await?;
     let mut events = observing.elector("billing")?.observe();
@@ -87,7 +88,7 @@ async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()>
         event_where(&mut events, |event| event.leader().is_some_and(|l| l.token == token)).await?;
         proxy.cut().await?;
         event_where(&mut events, |event| matches!(event, LeaderEvent::Disconnected { .. })).await?;
-        // No watch can tell of this any more.
+        // After the compaction, no watch can report this change.
         leader.resign().await?;
         leader = win(&coordinator, "billing", &format!("w-{round}")).await?;
         etcd.admin().await?.compact().await?;
@@ -98,7 +99,7 @@ async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()>
     Ok(())
 }
 
-/// Its disk was replaced, say. Tokens begin anew, and observers wait for a higher one.
+/// For example after a disk replacement. Tokens start over, and observers would wait forever for a higher one.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observation_ends_when_the_service_has_lost_its_data() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -117,7 +118,7 @@ async fn an_observation_ends_when_the_service_has_lost_its_data() -> Result<()> 
     let coordinator = connect(&etcd, "ttl=60s").await?;
     let after = win(&coordinator, "billing", "w-2").await?;
     assert!(after.token() < before.token());
-    // As far as it was before.
+    // Advance the revision past its old value.
     let admin = etcd.admin().await?;
     for _ in 0..100 {
         admin.put("noise", b"").await?;
@@ -165,9 +166,9 @@ async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
     records(&etcd, "/election/billing/", 2).await?;
     let last = enter(&staying.elector("billing")?, "last");
     let queue = records(&etcd, "/election/billing/", 3).await?;
-    // Not read but told: the watch that tells of what follows has begun.
+    // This event comes from the watch, not from a read, so the watch is established.
     assert_eq!(event(&mut events).await?.leader().unwrap().id, "first");
-    // Both records go in one revision.
+    // Both records are deleted in one revision.
     etcd.admin().await?.revoke(queue[0].session).await?;
     assert_eq!(within(second).await??.unwrap_err().kind(), Kind::SessionLost);
     let last = within(last).await???;
@@ -175,7 +176,7 @@ async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
     Ok(())
 }
 
-/// How many streams of watches the server has opened.
+/// The number of watch streams that the server has opened.
 async fn streams(etcd: &Etcd) -> Result<f64> {
     let metrics = etcd.metrics(0).await?;
     let started = |line: &&str| {
@@ -199,14 +200,14 @@ async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> 
     proxy.cut().await?;
     event_where(&mut events, |event| matches!(event, LeaderEvent::Disconnected { .. })).await?;
     let before = streams(&etcd).await?;
-    // 25 MiB of changes of one election: a server that tells them sends up to a thousand in one answer.
+    // 25 MiB of changes in one election. A server that replays them puts up to 1,000 in one response.
     for _ in 0..400 {
         admin.put("/election/billing/694d8e0d7e2c1f0a", &[0; MAX_VALUE_BYTES]).await?;
     }
     proxy.heal().await?;
-    // Read anew, on the second stream.
+    // The state is read again on the second stream.
     event_where(&mut events, |event| event.leader().is_some()).await?;
-    // Told after whatever piled up.
+    // This event would come after any replayed backlog.
     admin.delete("/election/billing/694d8e0d7e2c1f0a").await?;
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     assert_eq!(streams(&etcd).await?, before + 1.0, "the stream broke again");
@@ -223,7 +224,7 @@ async fn a_renewal_that_rewrites_many_large_records_breaks_no_stream() -> Result
     let leadership = win(&coordinator, "billing", "w-0").await?;
     assert_eq!(event(&mut events).await?.leader().unwrap().token, leadership.token());
     let admin = etcd.admin().await?;
-    // A renewal meanwhile is one, too: some may be missing, and far more than 4 MiB are there.
+    // Renewals also advance the revision, so a few joins may be missing. There is still far more than 4 MiB.
     let joined = admin.revision().await? + 100;
     for i in 0..100 {
         let candidate = Candidate::new(format!("w-{i}"))?.with_value(vec![0; MAX_VALUE_BYTES])?;
@@ -236,7 +237,7 @@ async fn a_renewal_that_rewrites_many_large_records_breaks_no_stream() -> Result
     .await?;
     let before = streams(&etcd).await?;
     renewed(&leadership).await?;
-    // Told after all that the renewal wrote.
+    // This event comes after all events of the renewal.
     admin.delete_all("/election/billing/").await?;
     event_where(&mut events, |event| *event == LeaderEvent::Vacant).await?;
     assert_eq!(streams(&etcd).await?, before, "the stream broke");

@@ -1,4 +1,4 @@
-//! Who wins, in which order, and what that costs.
+//! The queue: the order of winners, and the number of requests.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ async fn a_campaign_is_one_request_and_so_is_a_resign() -> Result<()> {
         win(&coordinator, "billing", "w-1").await?.resign().await?;
     }
     let used = requests(&etcd).await? - before;
-    // 200, and at most a few for the watch that a slow cycle is worth.
+    // 200, plus a few for the own-record watches of slow cycles.
     assert!((200.0..=205.0).contains(&used), "{used} requests for 100 cycles");
     Ok(())
 }
@@ -31,7 +31,7 @@ async fn a_campaign_is_one_request_and_so_is_a_resign() -> Result<()> {
 async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let (one, other) = (connect(&etcd, "ttl=300s").await?, connect(&etcd, "ttl=300s").await?);
-    // A process knows more of those on its own session than of others.
+    // Test both paths: a predecessor on the same session needs a cheaper read than one on another session.
     for (election, coordinators) in [("alone", [&one, &one]), ("billing", [&one, &other])] {
         let mut leadership = win(&one, election, "w-0").await?;
         let mut waiting = Vec::new();
@@ -39,7 +39,7 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
             waiting.push(enter(&coordinators[place % 2].elector(election)?, &format!("w-{place}")));
             records(&etcd, &format!("/election/{election}/"), place + 1).await?;
         }
-        // Whoever has just arrived may still be looking.
+        // Wait until the last candidate has set its watches.
         watches(&etcd, 101.0).await?;
         let before = (calls(&etcd).await?, requests(&etcd).await?);
         let start = Instant::now();
@@ -49,8 +49,8 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
         }
         let used = (calls(&etcd).await? - before.0, requests(&etcd).await? - before.1);
         assert!(used.0 <= 102.0, "{election}: {used:?} requests for 50 handovers");
-        // And two on the stream of watches, which nobody waits for: the watch that is over ends, the next one begins.
-        // Each stream also shows now and then that it lives.
+        // Each handover also sends two messages on the watch stream, off the critical path: one cancels a watch and
+        // one starts the next. Each stream also sends heartbeats.
         let most = 204.0 + start.elapsed().as_secs_f64();
         assert!(used.1 <= most, "{election}: {used:?} requests for 50 handovers");
         leadership.resign().await?;
@@ -62,7 +62,7 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
 async fn a_handover_to_a_candidate_that_just_joined_is_fast() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let first = connect(&etcd, "ttl=5s").await?;
-    // Its watch is asked for 10 ms after its join was answered.
+    // The second candidate's watch request arrives 10 ms after its join was answered.
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let second = election_etcd::connect(&format!("etcd://{}?ttl=5s", proxy.endpoint())).await?;
     proxy.delay(Direction::ToServer, Duration::from_millis(10));
@@ -71,8 +71,7 @@ async fn a_handover_to_a_candidate_that_just_joined_is_fast() -> Result<()> {
     for round in 0..20 {
         let leadership = win(&first, "billing", "first").await?;
         let waiter = enter(&second.elector("billing")?, "second");
-        // Others write, so that the revision of the join has passed when the watch begins: the server would let
-        // a watch from there wait for up to 100 ms.
+        // Advance the revision past that of the join. A watch that started there would be delayed by up to 100 ms.
         let entered = Instant::now();
         while entered.elapsed() < Duration::from_millis(40) {
             let start = Instant::now();
@@ -91,7 +90,7 @@ async fn a_handover_to_a_candidate_that_just_joined_is_fast() -> Result<()> {
     writes.sort();
     let write = writes[writes.len() * 4 / 5];
     println!("handover: four in five within {:?}, max {:?}; writes: {write:?}", times[15], times[19]);
-    // Of those waits some are short, too.
+    // Use the 80th percentile, because some of those delays would be short.
     assert!(times[15] < write + Duration::from_millis(40), "{times:?}, and a write {write:?}");
     Ok(())
 }
@@ -111,19 +110,19 @@ async fn a_handover_to_the_second_in_line_is_one_request() -> Result<()> {
         let won = within(waiter).await???;
         assert_eq!(calls(&etcd).await? - before.0, 1.0);
         let messages = requests(&etcd).await? - before.1;
-        // The watches of both may end meanwhile, and each stream may show that it lives.
+        // Both candidates may cancel a watch meanwhile, and each stream may send a heartbeat.
         assert!(messages <= 5.0, "{messages} messages for a handover");
         won.resign().await?;
     }
     Ok(())
 }
 
-/// A name that existed once slows every later look at the queue until etcd compacts.
+/// Every key that has ever existed slows down reads of the queue until etcd compacts.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_elector_reuses_its_key() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let mut names = HashSet::new();
-    // So patient that no create is sent again: that makes another name.
+    // The timeout is so long that no create is retried, which would prevent reuse.
     let parameters = "ttl=60s&timeout=30s";
     let coordinators = [connect(&etcd, parameters).await?, connect(&etcd, parameters).await?];
     let electors = [coordinators[0].elector("billing")?, coordinators[1].elector("billing")?];
@@ -143,7 +142,7 @@ async fn an_elector_reuses_its_key() -> Result<()> {
     Ok(())
 }
 
-/// A setting, the elections of a service with a longer root, a value of a megabyte.
+/// The foreign keys are settings with megabyte values, and the elections of a nested root.
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_keys_do_not_block_an_election() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -194,7 +193,7 @@ async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() -> R
     admin.put(&key("newer!2"), b"").await?;
     let error = within(elector.campaign(candidate("older"))).await?.unwrap_err();
     assert!(error.to_string().contains("has format 2, and this version reads format 1"), "{error}");
-    // Its own record is withdrawn.
+    // The failed campaign withdraws its record.
     records(&etcd, "/election/billing/", 1).await?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Sessions that live on, and what is left of the leases.
+//! Renewing and closing sessions, and the leases that this leaves behind.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use testkit::need::{self, Tool};
 
 use crate::support::{connect, cycle, enter, log, loss, records, renewed, single, two_leases, win, within};
 
-/// Holds some elections, with one more coming and going, for longer than a TTL.
+/// Holds several leaderships for longer than the TTL, while another is won and resigned repeatedly.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_outlives_its_ttl() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -62,10 +62,10 @@ async fn a_ttl_raised_by_the_server_is_reported_but_not_relied_on() -> Result<()
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=1s").await?;
     assert_eq!(coordinator.granted_ttl(), Some(etcd.options().minimum_ttl()));
-    // A server with a lower minimum may lead by now, and ends the session when it was to end.
+    // A server with a lower minimum may become the etcd leader, and expire the lease after the requested TTL.
     let leadership = win(&coordinator, "billing", "w-1").await?;
     for _ in 0..10 {
-        // A busy machine does not keep a session of a second.
+        // A busy machine may lose a session with a TTL of one second.
         let Ok(until) = leadership.valid_until() else { break };
         let left = until.saturating_duration_since(BootClock.now());
         assert!(left < Duration::from_secs(1), "{left:?}");
@@ -102,7 +102,7 @@ async fn close_fails_unless_a_server_confirms_it() -> Result<()> {
     etcd.resume(0)
 }
 
-/// So does a process that computes, or waits for a disk, on all threads that it has.
+/// Simulates an application whose threads are all busy with computation or disk I/O.
 #[test]
 fn work_that_blocks_every_thread_costs_no_leadership() -> Result<()> {
     let [servers, work] =
@@ -125,7 +125,8 @@ async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
-    // A swap every third of a second; what is being removed meanwhile is left on the lease that is revoked.
+    // The lease is replaced three times per second. A record that is being deleted stays on the lease that is
+    // revoked.
     let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
     let coordinator = connect(&etcd, "ttl=1s&timeout=5s").await?;
     let keep = win(&coordinator, "held", "w-1").await?;
@@ -153,7 +154,7 @@ async fn a_resignation_when_the_session_turns_idle_is_confirmed() -> Result<()> 
         return Ok(());
     }
     log();
-    // The answers are late, so that renewals fall due while the only record is being removed.
+    // Delay the requests, so that renewals fall due while the only record is being deleted.
     let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
     let proxy = testkit::proxy::Proxy::to(&etcd.endpoints()[0]).await?;
     let coordinator = election_etcd::connect(&format!("etcd://{}?ttl=1s", proxy.endpoint())).await?;

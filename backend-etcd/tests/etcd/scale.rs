@@ -1,4 +1,4 @@
-//! A thousand elections on one session.
+//! Thousands of elections on one session.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::support::{candidate, connect, event_where, records, renewed, requests
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_elections_on_one_session() -> Result<()> {
-    /// A proof moves 128 records at a time to a new lease, which is granted before and the old one revoked after.
+    /// One grant, eight transactions of up to 128 records, and one revocation.
     const OF_A_PROOF: f64 = 1.0 + 8.0 + 1.0;
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=20s&timeout=15s").await?;
@@ -35,7 +35,8 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
         assert!(held.iter().all(|leadership| leadership.check().is_ok()));
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // A proof every 6.7 s: two, and the parts of two others. Nothing is sent for each election, and no stream is opened anew.
+    // One renewal every 6.7 s: two whole ones, and parts of two more. There is no request per election, and no new
+    // stream.
     let used = requests(&etcd).await? - before;
     println!("{used} requests in 13 s");
     assert!(used > 0.0 && used <= 5.0 * OF_A_PROOF, "{used} requests in 13 s");
@@ -64,8 +65,8 @@ async fn renewals_adapt_to_a_low_max_txn_ops() -> Result<()> {
     Ok(())
 }
 
-/// As many as begin together with a process, or after an outage. None may time out because of the others, and the renewals of
-/// those that lead must not wait for them, nor for as many observers.
+/// This happens at process start and after an outage. No campaign may time out because of the others, and renewals
+/// must not queue behind the campaigns or the observers.
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_campaigns_at_once() -> Result<()> {
     const ELECTIONS: usize = 3_000;
@@ -94,7 +95,7 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
             }
         });
     }
-    // How many lead, when each of them has said so, and how many have lost meanwhile.
+    // Waits until all elections are won. Returns the number of losses meanwhile, and the time taken.
     let mut all_lead = async |what| {
         let (start, mut leading, mut lost) = (Instant::now(), 0, 0);
         while leading < ELECTIONS {

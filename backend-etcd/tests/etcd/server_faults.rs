@@ -1,4 +1,4 @@
-//! Servers that die, hang or cannot be reached.
+//! Servers that crash, hang or are unreachable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -20,7 +20,7 @@ use crate::support::{
 #[tokio::test(flavor = "multi_thread")]
 async fn campaigns_fail_in_time_when_no_server_is_reachable() -> Result<()> {
     log();
-    // A port where nobody listens, an address that swallows everything, and a name that no server knows yet.
+    // Closed ports, an address that drops all packets, and a name that does not resolve.
     for host in ["127.0.0.1:1,127.0.0.1:2", "192.0.2.1:2379", "etcd.invalid:2379"] {
         let start = Instant::now();
         let coordinator = election_etcd::connect(&format!("etcd://{host}?timeout=1s")).await?;
@@ -48,7 +48,7 @@ async fn a_service_that_comes_up_later_is_used() -> Result<()> {
     assert!(matches!(event(&mut events).await?, LeaderEvent::Disconnected { .. }));
     let leading =
         tokio::spawn(async move { elector.lead(candidate("w-1"), async |it| it.lost().await).await });
-    // Some campaigns fail before.
+    // Let some campaigns fail first.
     tokio::time::sleep(Duration::from_secs(3)).await;
     proxy.heal().await?;
     event_where(&mut events, |event| event.leader().is_some()).await?;
@@ -56,7 +56,7 @@ async fn a_service_that_comes_up_later_is_used() -> Result<()> {
     Ok(())
 }
 
-/// An HTTP server, or a proxy that has lost etcd: it answers everything with this status, and counts that.
+/// Imitates a proxy that has lost etcd: answers every request with this HTTP status, and counts the requests.
 async fn http_server(status: u16) -> Result<(String, Arc<AtomicUsize>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
@@ -114,12 +114,12 @@ async fn a_leadership_survives_the_removal_of_a_member() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
-    // The one that is asked first.
+    // Remove the server that the client tries first.
     let client = |server: usize| Client::connect([format!("http://{}", etcd.endpoints()[server])], None);
     let status = client(0).await?.maintenance_client().status().await?;
     let member = status.header().context("no header")?.member_id();
     let cluster = client(1).await?.cluster_client();
-    // Refused as long as they have not been connected to each other for some seconds.
+    // etcd rejects the removal until the members have been connected for a few seconds.
     let removed = || async { Ok(cluster.clone().member_remove(member).await.ok()) };
     testkit::until("the removal of a member", BOUND, removed).await?;
     renewed(&leadership).await?;
@@ -185,7 +185,7 @@ async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     let waiter = enter(&coordinator.elector("e-0")?, "waiter");
     records(&etcd, "/election/e-0/", 2).await?;
     etcd.kill(etcd.leader().await?)?;
-    // Nothing may happen, for longer than the TTL: whoever is not renewed any more has lost by then.
+    // Check for longer than the TTL, so that a leadership that is not renewed would be lost.
     let end = Instant::now() + Duration::from_secs(11);
     while Instant::now() < end {
         for leadership in &held {
@@ -198,11 +198,12 @@ async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     Ok(())
 }
 
-/// A quarter of the TTL is longer here than all that connecting and closing may take: one attempt must not use that up.
+/// Here a quarter of the TTL exceeds the timeout for connecting and closing. One attempt must not use up that
+/// timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_and_close_succeed_when_the_first_server_hangs() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
-    // Not their leader, whose successor would have to be waited for.
+    // Pause a follower, to avoid waiting for a leader election in etcd.
     let leader = etcd.leader().await?;
     let mut servers = [0, 1, 2];
     servers.sort_by_key(|server| *server == leader);

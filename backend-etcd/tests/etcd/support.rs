@@ -1,4 +1,4 @@
-//! What the tests of this crate share.
+//! Helpers shared by these tests.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,19 +11,19 @@ use futures::StreamExt;
 use testkit::etcd::Etcd;
 use testkit::need::{self, Tool};
 
-/// Far above what anything here takes: a test that waits so long has failed.
+/// The timeout for anything that a test waits for. It is far above the expected duration.
 pub(crate) const BOUND: Duration = Duration::from_secs(20);
 
-/// Parameters for a session that a disk which stands still for some seconds costs nothing.
+/// URL parameters with which a session survives a disk stall of several seconds.
 pub(crate) const PATIENT: &str = "ttl=60s&timeout=15s";
 
-/// Logs go where the test harness captures them.
+/// Sends logs to the test harness's captured output.
 pub(crate) fn log() {
     let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "election_etcd=debug".to_owned());
     let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
 }
 
-/// One server, or `None` on a machine without etcd (under CI that fails).
+/// Starts one server. Returns `None` if etcd is not installed, which is a failure in CI.
 pub(crate) async fn single() -> Result<Option<Etcd>> {
     if !need::has(Tool::Etcd) {
         return Ok(None);
@@ -31,7 +31,7 @@ pub(crate) async fn single() -> Result<Option<Etcd>> {
     Ok(Some(Etcd::single().await?))
 }
 
-/// Three of them.
+/// Like [`single`], with three servers.
 pub(crate) async fn three() -> Result<Option<Etcd>> {
     if !need::has(Tool::Etcd) {
         return Ok(None);
@@ -53,14 +53,14 @@ pub(crate) fn candidate(id: &str) -> Candidate {
     Candidate::new(id).unwrap().with_value(format!("value of {id}")).unwrap()
 }
 
-/// Campaigns, with a bound.
+/// Campaigns, with a timeout.
 pub(crate) async fn win(coordinator: &EtcdCoordinator, election: &str, id: &str) -> Result<Leadership> {
     let elector = coordinator.elector(election)?;
     Ok(within(elector.campaign(candidate(id))).await??)
 }
 
-/// A campaign and its resignation, and whether both were confirmed. A busy machine does not keep a session of a second:
-/// that it ended is no failure.
+/// Campaigns and resigns, and returns whether both were confirmed. A lost session is not an error: a busy machine may
+/// lose one with a TTL of one second.
 pub(crate) async fn cycle(elector: &Arc<dyn Elector>) -> election_core::Result<bool> {
     let cycle = async { elector.campaign(candidate("w-1")).await?.resign().await };
     let ended =
@@ -87,28 +87,28 @@ pub(crate) async fn within<F: Future>(future: F) -> Result<F::Output> {
     tokio::time::timeout(BOUND, future).await.context("it took too long")
 }
 
-/// Waits until so many records are under a prefix.
+/// Waits until there are exactly `count` records under a prefix.
 pub(crate) async fn records(etcd: &Etcd, prefix: &str, count: usize) -> Result<Vec<testkit::Record>> {
     testkit::until(&format!("{count} records under {prefix}"), BOUND, || async {
-        // A server that stands still for a moment is asked again.
+        // Retry if the server stalls briefly.
         let records = async { etcd.admin().await?.records(prefix).await }.await;
         Ok(records.ok().filter(|records| records.len() == count))
     })
     .await
 }
 
-/// How many messages of clients the server has received: requests, and what came on streams (watches, keep-alives).
+/// The number of messages that the server has received: unary requests, and messages on streams.
 pub(crate) async fn requests(etcd: &Etcd) -> Result<f64> {
     etcd.metric(0, "grpc_server_msg_received_total").await
 }
 
-/// The same without what came on streams that were open: the requests that somebody waits for.
+/// The number of RPCs that the server has started. Messages on open streams do not count.
 pub(crate) async fn calls(etcd: &Etcd) -> Result<f64> {
     etcd.metric(0, "grpc_server_started_total").await
 }
 
-/// Waits until the server has so many watches: a candidate has one on its own record, from its age of 10 ms on, and a
-/// waiter one more.
+/// Waits until the server has exactly `count` watches. Each candidate watches its own record after 10 ms, and a
+/// waiting one also watches its predecessor.
 pub(crate) async fn watches(etcd: &Etcd, count: f64) -> Result<()> {
     testkit::until(&format!("{count} watches"), BOUND, || async {
         let watches = etcd.metric(0, "etcd_debugging_mvcc_watcher_total").await;
@@ -117,7 +117,7 @@ pub(crate) async fn watches(etcd: &Etcd, count: f64) -> Result<()> {
     .await
 }
 
-/// Waits until the servers have no more than two leases: the present one, and one that is being revoked.
+/// Waits until there are at most two leases: the current one, and one that is being revoked.
 pub(crate) async fn two_leases(etcd: &Etcd) -> Result<()> {
     testkit::until("two leases at most", BOUND, || async {
         Ok((etcd.admin().await?.leases().await?.len() <= 2).then_some(()))
@@ -125,12 +125,13 @@ pub(crate) async fn two_leases(etcd: &Etcd) -> Result<()> {
     .await
 }
 
-/// Waits until a leadership is lost, and says why.
+/// Waits until a leadership is lost, and returns the reason.
 pub(crate) async fn loss(leadership: &Leadership) -> Result<Loss> {
     within(leadership.lost()).await
 }
 
-/// Waits until a renewal that was sent from now on has been proven. One may be under way, so it is the second to come.
+/// Waits until a renewal that started after this call is proven. That is the second one, because one may be in
+/// flight.
 pub(crate) async fn renewed(leadership: &Leadership) -> Result<()> {
     for _ in 0..2 {
         let before = leadership.valid_until()?;
@@ -147,7 +148,7 @@ pub(crate) async fn event(events: &mut LeaderEvents) -> Result<LeaderEvent> {
     Ok(within(events.next()).await?.context("the observation ended")??)
 }
 
-/// The error that ends an observation which has been cut off.
+/// The error that ends an observation. Only `Disconnected` events may precede it.
 pub(crate) async fn end(events: &mut LeaderEvents) -> Result<Error> {
     loop {
         match within(events.next()).await?.context("no error")? {

@@ -1,4 +1,4 @@
-//! TLS and passwords.
+//! TLS, passwords and permissions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,8 +43,8 @@ async fn mutual_tls() -> Result<()> {
     win(&coordinator, "billing", "w-1").await?.resign().await?;
     let stranger = Certificates::new("stranger")?;
     let refused = [
-        // An authority that has not signed the server's certificate; a client that the server does not know; a
-        // name that is not in the certificate; no certificate at all.
+        // The wrong CA; a client certificate that the server does not trust; the wrong server name; no client
+        // certificate.
         format!("etcds://{host}?{}", files(&stranger, &certificates)),
         format!("etcds://{host}?{}", files(&certificates, &stranger)),
         format!("etcds://{host}?{}&domain=example.org", files(&certificates, &certificates)),
@@ -66,7 +66,7 @@ async fn mutual_tls() -> Result<()> {
         println!("{error}");
         assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains(&identity), "{error}");
     }
-    // Plain text at a port that speaks TLS, and the reverse.
+    // Plain text on a TLS port, and the reverse.
     let Some(plain) = single().await? else { return Ok(()) };
     let files = files(&certificates, &certificates);
     for url in
@@ -81,7 +81,7 @@ async fn mutual_tls() -> Result<()> {
     Ok(())
 }
 
-/// Writes a certificate for loopback that has run out, its key, and its authority's certificate behind those of `others`.
+/// Writes an expired certificate for 127.0.0.1, its key, and a bundle of its CA and the CA of `others`.
 fn expired(folder: &Path, others: &Certificates) -> Result<[PathBuf; 3]> {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -121,7 +121,7 @@ async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result
     let alone = election_etcd::connect(&format!("etcds://{one}?timeout=1s&{files}")).await?;
     let elector = alone.elector("billing")?;
     let campaign = within(elector.campaign(crate::support::candidate("w-1"))).await?.unwrap_err();
-    // It would be silent for as long as the certificate is not renewed.
+    // The observation must fail, or it would stay silent until the certificate is renewed.
     let observation = within(elector.observe().next()).await?.context("no error")?.unwrap_err();
     for error in [campaign, observation] {
         println!("{error}");
@@ -149,7 +149,7 @@ async fn an_observation_ends_when_the_servers_certificate_expires() -> Result<()
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     fs::copy(certificate, certificates.server_certificate())?;
     fs::copy(key, certificates.server_key())?;
-    // Started anew: a connection that resumes an earlier one is shown no certificate.
+    // Restart the server: a resumed TLS session does not present the certificate again.
     etcd.restart(0).await?;
     let error = end(&mut events).await?;
     println!("{error}");
@@ -207,26 +207,26 @@ async fn campaigns_succeed_while_users_are_added() -> Result<()> {
     let adding = tokio::spawn(async move {
         for i in 0..10 {
             root.add_user(&format!("u{i}"), "s3cret", "/elsewhere/").await?;
-            // Without a gap, a busy server refuses what is sent again, too, for as long as it takes.
+            // Without a pause, every retry on a busy server would have a stale token too.
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;
         }
         anyhow::Ok(())
     });
-    // What is under way meanwhile is refused, and sent again.
+    // Requests in flight are rejected because of their stale token, and retried.
     while !adding.is_finished() {
         win(&coordinator, "billing", "w-1").await?.resign().await?;
     }
     adding.await?
 }
 
-/// Has the servers want a password, `worker:s3cret` for the keys that begin so.
+/// Enables authentication, and gives `worker:s3cret` access to the keys with this prefix.
 async fn only_worker_may(etcd: &Etcd, prefix: &str) -> Result<()> {
     let admin = etcd.admin().await?;
     admin.add_user("worker", "s3cret", prefix).await?;
     admin.enable_auth("root").await
 }
 
-/// For changes of rights, which testkit's administrator does not make.
+/// A root client, for permission changes that testkit's admin does not offer.
 async fn root(etcd: &Etcd) -> Result<Client> {
     let options = ConnectOptions::new().with_user("root", "root");
     Ok(Client::connect([format!("http://{}", etcd.endpoints()[0])], Some(options)).await?)
@@ -255,7 +255,7 @@ async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> 
     Ok(())
 }
 
-/// How often anybody has logged in.
+/// The number of logins that the server has handled.
 async fn logins(etcd: &Etcd) -> Result<f64> {
     let metrics = etcd.metrics(0).await?;
     let login = |line: &&str| line.starts_with("grpc_server_started_total") && line.contains("Authenticate");
@@ -273,20 +273,20 @@ async fn a_changed_password_ends_the_observation_and_the_login_attempts() -> Res
     let mut events = coordinator.elector("billing")?.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     root(&etcd).await?.auth_client().user_change_password("worker", "another").await?;
-    // The watch that stands goes on.
+    // An established watch would keep working, so force a reconnect.
     proxy.cut().await?;
     proxy.heal().await?;
     let error = end(&mut events).await?;
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     let before = logins(&etcd).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    // One to give up the session, perhaps.
+    // Closing the session may need one more login.
     let more = logins(&etcd).await? - before;
     assert!(more <= 2.0, "{more} logins in 3 s");
     Ok(())
 }
 
-/// Each of them is asked for five times, and each time on a new stream.
+/// Each denied watch is tried five times, each time on a new stream.
 #[tokio::test(flavor = "multi_thread")]
 async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -322,7 +322,7 @@ async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     Ok(())
 }
 
-/// It numbers the watches of a stream by itself, so that nobody could be told what he waits for.
+/// The proxy assigns its own watch ids, so events could not be routed to their watchers.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -360,7 +360,7 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
         let leadership = win(&coordinator, "held", "w-1").await?;
         anyhow::Ok((coordinator, leadership))
     })?;
-    // One that waits for an answer when the runtime ends, and one that comes later.
+    // One campaign is waiting for a response when the runtime shuts down, and another starts afterwards.
     etcd.pause(0)?;
     let waiting = enter_on(&second, coordinator.elector("billing")?);
     std::thread::sleep(Duration::from_millis(100));
@@ -387,7 +387,7 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
         return Ok(());
     }
     log();
-    // Such a token ends with every change of users. Any file serves as the key.
+    // Every change of users invalidates a JWT token. Any file will do as the signing key.
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     let token = format!("--auth-token=jwt,sign-method=HS256,priv-key={key}");
     let etcd = Etcd::start(EtcdOptions::new().flag(token)).await?;
@@ -401,7 +401,7 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
     let campaigns = names.iter().map(|election| win(&coordinator, election, "w-1"));
     let held = futures::future::try_join_all(campaigns).await?;
     let used = logins(&etcd).await? - before;
-    // And one for the stream of watches, or a few on a busy machine.
+    // One login, plus one for the watch stream, or a few on a busy machine.
     assert!((1.0..=5.0).contains(&used), "{used} logins for {} campaigns", held.len());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What the tests of this crate have in common.
+//! Helpers shared by these tests.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses a part of it")]
 
 use std::future::Future;
@@ -12,10 +12,10 @@ use testkit::zk::{Zk, ZkAdmin};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Longer than anything takes that works, on a machine that is busy with other tests.
+/// The timeout for anything that a test waits for. It allows for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The root under which the tests' elections are.
+/// The root znode of the tests' elections.
 pub const ROOT: &str = "/election";
 
 pub async fn patiently<F: Future>(what: &str, future: F) -> F::Output {
@@ -29,7 +29,7 @@ pub async fn connect(hosts: &str, timeout_ms: u64) -> Arc<ZkCoordinator> {
     open(&format!("zk://{hosts}?ttl={timeout_ms}ms")).await
 }
 
-/// Connects. On a machine that is too busy no server may answer in time: then again.
+/// Connects, retrying because a busy machine may time out.
 pub async fn open(url: &str) -> Arc<ZkCoordinator> {
     patiently("connecting", async {
         loop {
@@ -46,7 +46,7 @@ pub fn candidate(id: &str) -> Candidate {
     Candidate::new(id).unwrap().with_value(format!("value of {id}").into_bytes()).unwrap()
 }
 
-/// Leads. On a machine that is too busy a session may be lost meanwhile: then again.
+/// Campaigns until elected, retrying because a busy machine may lose the session.
 pub async fn campaign(elector: &Arc<dyn Elector>, id: &str) -> Leadership {
     patiently("campaigning", async {
         loop {
@@ -59,7 +59,7 @@ pub async fn campaign(elector: &Arc<dyn Elector>, id: &str) -> Leadership {
     .await
 }
 
-/// Leads in the background, as [`campaign`] does.
+/// Runs [`campaign`] in the background.
 pub fn successor(elector: &Arc<dyn Elector>, id: &'static str) -> JoinHandle<Leadership> {
     let elector = elector.clone();
     tokio::spawn(async move { campaign(&elector, id).await })
@@ -88,7 +88,7 @@ pub async fn next_leader(events: &mut LeaderEvents) -> election_core::Leader {
     }
 }
 
-/// Waits until the election has that many records.
+/// Waits until the election has exactly `count` records.
 pub async fn records(admin: &ZkAdmin, election: &str, count: usize) -> Vec<testkit::Record> {
     let path = format!("{ROOT}/{election}");
     patiently(&format!("{count} records in {election}"), async {
@@ -96,7 +96,7 @@ pub async fn records(admin: &ZkAdmin, election: &str, count: usize) -> Vec<testk
             match admin.records(&path).await {
                 Ok(records) if records.len() == count => return records,
                 Ok(_) => {}
-                // A server that stands still costs the administrator's connection, too.
+                // A stalled server also drops the admin's connection.
                 Err(error) => println!("again: {error:#}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -109,8 +109,8 @@ pub async fn single() -> Zk {
     patiently("starting ZooKeeper", Zk::single()).await.unwrap()
 }
 
-/// Ends a session as if it had expired. Its owner reconnects at once when the administrator takes it over, and may be
-/// the quicker one: then again, until the servers say that there is no such session.
+/// Forces a session to expire. The admin does so by taking it over, and its owner may win the race to reconnect, so
+/// retry until the servers report that the session is gone.
 pub async fn expire(admin: &ZkAdmin, session: i64) {
     patiently("expiring a session", async {
         loop {

@@ -1,4 +1,4 @@
-//! What is left of a campaign that is dropped: nothing, at whichever point.
+//! Dropped campaigns and lost responses leave no record behind.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use election_core::{Coordinator, Elector, Kind};
 use testkit::need::{self, Tool};
 use testkit::proxy::{Direction, Proxy};
 
-/// The renewals and the client library's pings stand elsewhere each time.
+/// Repeat, so that renewals and pings fall at different points.
 const TRIALS: usize = 5;
 
-/// Campaigns for that long and drops it; true if it was elected by then.
+/// Campaigns, and drops the future after `time`. Returns whether it had won by then.
 async fn dropped_after(time: Duration, elector: &Arc<dyn Elector>) -> bool {
     let campaign = elector.campaign(candidate("dropped"));
     matches!(tokio::time::timeout(time, campaign).await, Ok(Ok(_)))
 }
 
-/// A campaign runs on a task of its own: what counts is how far that had come.
+/// A campaign runs on its own task, so vary the time of the drop instead of the number of polls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_dropped_at_any_time_leaves_nothing() {
     if !need::has(Tool::ZooKeeper) {
@@ -31,11 +31,11 @@ async fn a_campaign_dropped_at_any_time_leaves_nothing() {
     let leader = campaign(&queued, "leader").await;
     proxy.delay(Direction::ToServer, Duration::from_millis(20));
     for time in (0..120).step_by(5).map(Duration::from_millis) {
-        // The election's znode has to be created, too.
+        // A new election, so that its znode must be created too.
         let name = format!("alone-{}", time.as_millis());
         let alone = elector(&coordinator, &name);
         dropped_after(time, &alone).await;
-        // Whatever it left would stand ahead of this one.
+        // A leaked record would block this campaign.
         drop(campaign(&alone, "next").await);
         records(&admin, &name, 0).await;
 
@@ -55,7 +55,7 @@ async fn a_campaign_dropped_before_the_response_is_withdrawn_after_it() {
     let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
     let coordinator = connect(&proxy.endpoint(), 40_000).await;
     let elector = elector(&coordinator, "slow");
-    // The znode of the election, so that the first request creates the record.
+    // Create the election's znode, so that the next campaign's first request creates its record.
     drop(campaign(&elector, "a").await);
     records(&admin, "slow", 0).await;
     proxy.sever_one_way(Direction::ToClient);
@@ -81,7 +81,7 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
     records(&admin, "lost", 0).await;
 
     for _ in 0..TRIALS {
-        // The request arrives, the answer does not, and the connection is reset.
+        // The request arrives, the response is lost, and the connection is reset.
         proxy.sever_one_way(Direction::ToClient);
         let campaigning = queue_up(&elector, "b");
         let record = records(&admin, "lost", 1).await.remove(0);
@@ -107,8 +107,8 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
     }
 }
 
-/// Found by `cargo xtask chaos --backend zk --fault cut-leaders-server`: the queue was read before the second create, the candidate took itself for deleted,
-/// and its record stayed at the head of the queue for as long as the session lived.
+/// Regression test, found by the chaos fault `cut-leaders-server`. The queue was read before the second create, so
+/// the candidate considered itself deleted, and its record stayed at the head of the queue until the session ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_that_never_arrived_is_retried_and_wins() {
     if !need::has(Tool::ZooKeeper) {
@@ -155,7 +155,7 @@ async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
     let began = tokio::time::Instant::now();
     let resigning = leader.resign();
     tokio::pin!(resigning);
-    // The claim ends with the call, whatever becomes of the confirmation.
+    // The leadership ends at the call, without waiting for the confirmation.
     assert!(futures::poll!(&mut resigning).is_pending());
     assert!(handle.check().is_err());
     let error = patiently("the resignation", resigning).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Whatever is asked for is refused with a reason, or safe.
+//! Property tests: every configuration is either rejected or safe.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ proptest! {
                 let real = timing.validity().as_secs_f64() / (1.0 - drift);
                 // The validity is rounded to a nanosecond.
                 prop_assert!(real <= ttl.as_secs_f64() * (1.0 + 1e-9) + 1e-9);
-                // One renewal behind, and one attempt that fails.
+                // The validity covers a proof that is one renewal behind, plus one failed attempt.
                 prop_assert!(timing.validity() >= timing.renew_every * 2 + timing.attempt_timeout * 2);
             }
             Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),

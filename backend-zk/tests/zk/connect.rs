@@ -1,4 +1,5 @@
-//! Getting in: credentials, servers that are not there, timeouts that are not granted.
+//! Connecting: credentials and ACLs, unreachable servers, granted timeouts, and clients that the application
+//! provides.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ async fn znodes_created_with_credentials_are_denied_to_other_users() {
         return;
     }
     let zk = single().await;
-    // Everybody's root.
+    // A root that is open to all.
     zk.admin().await.unwrap().create(ROOT, b"").await.unwrap();
     let url = |userinfo: &str| format!("zk://{userinfo}{}?ttl=20s&timeout=10s", zk.authority());
     let owner = open(&url("bob:s%40cret@")).await;
@@ -43,7 +44,7 @@ async fn znodes_created_with_credentials_are_denied_to_other_users() {
     patiently("the next leader", waiting).await.unwrap().check().unwrap();
 }
 
-/// Servers tell anybody whether a record is there, and then not of its end who may not read it.
+/// Any client can see that a record exists, but only one with read permission is notified of its deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     if !need::has(Tool::ZooKeeper) {
@@ -51,7 +52,7 @@ async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     }
     let zk = single().await;
     let plain = connect(&zk.authority(), 20_000).await;
-    // The znodes of root and election are everybody's.
+    // This creates the root and the election's znode, open to all.
     let elector = elector(&plain, "open");
     campaign(&elector, "a").await.resign().await.unwrap();
     let owner = open(&format!("zk://bob:secret@{}?ttl=20s&timeout=10s", zk.authority())).await;
@@ -61,7 +62,7 @@ async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     leader.check().unwrap();
 }
 
-/// Else it would stand there for as long as its session is renewed.
+/// Otherwise the record would block the election for as long as the session is renewed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_undeletable_record_ends_its_session() {
     if !need::has(Tool::ZooKeeper) {
@@ -81,12 +82,12 @@ async fn an_undeletable_record_ends_its_session() {
     let leader = campaign(&elector, "a").await;
     let error = patiently("the refusal", leader.resign()).await.unwrap_err();
     assert!(error.to_string().contains("create, read, write and delete"), "{error}");
-    // Its own session is another one by now, so it can lead again; and so can others when its record was withdrawn by a drop.
+    // The coordinator can lead again on a new session. Dropping that leadership unblocks other candidates too.
     drop(campaign(&elector, "a").await);
     campaign(&crate::common::elector(&other, "kept"), "b").await.check().unwrap();
 }
 
-/// The record went with the znode: that it may not be deleted is no reason to end the session.
+/// The record was deleted with its parent, so the denied delete is no reason to end the session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn losing_access_to_one_election_does_not_affect_the_others() {
     if !need::has(Tool::ZooKeeper) {
@@ -139,7 +140,7 @@ async fn connect_fails_without_credentials_if_the_servers_require_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn campaigns_fail_in_time_when_no_server_is_reachable() {
     let (one, other) = (testkit::ports::Port::lease().unwrap(), testkit::ports::Port::lease().unwrap());
-    // A server that accepts and says nothing, and one that refuses.
+    // One server accepts connections and stays silent. The other refuses them.
     let silent = tokio::net::TcpListener::bind(one.address()).await.unwrap();
     let url = format!("zk://{},{}?ttl=20s&timeout=800ms", one.address(), other.address());
     let began = Instant::now();
@@ -165,8 +166,8 @@ async fn connect_succeeds_when_one_server_is_silent() {
     let port = testkit::ports::Port::lease().unwrap();
     let _silent = tokio::net::TcpListener::bind(port.address()).await.unwrap();
     let url = format!("zk://{},{}?ttl=10s&timeout=4s", port.address(), zk.authority());
-    // Each begins with one of the two at random. Who begins with the silent one waits for 2.5 s, and has its session
-    // proven anew, which takes 3 s.
+    // Each client picks its first server at random. One that picks the silent server waits 2.5 s, and then needs 3 s
+    // to prove its session.
     let connects = (0..8).map(|_| election_zookeeper::connect(&url));
     for connected in futures::future::join_all(connects).await {
         connected.unwrap();
@@ -195,7 +196,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
     let error = elector.campaign(candidate("b")).await.unwrap_err();
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
     assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
-    // One that begins now is told as well, instead of waiting.
+    // An observer that starts now also gets `Disconnected` instead of waiting.
     assert!(matches!(next(&mut elector.observe()).await, LeaderEvent::Disconnected { last: None, .. }));
     zk.restart(0).await.unwrap();
     let second = patiently("a leader again", async {
@@ -227,7 +228,7 @@ async fn the_deadline_follows_the_granted_timeout() {
         let leader = campaign(&elector(&coordinator, "granted"), "a").await;
         let left = leader.valid_until().unwrap().saturating_duration_since(leader.now());
         assert!(left <= Duration::from_millis(granted * 98 / 100), "{left:?}");
-        // A timeout of a second gives less, and so does what is left before a renewal.
+        // A deadline derived from the requested second would be shorter than this.
         let given = left + began.elapsed();
         assert!(given > Duration::from_millis(granted / 2), "{given:?}");
         coordinator.close().await.unwrap();
@@ -314,7 +315,7 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
     assert!(second.token() > first.token());
 }
 
-/// Servers grant 20 ticks at most; what is left of that after the margin must still carry two renewals.
+/// Servers grant at most 20 ticks. After the margin, that must still cover two renewals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
     if !need::has(Tool::ZooKeeper) {

@@ -1,4 +1,4 @@
-//! Servers that answer, but not as they should: what is said of them, and that one of them does no harm beside a good one.
+//! Misconfigured servers: the errors that describe them, and failover to healthy ones.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use zookeeper_client::{Acl, AuthId, Client, Permission};
 
-/// Campaigns on that server until the error says so.
+/// Campaigns on this server until an error contains `says`.
 async fn complains(server: &str, says: &str) {
     let url = format!("zk://{server}?ttl=8s&timeout=1s");
     let coordinator = patiently("connecting", election_zookeeper::connect(&url)).await.unwrap();
     let elector = elector(&coordinator, "e");
     patiently(says, async {
         loop {
-            // A server serves on for a moment after it has lost its quorum.
+            // A server keeps serving briefly after it has lost its quorum.
             let Err(error) = elector.campaign(candidate("a")).await else { continue };
             assert_eq!(error.kind(), Kind::Unavailable, "{error}");
             println!("{error}");
-            // A busy machine may take too long to answer.
+            // On a busy machine the diagnosis may time out, so retry.
             if error.to_string().contains(says) {
                 return;
             }
@@ -32,7 +32,7 @@ async fn complains(server: &str, says: &str) {
     .await;
 }
 
-/// What answers where ZooKeeper is expected: an HTTP server.
+/// Starts an HTTP server to stand in for a wrong port.
 async fn http() -> Port {
     let port = Port::lease().unwrap();
     let listener = TcpListener::bind(port.address()).await.unwrap();
@@ -87,7 +87,7 @@ async fn misconfigured_servers_are_skipped() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
-    // One that demands credentials, unlike the others of its ensemble; and what is no ZooKeeper.
+    // One server requires credentials, unlike the rest of its ensemble, and one endpoint is not ZooKeeper.
     let options = ZkOptions::new().nodes(3).tick(Duration::from_millis(500));
     let options = options.line_of(0, "enforce.auth.enabled=true").line_of(0, "enforce.auth.schemes=digest");
     let zk = Zk::start(options).await.unwrap();

@@ -1,4 +1,4 @@
-//! Services that start before ZooKeeper, close after it, or keep their threads busy.
+//! Coordinators that start before ZooKeeper, close after it, outlive their handles, or run on a blocked runtime.
 
 use std::time::Duration;
 
@@ -41,14 +41,14 @@ async fn close_fails_unless_a_server_confirms_it() {
     let leader = campaign(&elector(&lost, "closed"), "a").await;
     zk.kill(0).unwrap();
     patiently("the loss", leader.lost()).await;
-    // It waits until the client has given the session up, and that confirms nothing.
+    // `close` waits until the client gives up on the session, which is no confirmation.
     for _ in 0..2 {
         let error = patiently("closing", lost.close()).await.unwrap_err();
         assert!(error.is_retryable() && error.to_string().contains("confirmed"), "{error}");
     }
 }
 
-/// One thread for all tasks of the application.
+/// Uses a single-threaded runtime.
 #[tokio::test]
 async fn work_that_blocks_its_thread_for_longer_than_the_timeout_costs_no_leadership() {
     if !need::has(Tool::ZooKeeper) {

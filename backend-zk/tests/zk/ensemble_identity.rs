@@ -1,4 +1,4 @@
-//! Servers of one URL that are not one ensemble: each of them would elect a leader.
+//! URLs whose servers belong to different ensembles, each of which would elect its own leader.
 
 use std::fs;
 use std::time::Duration;
@@ -27,7 +27,7 @@ async fn are_refused(a: &str, b: &str) {
             loop {
                 match election_zookeeper::connect(&url).await {
                     Err(error) => return error,
-                    // On a machine that is too busy a server may answer too late.
+                    // On a busy machine a server may respond too late for the first check.
                     Ok(_) => println!("again"),
                 }
             }
@@ -47,7 +47,7 @@ async fn two_ensembles_in_one_url_are_refused_in_either_order() {
     are_refused(&one.authority(), &other.authority()).await;
 }
 
-/// It has the same elections, and knows the sessions of then.
+/// The copy has the same elections, and knows the sessions that existed when it was made.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_on_a_restored_volume_is_another_ensemble() {
     if !need::has(Tool::ZooKeeper) {
@@ -69,7 +69,7 @@ async fn a_server_on_a_restored_volume_is_another_ensemble() {
     leader.check().unwrap();
 }
 
-/// Each of the two processes starts while the other one's server is silent, so neither sees anything wrong at first.
+/// Each coordinator starts while the other's server is paused, so neither sees the conflict at first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
     if !need::has(Tool::ZooKeeper) {
@@ -96,7 +96,7 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
         assert!(error.is_retryable(), "the servers may be set right: {error}");
         names_both(&error, names);
     }
-    // Nor do they lead again, not even when they reach one of the servers only.
+    // They do not lead again, even when only one server is reachable.
     zks[1].pause(0).unwrap();
     let began = Instant::now();
     let campaigns = leaders.iter().map(async |(elector, ..)| {
@@ -113,7 +113,7 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
     }
 }
 
-/// It knows the sessions of before, so its clients could go on leading there.
+/// The server still knows the older sessions, so their owners could keep leading on it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
     if !need::has(Tool::ZooKeeper) {
@@ -123,7 +123,8 @@ async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
     let coordinator = open(&format!("zk://{}?ttl=40s&timeout=4s", zk.authority())).await;
     let elector = elector(&coordinator, "left");
     let leader = campaign(&elector, "a").await;
-    // Neither the client's server nor the ensemble's leader: the client would reconnect, and ask all of them again.
+    // Pick neither the client's server nor the ensemble's leader: the client would reconnect and check all servers
+    // again.
     let session = records(&zk.admin().await.unwrap(), "left", 1).await[0].session;
     let session = format!("sid=0x{session:x},");
     let first = zk.leader().await.unwrap();
@@ -131,14 +132,14 @@ async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
     if zk.four_letter_word(leaves, "cons").await.unwrap().contains(&session) {
         leaves = (first + 2) % 3;
     }
-    // It starts again by itself, as if its configuration had been lost.
+    // Restart it standalone, as if its configuration had been lost.
     zk.kill(leaves).unwrap();
     let file = zk.folder().join(format!("n{leaves}/zoo.cfg"));
     let configuration = fs::read_to_string(&file).unwrap();
     let alone: Vec<&str> = configuration.lines().filter(|line| !line.starts_with("server.")).collect();
     fs::write(&file, alone.join("\n")).unwrap();
     zk.restart(leaves).await.unwrap();
-    // It takes no client that has seen more transactions.
+    // Advance its zxid: a server rejects clients that have seen a higher one.
     let writer = Client::connect(&zk.endpoints()[leaves]).await.unwrap();
     for i in 0..50 {
         let mode = CreateMode::Persistent.with_acls(Acls::anyone_all());

@@ -1,4 +1,4 @@
-//! Writes that ZooKeeper refuses to a leader of the past.
+//! Fenced writes, which ZooKeeper rejects for a former leader.
 
 use crate::common::{campaign, connect, elector, patiently, records, single};
 use election_core::{Kind, Loss};
@@ -20,7 +20,7 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
     let read = || async { admin.client().get_data("/app").await.unwrap().0 };
     assert_eq!(read().await, b"1");
 
-    // One operation that is refused takes the others with it.
+    // One rejected operation aborts the whole transaction.
     let refused = record.commit(|write| {
         write.add_set_data("/app", b"2", None)?;
         write.add_delete("/absent", None)
@@ -28,7 +28,7 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
     assert_eq!(refused.await.unwrap_err().kind(), Kind::Unexpected);
     assert_eq!(read().await, b"1");
 
-    // The servers refuse it even when the leader does not know yet: here it is asked in the same moment.
+    // The servers reject the write even before the leader has noticed the deletion.
     admin.delete(record.path()).await.unwrap();
     let refused = record.commit(|write| write.add_set_data("/app", b"3", None)).await.unwrap_err();
     assert_eq!(refused.kind(), Kind::NotLeader, "{refused}");

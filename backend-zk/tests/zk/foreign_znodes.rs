@@ -1,4 +1,4 @@
-//! What else there may be in an election's znode: other recipes' records, data, other roots. And what is logged of a queue.
+//! Foreign children of an election's znode (other recipes' records, data), and what is logged about the queue.
 
 use crate::common::{ROOT, campaign, connect, elector, next_leader, records, single, successor};
 use testkit::log;
@@ -6,7 +6,7 @@ use testkit::need::{self, Tool};
 use testkit::zk::ZkAdmin;
 use zookeeper_client::{Acls, CreateMode};
 
-/// As kazoo's `Lock` and `Election` do.
+/// Creates a record the way kazoo's `Lock` and `Election` do.
 async fn join_as_kazoo(admin: &ZkAdmin, election: &str) -> String {
     let prefix = format!("{ROOT}/{election}/d8f31b9b9c6d4d0f8d550e5d1c6f3a11__lock__");
     let mode = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
@@ -25,7 +25,7 @@ async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "kazoo");
     campaign(&elector, "a").await.resign().await.unwrap();
-    // A number alone makes no candidate: this one stays when its session has gone.
+    // A persistent sequential znode is not a candidate.
     let job = format!("{ROOT}/kazoo/job-");
     let mode = CreateMode::PersistentSequential.with_acls(Acls::anyone_all());
     admin.client().create(&job, b"", &mode).await.unwrap();
@@ -42,7 +42,7 @@ async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
     assert_eq!(next_leader(&mut elector.observe()).await.token, leader.token());
 }
 
-/// It does not wait for us: there are two leaders, and nobody campaigns who could notice.
+/// The other recipe does not wait for us, so there are two leaders, and no campaign is running that could notice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_recipe_that_joins_while_we_lead_is_logged() {
     if !need::has(Tool::ZooKeeper) {
@@ -52,7 +52,7 @@ async fn another_recipe_that_joins_while_we_lead_is_logged() {
     let zk = single().await;
     let coordinator = connect(&zk.authority(), 4_000).await;
     let _leader = campaign(&elector(&coordinator, "joined"), "a").await;
-    // Its candidate goes with it.
+    // Keep `admin` alive: the kazoo record is ephemeral on its session.
     let admin = zk.admin().await.unwrap();
     let kazoo = join_as_kazoo(&admin, "joined").await;
     let name = kazoo.rsplit_once('/').unwrap().1;

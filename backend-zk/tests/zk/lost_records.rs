@@ -1,4 +1,4 @@
-//! Records and sessions that vanish behind their owner's back.
+//! Records that another client deletes, and sessions that expire.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 30_000).await;
-    // Elected at once, and elected after a wait: their watches are set at different times.
+    // One leader wins at once and one after waiting, because they set their watches at different times.
     let elector = elector(&coordinator, "deposed");
     let first = campaign(&elector, "a").await;
     let waiting = successor(&elector, "b");
@@ -31,9 +31,9 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     assert!(second.token() > first.token());
     assert!(admin.delete(&queue[1].key).await.unwrap());
     assert_eq!(patiently("the loss", second.lost()).await, Loss::Deposed);
-    // By a watch, not by a renewal (those come every 10 s).
+    // The watch must have detected it: renewals are 10 s apart.
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-    // A resign of it harms nobody.
+    // Resigning a deposed leadership does not affect the successor.
     let third = campaign(&elector, "c").await;
     let error = second.resign().await.unwrap_err();
     assert_eq!(error.kind(), Kind::NotLeader);
@@ -92,7 +92,7 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
             }
         });
         let admin = zk.admin().await.unwrap();
-        // A busy machine may end the session before: the successor leads all the same.
+        // A busy machine may lose the session earlier. The successor wins either way.
         tokio::select! {
             _ = records(&admin, "severed", 2) => {}
             _ = leader.lost() => {}
@@ -108,7 +108,7 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         };
-        // Asked after the successor's claim began, and before, in the loop: both must not be valid at once.
+        // The successor has won, so the old leadership must already be invalid.
         assert!(leader.check().is_err(), "SAFETY BROKEN: two leaders");
         assert_eq!(leader.check(), Err(Loss::Unproven));
         assert!(token > leader.token());
@@ -158,7 +158,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
             }
         }
     }
-    // With the root went the znode that renewals write to: it is created again.
+    // Deleting the root also deleted the heartbeat znode. Renewals recreate it.
     let leader = campaign(&elector, "a").await;
     assert!(Some(leader.token()) > token);
     assert!(tokio::time::timeout(Duration::from_secs(9), leader.lost()).await.is_err());
@@ -180,7 +180,7 @@ async fn a_connection_reset_loses_no_leadership_and_no_watch_event() {
     records(&admin, "reset", 2).await;
     let mut events = elector(&coordinator, "reset").observe();
     crate::common::next_leader(&mut events).await;
-    // The predecessor goes while the waiter's connection is down: the event of that watch is lost.
+    // The predecessor is deleted while the waiter is disconnected, so the watch event is not delivered.
     proxy.cut().await.unwrap();
     assert!(matches!(next(&mut events).await, LeaderEvent::Disconnected { last: Some(_), .. }));
     leader.resign().await.unwrap();
@@ -189,7 +189,7 @@ async fn a_connection_reset_loses_no_leadership_and_no_watch_event() {
     own.check().unwrap();
     let seen = crate::common::next_leader(&mut events).await;
     assert_eq!(seen.token, waiter.token());
-    // Its own watch survived, too.
+    // The watch on the leader's own record has survived too.
     let record = &records(&admin, "mine", 1).await[0];
     admin.delete(&record.key).await.unwrap();
     assert_eq!(patiently("the loss", own.lost()).await, Loss::Deposed);

@@ -1,4 +1,4 @@
-//! The backend on real ZooKeeper servers. What loads the whole machine is a program by itself, beside this one: `many`.
+//! Tests of the backend against real ZooKeeper servers. The load tests are a separate binary, `many`.
 
 mod cancel;
 #[path = "../common/mod.rs"]

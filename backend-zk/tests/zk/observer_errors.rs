@@ -1,4 +1,4 @@
-//! Observers whose stream could never go on: they are told.
+//! Observations that cannot continue end with an error.
 
 use std::fs;
 

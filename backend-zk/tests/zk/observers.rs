@@ -1,4 +1,4 @@
-//! One server with usual settings: who leads, who waits, and what is left behind.
+//! Observers on a single server.
 
 use std::time::Duration;
 
@@ -44,14 +44,14 @@ async fn a_leadership_outlives_its_coordinator_and_elector_handles() {
     records(&admin, "alone", 0).await;
 }
 
-/// The client keeps requests for its next connection, and says nothing of that.
+/// While disconnected, the client queues requests instead of failing them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
     let zk = single().await;
-    // The session is not lost before PATIENCE has passed.
+    // The session outlasts `PATIENCE`.
     let coordinator = connect(&zk.authority(), 40_000).await;
     let mut seen = elector(&coordinator, "seen").observe();
     assert_eq!(next(&mut seen).await, LeaderEvent::Vacant);
@@ -66,7 +66,7 @@ async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
     );
 }
 
-/// Each look sets a watch, and takes it back before the next one.
+/// Each observation sets a watch, which must be removed before the next one is set.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_observations_in_quick_succession_stay_connected() {
     if !need::has(Tool::ZooKeeper) {

@@ -1,4 +1,4 @@
-//! Who leads, told by fewer answers than one would think: where those must not be enough.
+//! The shortcuts that decide a win without listing the queue, and the cases in which they must not apply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,8 @@ async fn delete_together(admin: &ZkAdmin, paths: &[&str]) {
     write.commit().await.unwrap();
 }
 
-/// The numbers of the queue begin anew with the election's znode, which servers remove by themselves if it is a
-/// container, as Curator makes it: whatever was known of the old one says nothing about the new one.
+/// The sequence restarts when the election's znode is recreated, and servers delete that znode automatically if it is
+/// a container, as Curator makes it. So nothing known about the old znode applies to the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rival_in_a_recreated_election_is_not_overlooked() {
     if !need::has(Tool::ZooKeeper) {
@@ -39,7 +39,7 @@ async fn a_rival_in_a_recreated_election_is_not_overlooked() {
         let container =
             zookeeper_client::CreateMode::Container.with_acls(zookeeper_client::Acls::anyone_all());
         admin.client().create(&path, b"", &container).await.unwrap();
-        // The next number is the one that would have been next before.
+        // Advance the counter to the value that the old znode had.
         for _ in 1..cycles {
             campaign(&other, "b").await.resign().await.unwrap();
         }
@@ -90,7 +90,7 @@ async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
     patiently("its turn", patient).await.unwrap().check().unwrap();
 }
 
-/// A leader's session, and a waiter's whose link can be cut.
+/// A coordinator for the leader, and one for the waiter behind a proxy.
 struct Apart {
     zk: Zk,
     admin: ZkAdmin,
@@ -113,8 +113,8 @@ impl Apart {
     }
 }
 
-/// After a lost connection the events of both records come in any order, and here they come apart: for a moment the one
-/// ahead has gone, and of its own record the waiter has heard nothing.
+/// After a reconnect, the events for the two records arrive in any order. Here they are also spread out in time, so
+/// for a moment the waiter knows of its predecessor's deletion but not of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     const ELECTIONS: usize = 16;
@@ -129,7 +129,7 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
         waiters.push(queue_up(&elector(&waiting, &name), "waiter"));
         paths.extend(records(&admin, &name, 2).await.into_iter().map(|record| record.key));
     }
-    // Every leader watches its own record, every waiter that and the leader's.
+    // Each leader watches its own record. Each waiter watches its own and the leader's.
     patiently("the watches", async {
         let all = format!("Total watches:{}", 3 * ELECTIONS);
         while !zk.four_letter_word(0, "wchs").await.unwrap().contains(&all) {
@@ -150,13 +150,13 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     }
 }
 
-/// Whether there is a record of that leadership.
+/// Whether the record of this leadership exists.
 async fn holds(admin: &ZkAdmin, election: &str, leadership: &Leadership) -> bool {
     let records = admin.records(&format!("{ROOT}/{election}")).await.unwrap();
     records.iter().any(|record| record.order.unsigned_abs() == leadership.token().get())
 }
 
-/// The waiter's record goes together with the one ahead of it: the end of that one is no turn of anybody's.
+/// The waiter's record is deleted in the same transaction as its predecessor's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
     if !need::has(Tool::ZooKeeper) {
@@ -169,7 +169,7 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
         let waiter = queue_up(&waiting, "waiter");
         let queue = records(&admin, "both", 2).await;
         let (first, second) = (queue[0].key.as_str(), queue[1].key.as_str());
-        // While it is connected, and while it is not: then the events come in any order.
+        // Test both while connected and while disconnected, when the events arrive in any order.
         let away = round % 4 == 3;
         if away {
             proxy.cut().await.unwrap();
@@ -181,11 +181,11 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
         }
         match patiently("the waiter", waiter).await.unwrap() {
             Err(error) => assert_eq!(error.kind(), Kind::SessionLost, "{error}"),
-            // As whoever leads when an administrator deletes its record: the event is on its way.
+            // As for any leader whose record is deleted, the event is still in flight.
             Ok(brief) if !own_first && !away => {
                 assert_eq!(patiently("the loss", brief.lost()).await, Loss::Deposed)
             }
-            // The answer to its create was cut off: it found nothing, and has made another record.
+            // The create response was lost, so the campaign found no record and created another.
             Ok(again) if away && holds(&admin, "both", &again).await => again.resign().await.unwrap(),
             Ok(_) => panic!("round {round}: SAFETY BROKEN: it leads without a record"),
         }
@@ -216,6 +216,6 @@ async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() {
     admin.create(&path("newer!2"), b"").await.unwrap();
     let refused = patiently("a refusal", queue_up(&elector, "older")).await.unwrap().unwrap_err();
     assert!(refused.to_string().contains("has format 2, and this version reads format 1"), "{refused}");
-    // Its own record is withdrawn.
+    // The failed campaign withdraws its record.
     records(&admin, "later", 1).await;
 }

@@ -1,7 +1,8 @@
-//! Records that servers bring back: a deletion that they had confirmed is lost (ZOOKEEPER-4712 and its siblings).
+//! Records that reappear because the servers lost a confirmed deletion (ZOOKEEPER-4712 and related bugs).
 //!
-//! What that looks like to an observer can be made without the defect: the record of an older leader stands first, after
-//! a newer leader has been seen. Names with a sequence are given by hand, so that the older record is behind the newer.
+//! An observer then finds an older leader's record at the head of the queue after it has seen a newer leader. The
+//! test reproduces that without the bug, by choosing the sequence numbers so that the older record is behind the
+//! newer one.
 
 use crate::common::{ROOT, connect, elector, next, next_leader, patiently, single};
 use election_core::LeaderEvent;
@@ -23,7 +24,7 @@ async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
     admin.create(&older, b"").await.unwrap();
     admin.create(&newer, b"").await.unwrap();
     let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    // Its session outlives what follows: with another one the observer would begin anew.
+    // The session must outlast the test: on a new session the observer would forget the highest token.
     let coordinator = connect(&proxy.endpoint(), 20_000).await;
     let mut events = elector(&coordinator, "relapse").observe();
     let seen = next_leader(&mut events).await;
@@ -31,7 +32,7 @@ async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
 
     assert!(admin.delete(&newer).await.unwrap());
     assert_eq!(next(&mut events).await, LeaderEvent::Vacant, "the older one had led before");
-    // Nor after a reconnect, when all is read anew.
+    // The record is also skipped after a reconnect, when everything is read again.
     proxy.cut().await.unwrap();
     patiently("the disconnection", async {
         while !matches!(next(&mut events).await, LeaderEvent::Disconnected { .. }) {}
@@ -40,7 +41,7 @@ async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
     proxy.heal().await.unwrap();
     assert_eq!(next(&mut events).await, LeaderEvent::Vacant);
 
-    // It does not stand in the way of who comes next, and another coordinator has never seen the newer one.
+    // It does not hide the next leader. A new coordinator, which never saw the newer leader, does report it.
     admin.create(&newest, b"").await.unwrap();
     let leader = next_leader(&mut events).await;
     assert_eq!(leader.id, "newest");

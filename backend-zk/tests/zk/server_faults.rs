@@ -1,4 +1,4 @@
-//! Three servers: the death of their leader, and the hard one, a server that is cut off from it.
+//! Faults in a three-server ensemble: a leader that crashes or pauses, and a follower that is partitioned from it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_tim
     let dead = zk.leader().await.unwrap();
     zk.kill(dead).unwrap();
     let other = connect(&zk.authority(), 2000).await;
-    // Either it kept its session (every new leader grants a full timeout), or it lost it before another one led.
+    // Either the session survived (a new ensemble leader grants a full timeout), or it was lost before the successor
+    // won.
     let waiting = successor(&elector(&other, "death"), "b");
     let handle = leader.handle();
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -38,7 +39,7 @@ async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_tim
     zk.restart(dead).await.unwrap();
 }
 
-/// The leader pauses for longer than the sessions' timeout, so that its clients' sessions expire when it goes on.
+/// The ensemble's leader pauses for longer than the session timeout, so its clients' sessions expire when it resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_ensemble_leader_never_makes_two_leaders() {
     if !need::has(Tool::ZooKeeper) {
@@ -65,7 +66,7 @@ async fn a_paused_ensemble_leader_never_makes_two_leaders() {
     assert!(won.load(Relaxed) > 0, "nobody has led");
 }
 
-/// Both campaign again and again, and are asked all the time: never do both say yes.
+/// Both electors campaign repeatedly. Asserts continuously that their leaderships are never valid at the same time.
 async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
     let (hands, mut handles) = tokio::sync::mpsc::unbounded_channel::<(usize, LeadershipHandle)>();
     let mut tasks = tokio::task::JoinSet::new();
@@ -86,7 +87,7 @@ async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
             last[i] = Some(handle);
             won.fetch_add(1, Relaxed);
         }
-        // The first is asked again, so that both were valid at the moment between.
+        // Check `a` before and after `b`: if all three checks pass, both were valid at once.
         if let [Some(a), Some(b)] = &last {
             assert!(
                 a.check().is_err() || b.check().is_err() || a.check().is_err(),
@@ -97,7 +98,7 @@ async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
     }
 }
 
-/// Three servers, the first of which reaches the others' quorum ports through proxies only.
+/// Three servers. The first reaches the others' quorum ports only through proxies.
 struct Bridged {
     nodes: Vec<Node>,
     clients: Vec<Port>,
@@ -117,8 +118,7 @@ impl Bridged {
             proxies.push(Proxy::to(&port.address().to_string()).await.unwrap());
         }
         let mut nodes = Vec::new();
-        // The last first: it has the highest id and leads, or the second does. The first one never does, as it
-        // joins an ensemble that has a leader.
+        // Start server 0 last, so that it joins an ensemble that already has a leader and becomes a follower.
         for i in [2, 1, 0] {
             let home = folder.path().join(format!("n{i}"));
             std::fs::create_dir_all(home.join("data")).unwrap();
@@ -160,7 +160,7 @@ impl Bridged {
     }
 }
 
-/// Waits until a server says that it is in that mode.
+/// Waits until a server reports this mode.
 async fn mode(port: &Port, mode: &str) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     until(&format!("{} to be a {mode}", port.address()), READY_WITHIN, || async {
@@ -180,16 +180,16 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
-    // The follower holds on to its leader for 20 s, ten times the session's timeout, and answers pings.
+    // The partitioned follower keeps answering pings for 20 s, ten times the session timeout.
     let zk = Bridged::start(Duration::from_millis(200), 100).await;
     for round in 0..5_u64 {
         let cut_off = connect(&zk.clients[0].address().to_string(), 2000).await;
         let other = connect(&zk.clients[1].address().to_string(), 2000).await;
         let leader = loop {
             let leader = campaign(&elector(&cut_off, "hard"), "a").await;
-            // At different phases of the renewals.
+            // Vary the phase of the renewal cycle.
             tokio::time::sleep(Duration::from_millis(1200 + 180 * round)).await;
-            // On a machine that is too busy the session may be lost meanwhile: then again.
+            // Retry if a busy machine has lost the session meanwhile.
             if leader.check().is_ok() {
                 break leader;
             }
@@ -207,7 +207,7 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
         let cut = Instant::now();
         let mut last_valid = None;
         loop {
-            // Before the check: this process, too, may stand still in between.
+            // Take the time before the check, because this process may stall in between.
             let asked = Instant::now();
             if leader.check().is_err() {
                 break;
@@ -223,7 +223,7 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
             began - cut
         );
         assert!(last_valid < Some(began), "SAFETY BROKEN: two leaders: {last_valid:?} and {began:?}");
-        // The run counts only if the client's link to its server was up all the while.
+        // The round is meaningful only if the client's server stayed reachable.
         zk.nodes[0].expect_running().unwrap();
         let status = tokio::net::TcpStream::connect(zk.clients[0].address()).await;
         assert!(status.is_ok());

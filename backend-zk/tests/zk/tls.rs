@@ -1,4 +1,4 @@
-//! Clients that the application opens, here with TLS.
+//! TLS, through clients that the application opens.
 
 use std::fs::read_to_string;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use testkit::zk::{Zk, ZkOptions};
 use zookeeper_client::{Client, TlsOptions};
 
 async fn connect(zks: &[&Zk], authority: &Certificates, own: &Certificates) -> Result<Arc<ZkCoordinator>> {
-    // As many as there are in the build.
+    // The build may contain several rustls providers, so choose one.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let [authority, certificate, key] = [authority.authority(), own.client_certificate(), own.client_key()]
         .map(|file| read_to_string(file).unwrap());
@@ -44,7 +44,7 @@ async fn servers_with_tls_must_be_one_ensemble_too() {
         loop {
             match connect(&[&one, &other], &certificates, &certificates).await {
                 Err(error) => return error,
-                // On a machine that is too busy a server may answer too late.
+                // On a busy machine a server may respond too late for the first check.
                 Ok(_) => println!("again"),
             }
         }

@@ -1,4 +1,4 @@
-//! Reads from a real server, and watches that tell what the test says.
+//! Observer tests that read from a real server, with watch events supplied by the test.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ impl Rig {
         });
         let admin = etcd.admin().await.unwrap();
         let mut rig = Self { admin, says, events, following, _coordinator: coordinator, _etcd: etcd };
-        // The first read.
+        // The initial read.
         assert_eq!(rig.next().await, LeaderEvent::Vacant);
         Some(rig)
     }
@@ -48,7 +48,7 @@ impl Rig {
         self.admin.put(&format!("/election/billing/{name}"), value).await.unwrap();
     }
 
-    /// The revision of the deletion.
+    /// Returns the revision of the deletion.
     async fn delete(&self, name: &str) -> i64 {
         assert!(self.admin.delete(&format!("/election/billing/{name}")).await.unwrap());
         self.admin.revision().await.unwrap()
@@ -72,7 +72,7 @@ impl Rig {
     }
 }
 
-/// Three in a queue; the value of the second must be read when the first goes.
+/// A queue of three. The second value is too large to cache, so it is fetched when the first record is deleted.
 async fn queue() -> Option<Rig> {
     let mut rig = Rig::new().await?;
     rig.put("a", b"small").await;
@@ -117,7 +117,7 @@ async fn a_queue_with_six_megabytes_of_keys_is_read() {
     assert_eq!(rig.next_leader().await, "a");
 }
 
-/// Ours are shorter; candidates of other clients may have them.
+/// Our values are smaller, but other clients may write values of this size.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_with_values_of_a_megabyte_is_read() {
     let Some(mut rig) = Rig::new().await else { return };
@@ -150,7 +150,7 @@ async fn a_cluster_that_stays_behind_a_seen_revision_ends_the_observation() {
 async fn a_read_older_than_the_watch_is_not_published() {
     let Some(mut rig) = Rig::new().await else { return };
     rig.put("a", b"small").await;
-    // The watch begins after the next two changes and will not tell of them.
+    // The watch starts after the next two changes, so it will not report them.
     rig.says.send(Notice::Watching(rig.admin.revision().await.unwrap() + 2)).unwrap();
     assert!(matches!(rig.next().await, LeaderEvent::Disconnected { .. }));
     rig.delete("a").await;
