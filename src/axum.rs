@@ -1,11 +1,11 @@
-//! For [axum] 0.8: what a service does with requests that reach a process which does not lead.
+//! Middleware for [axum] 0.8 that restricts routes to the leader. Other processes reject, redirect or forward the request.
 //!
 //! ```no_run
 //! use axum::{Extension, Router, routing::post};
 //! use election::axum::{LeaderLayer, NotLeader};
 //! use election::{Candidate, ElectorExt, LeadershipGuard, LeadershipHandle, shutdown_signal};
 //!
-//! /// Runs on the leader only. The token goes along with what it writes: see `election::fencing`.
+//! /// Runs only on the leader. Send the token with every write: see `election::fencing`.
 //! async fn charge(Extension(leadership): Extension<LeadershipGuard>) -> String {
 //!     format!("charged under token {}\n", leadership.token())
 //! }
@@ -13,7 +13,7 @@
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //! let coordinator = election::connect("etcd://127.0.0.1:2379").await?;
 //! let elector = coordinator.elector("billing")?;
-//! // The value is the address at which the other processes and the clients reach this one.
+//! // The value is the address at which clients and other processes can reach this process.
 //! let me = Candidate::new("worker-1")?.with_value("10.0.0.7:8080")?;
 //! // All work is done by request handlers: the worker only holds the leadership.
 //! let worker = elector.lead_until(shutdown_signal(), me, async |leadership: LeadershipHandle| {
@@ -52,41 +52,40 @@ use tower_layer::Layer;
 
 use crate::{Backoff, ElectionName, Elector, FencingToken, Leader, LeaderEvent, LeaderStatus};
 
-/// How long to wait for a connection to the leader. Its machine may be gone.
+/// The timeout for connecting to the leader, whose host may be down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long an answer of the former leader may take to arrive after another one was elected.
+/// How long to wait for a former leader's response after a new leader is elected.
 const LATE_ANSWER: Duration = Duration::from_secs(1);
 
-/// What to do with a request on a process that does not lead.
+/// How a process that is not the leader handles a request.
 ///
-/// Where the leader's address is needed and not known, or the leader cannot be reached, the answer is that of
-/// [`Refuse`](Self::Refuse).
+/// `Redirect` and `Forward` fall back to [`Refuse`](Self::Refuse) if the leader's address is unknown. So does `Forward` if
+/// the leader is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotLeader {
-    /// Hand it to the handler, without a [`LeadershipGuard`](crate::LeadershipGuard):
-    /// extract `Option<Extension<LeadershipGuard>>` there.
+    /// Call the handler without a [`LeadershipGuard`](crate::LeadershipGuard). The handler should extract
+    /// `Option<Extension<LeadershipGuard>>`.
     Pass,
-    /// Answer 503 with `retry-after: 1`. The leader's address is in the header `election-leader` and in the body.
+    /// Respond with 503 and `retry-after: 1`. The `election-leader` header and the body contain the leader's address.
     Refuse,
-    /// Answer 307 with the same path and query at the leader's address: clients must be able to reach it.
+    /// Respond with a 307 redirect to the same path and query on the leader. Clients must be able to reach its address.
     Redirect,
-    /// Pass it on to the leader as a reverse proxy, over plain HTTP.
+    /// Forward the request to the leader as a reverse proxy, over plain HTTP.
     ///
-    /// The second process that it reaches does not forward it again. If it is not known whether the leader has carried it out,
-    /// the answer is 502.
+    /// A request is forwarded at most once. If it is unknown whether the leader processed it, the response is 502.
     Forward,
 }
 
-/// Lets requests through on the process that leads, and does what [`NotLeader`] says on the others.
+/// A layer that passes requests through on the leader, and applies a [`NotLeader`] policy on other processes.
 ///
-/// On the leader the handler finds the [`LeadershipGuard`](crate::LeadershipGuard) in an [`Extension`](axum::Extension). The
-/// process does not resign before the handler has returned a response; for as long as a streamed body acts as the leader, keep
-/// the guard in it. If the leadership is lost, the handler is dropped and the answer is 503 without `retry-after`, because the
-/// request may have been carried out in part.
+/// On the leader, the handler receives a [`LeadershipGuard`](crate::LeadershipGuard) as an [`Extension`](axum::Extension).
+/// The process does not resign until the handler has returned its response. If a streamed body acts as the leader, move
+/// the guard into it. If the leadership is lost, the handler is dropped and the response is 503 without `retry-after`,
+/// because the request may have been partly processed.
 ///
-/// The leader's address is the [value](crate::Candidate::with_value) of its candidate: `10.0.0.7:8080`, or a URL that begins with
-/// `http://`.
+/// The leader's address is its candidate's [value](crate::Candidate::with_value): `10.0.0.7:8080`, or a URL that starts
+/// with `http://`.
 #[derive(Clone)]
 pub struct LeaderLayer {
     status: LeaderStatus,
@@ -95,13 +94,13 @@ pub struct LeaderLayer {
 }
 
 impl LeaderLayer {
-    /// A layer for the requests that only the leader of `elector`'s election may handle; `status` says whether that is this
-    /// process: [`LeadUntil::status`](crate::LeadUntil::status). A process that never leads gives `LeaderStatus::default()`.
+    /// Creates a layer for routes that only the leader of `elector`'s election may handle.
     ///
-    /// It observes the election until its last clone is dropped.
+    /// Get `status` from [`LeadUntil::status`](crate::LeadUntil::status), or pass `LeaderStatus::default()` in a process
+    /// that never leads. The layer observes the election until its last clone is dropped.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// If called outside a tokio runtime.
     #[must_use]
     pub fn new(elector: Arc<dyn Elector>, status: LeaderStatus, not_leader: NotLeader) -> Self {
         let (sender, route) = watch::channel(None);
@@ -122,7 +121,7 @@ impl LeaderLayer {
                 (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
             });
         }
-        // Within `Router::nest` the request's own URI lacks the beginning of the path.
+        // `Router::nest` strips its prefix from the request's URI.
         if let Some(OriginalUri(uri)) = request.extensions().get().cloned() {
             *request.uri_mut() = uri;
         }
@@ -141,7 +140,7 @@ impl LeaderLayer {
     async fn forward(mut self, route: Arc<Route>, request: Request) -> Response {
         let Ok(response) = tokio::select! {
             response = route.proxy.proxy_request(request) => response,
-            // A leader that was paused or cut off may never answer.
+            // A leader that is paused or partitioned may never respond.
             () = async {
                 let newer = |now: &Option<Arc<Route>>| now.as_ref().is_some_and(|now| now.token > route.token);
                 drop(self.route.wait_for(newer).await);
@@ -179,16 +178,16 @@ impl<S> Layer<S> for LeaderLayer {
     }
 }
 
-/// The way to the leader.
+/// The leader's address, and a proxy to it.
 struct Route {
     token: FencingToken,
-    /// Without a slash at its end.
+    /// Without a trailing slash.
     url: String,
     proxy: ReverseProxy<HttpConnector>,
 }
 
 impl Route {
-    /// `None` if the leader's value is no address.
+    /// Returns `None` if the leader's value is not an address.
     fn to(leader: &Leader, election: &ElectionName, client: &Client<HttpConnector, Body>) -> Option<Self> {
         let value = str::from_utf8(&leader.value).ok()?.trim_end_matches('/');
         let url = if value.contains("://") { value.to_owned() } else { format!("http://{value}") };
@@ -201,7 +200,8 @@ impl Route {
         Some(Self { token: leader.token, url, proxy })
     }
 
-    /// Whether the client has come to the leader's address already: this process leads no more, or not yet.
+    /// Whether the request was already sent to the leader's address, so that a redirect would loop. This happens when
+    /// this process's record is first but its leadership has ended or not yet begun.
     fn leads_to_host_of(&self, request: &Request) -> bool {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         let host = host.or_else(|| request.uri().authority().map(|host| host.as_str()));
@@ -233,7 +233,7 @@ async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>
                     route.send_replace(to_leader.map(Arc::new));
                 }
                 Ok(LeaderEvent::Vacant) => drop(route.send_replace(None)),
-                // The last leader may still lead, and knows whether it does.
+                // Keep the route: the last leader may still lead, and checks that itself.
                 Ok(LeaderEvent::Disconnected { .. }) => {}
                 Err(error) if error.is_retryable() => break,
                 Err(error) => {

@@ -1,14 +1,42 @@
-//! Leader election that Rust services can trust: one trait, [`Elector`], over etcd, ZooKeeper and an embedded
-//! Raft that needs no server.
+//! Leader election for Rust services: one trait, [`Elector`], over etcd, ZooKeeper, or an embedded Raft group that needs
+//! no server.
 //!
-//! [`connect`] picks the backend by the scheme of a URL, and each backend is a module of its own, for settings that have no
-//! place in a URL. To write another backend, see the crate `election-core`.
+//! ```no_run
+//! use election::{Candidate, ElectorExt, LeadershipHandle};
 //!
-//! | feature | for what a service has around an election |
+//! async fn run() -> election::Result<()> {
+//!     let coordinator = election::connect("etcd://127.0.0.1:2379").await?;
+//!     let elector = coordinator.elector("billing")?;
+//!     elector.lead_until(election::shutdown_signal(), Candidate::new("worker-1")?, work).await?;
+//!     coordinator.close().await
+//! }
+//!
+//! async fn work(leadership: LeadershipHandle) -> std::io::Result<()> {
+//!     while let Ok(token) = leadership.check() {
+//!         println!("leading with token {token}");
+//!         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+//!     }
+//!     Ok(())
+//! }
+//! ```
+//!
+//! - [`connect`] selects a backend by URL scheme and returns a [`Coordinator`], which owns the connection and the session.
+//! - [`ElectorExt::lead_until`] runs your work whenever this process is the leader.
+//! - [`LeadershipHandle::check`] tells whether it still is, and returns the token for [`fencing`].
+//! - [`Elector::observe`] tells any process which candidate leads.
+//! - [`memory`] is a backend for your tests.
+//!
+//! # Features
+//! No feature is enabled by default.
+//!
+//! | feature | enables |
 //! | --- | --- |
-//! | `axum` | `election::axum`: requests that reach a process which does not lead |
-//! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: a database that refuses writes from former leaders |
+//! | `etcd`, `zk`, `raft` | a backend, and its module (`etcd`, `zookeeper`, `raft`) for settings that a URL cannot express |
+//! | `axum` | `election::axum`: middleware that rejects, redirects or forwards requests on non-leaders |
+//! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders |
 //! | `tokio-util` | `LeadershipHandle::cancellation_token` |
+//!
+//! To write another backend, see the crate `election-core`.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -29,7 +57,7 @@ pub use election_raft as raft;
 #[cfg(feature = "zk")]
 pub use election_zookeeper as zookeeper;
 
-/// Connects to the coordination service that a URL names.
+/// Connects to the coordination service at `url`.
 ///
 /// | scheme | feature | service |
 /// | --- | --- | --- |
@@ -37,17 +65,16 @@ pub use election_zookeeper as zookeeper;
 /// | `etcd://`, `etcds://` | `etcd` | an etcd cluster, plain or over TLS |
 /// | `zk://` | `zk` | a ZooKeeper ensemble |
 ///
-/// The parameters are described in `election::raft::RaftConfig::from_url`, `election::etcd::connect` and
-/// `election::zookeeper::Config`. On all of them `ttl` is how long a session lasts without a renewal, `timeout` bounds one
-/// operation, and durations have a unit: `500ms`, `5s`, `1m`.
+/// The URL parameters are described in `election::raft::RaftConfig::from_url`, `election::etcd::connect` and
+/// `election::zookeeper::Config`. All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
+/// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`.
 ///
-/// A service that cannot be reached is no error, because it may start later than this process: the log says what is tried,
-/// and the coordinator goes on trying. Campaigns fail with [`Kind::Unavailable`] meanwhile, and
-/// [`lead`](ElectorExt::lead) retries them.
+/// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure and
+/// keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which [`lead`](ElectorExt::lead) retries.
 ///
 /// # Errors
-/// What no retry can mend: [`Kind::InvalidConfig`] if the scheme is unknown, its feature is off, a parameter is out of
-/// bounds, or the servers are not one cluster; [`Kind::PermissionDenied`] if the service refuses the credentials.
+/// [`Kind::InvalidConfig`] if the scheme is unknown, its feature is disabled, a parameter is invalid, or the servers do not
+/// belong to one cluster. [`Kind::PermissionDenied`] if the service rejects the credentials.
 ///
 /// # Cancel safety
 /// Cancel safe: a session that was being opened expires with its TTL.
@@ -72,13 +99,13 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
     }
 }
 
-/// Completes when the process is told to end: on Ctrl-C, and on SIGTERM, which systemd, Docker and Kubernetes send. For
+/// Completes on Ctrl-C or SIGTERM (as sent by systemd, Docker and Kubernetes). Pass it to
 /// [`lead_until`](ElectorExt::lead_until).
 ///
-/// From the first poll on these signals no longer end the process by themselves.
+/// After the first poll, these signals no longer terminate the process.
 ///
 /// # Panics
-/// If the system refuses a signal handler, or outside of a tokio runtime.
+/// If a signal handler cannot be installed, or if polled outside a tokio runtime.
 pub async fn shutdown_signal() {
     #[cfg(unix)]
     {
@@ -102,7 +129,7 @@ fn feature_off(scheme: &str, feature: &str) -> Error {
     ))
 }
 
-/// The Rust blocks of the documents are doc tests.
+/// Runs the Rust blocks of these pages as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/fencing.md")]

@@ -1,4 +1,4 @@
-//! The layer on two processes of one service: real HTTP on loopback, the memory backend between them.
+//! Tests of `LeaderLayer` on two simulated processes, with real HTTP on loopback and the memory backend.
 #![forbid(unsafe_code)]
 
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// A web service that leads when it is its turn.
+/// A web service that campaigns for leadership.
 struct Process {
     coordinator: Arc<MemoryCoordinator>,
     address: SocketAddr,
@@ -29,7 +29,7 @@ struct Process {
     requests: Arc<Requests>,
 }
 
-/// What the slow handler does.
+/// Observes and controls the slow handler.
 #[derive(Default)]
 struct Requests {
     begun: Notify,
@@ -101,7 +101,7 @@ async fn serve(listener: TcpListener, service: &Service, id: &'static str, not_l
     Process { coordinator, address, worker, shutdown, requests }
 }
 
-/// The first leads; the second does with requests what it is told.
+/// Starts a leader, and a second process with the given policy.
 async fn leader_and(not_leader: NotLeader) -> (Process, Process) {
     let service = Service::default();
     let leader = start(&service, "a", NotLeader::Refuse).await;
@@ -125,7 +125,7 @@ async fn whoami_at(process: &Process, query: &str) -> Response {
     client().post(url).body("7").send().await.unwrap()
 }
 
-/// Asks until the process has seen who leads.
+/// Repeats a request until the process has observed the leader.
 async fn answer(process: &Process) -> Response {
     loop {
         let response = whoami_at(process, "?x=1&x=2").await;
@@ -171,7 +171,7 @@ async fn a_request_is_forwarded_to_the_leader_with_its_path_query_and_body() {
     assert_eq!(text, r#"a leads: true, [("x", "1"), ("x", "2")] "7""#);
 }
 
-/// A process that waits behind a leader with that value.
+/// Starts a process that waits behind a leader with the given value.
 async fn behind(value: String, listener: TcpListener, not_leader: NotLeader) -> (Process, Leadership) {
     let service = Service::default();
     let leader = Candidate::new("leader").unwrap().with_value(value).unwrap();
@@ -179,7 +179,7 @@ async fn behind(value: String, listener: TcpListener, not_leader: NotLeader) -> 
     (serve(listener, &service, "b", not_leader).await, leadership)
 }
 
-/// The election's record names a process that does not lead: no more, or not yet.
+/// The leader's record points to a process whose leadership has ended or not yet begun.
 #[tokio::test]
 async fn a_process_sends_no_request_in_circles() {
     for not_leader in [NotLeader::Forward, NotLeader::Redirect] {
@@ -218,7 +218,7 @@ async fn a_request_to_a_leader_that_hangs_ends_when_another_one_leads() {
     until_it_leads(&process).await;
 }
 
-/// Sends a request that the leader begins, and does not end.
+/// Sends a request, and waits until it is blocked in the leader's handler.
 async fn request_under_way(leader: &Process) -> JoinHandle<Response> {
     let request = client().get(format!("http://{}/slow", leader.address)).send();
     let request = tokio::spawn(async { request.await.unwrap() });

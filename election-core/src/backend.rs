@@ -1,15 +1,19 @@
-//! What authors of backends build on: see [`docs/backends.md`](https://docs.rs/crate/election-core) for the way.
+//! Building blocks for backends. `docs/backends.md` in the repository is a step-by-step guide.
 //!
-//! | the author writes | and is given |
+//! | a backend implements | and gets |
 //! | --- | --- |
-//! | [`SessionService`]: open, renew and close a session | [`Sessions`]: one task that does so in time, and opens the next one after a loss |
-//! | [`CandidateRecord`]: change and remove a record | [`Candidacy`]: no record is left behind, whatever becomes of a campaign |
-//! | [`Observe`]: follow an election | [`observe`]: any number of observers |
+//! | [`SessionService`]: open, renew and close a session | [`Sessions`]: a task that renews the session, and replaces it after a loss |
+//! | [`CandidateRecord`]: update and remove a record | [`Candidacy`]: a guard that removes the record however the campaign ends |
+//! | [`Observe`]: watch an election | [`observe`]: one shared watch for any number of observers |
 //!
-//! Beside them: [`SessionState`], the deadline that all leaderships of a session share; [`runtime`], where connections and
-//! sessions live, apart from the application's work; [`RequestLimiter`], which keeps thousands of campaigns from drowning the
-//! service, and the renewals with it; [`log_due`] and [`log_waiting`]; [`record_id`] and [`check_record_format`], which let two
-//! versions contend on services that name their records; [`url`], what is the same in every backend's URL.
+//! Also here:
+//!
+//! - [`SessionState`]: the deadline shared by all leaderships of a session.
+//! - [`runtime`]: the runtime for connections and sessions, isolated from the application's tasks.
+//! - [`RequestLimiter`]: bounds the requests in flight, so that campaigns cannot starve renewals.
+//! - [`log_due`] and [`log_waiting`]: rate-limited logging.
+//! - [`record_id`] and [`check_record_format`]: versioning of record names, for rolling upgrades.
+//! - [`url`]: parsing of connection URLs.
 
 mod candidacy;
 mod limiter;

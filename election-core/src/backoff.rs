@@ -1,13 +1,13 @@
-//! [`Backoff`]: the growing, jittered delay between two attempts.
+//! Exponential backoff with jitter.
 
 use std::time::Duration;
 
 use rand::Rng;
 
-/// Random delays between retries: each is between half and the whole of a limit that doubles from `min` to
-/// `max`. None is longer than a day.
+/// Exponential backoff with jitter.
 ///
-/// The jitter keeps a thousand processes that lost the service together from coming back together.
+/// Each delay is random, between half of the current ceiling and the ceiling. The ceiling doubles from `min` to `max`,
+/// and never exceeds one day. The jitter keeps processes that lost the service together from reconnecting together.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     min: Duration,
@@ -16,20 +16,20 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Delays from `min` to `max`.
+    /// Creates a backoff whose ceiling grows from `min` to `max`.
     #[must_use]
     pub const fn new(min: Duration, max: Duration) -> Self {
         Self { min, max, next: min }
     }
 
-    /// The delay before the next attempt.
+    /// Returns the delay before the next attempt.
     pub fn next_delay(&mut self) -> Duration {
         let ceiling = self.next.min(Duration::from_secs(24 * 60 * 60));
         self.next = (ceiling * 2).min(self.max);
         ceiling.mul_f64(rand::rng().random_range(0.5..=1.0))
     }
 
-    /// Starts anew after a success.
+    /// Resets the ceiling to `min`. Call this after a success.
     pub fn reset(&mut self) {
         self.next = self.min;
     }

@@ -1,4 +1,4 @@
-//! Who contends ([`Candidate`]) and for what ([`ElectionName`]).
+//! [`Candidate`] and the validated names: [`ElectionName`] and [`CandidateId`].
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,13 +7,12 @@ use bytes::Bytes;
 
 use crate::error::{Error, Kind, Operation};
 
-/// The longest [`ElectionName`] or [`CandidateId`], in bytes.
+/// The maximum length of an [`ElectionName`] or [`CandidateId`], in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// The largest value of a candidate, in bytes (64 KiB).
+/// The maximum size of a candidate's value, in bytes (64 KiB).
 pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 
-/// Checks what election names and candidate ids have in common.
 fn check_name(field: &str, name: &str) -> Result<(), Error> {
     let invalid = |why: String| Error::new(Kind::InvalidConfig, Operation::Configure).message(why);
     if name.is_empty() {
@@ -42,7 +41,7 @@ macro_rules! name_type {
         pub struct $name(std::sync::Arc<str>);
 
         impl $name {
-            /// Checks and wraps a name.
+            /// Validates a name.
             ///
             /// # Errors
             /// [`Kind::InvalidConfig`] if it is empty, longer than [`MAX_NAME_BYTES`], starts with `.` or
@@ -52,7 +51,7 @@ macro_rules! name_type {
                 Ok(Self(name.as_ref().into()))
             }
 
-            /// The name itself.
+            /// Returns the name as a string slice.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -97,12 +96,12 @@ name_type! {
 name_type! {
     /// The name of a candidate: 1–128 bytes of `[A-Za-z0-9._-]`, not starting with `.`.
     ///
-    /// It shows people who leads, and need not be unique: each candidacy has its own record in the
-    /// coordination service, so two processes that were given the same id by mistake still elect one leader.
+    /// The id is informational and need not be unique. Each candidacy has its own record in the coordination service,
+    /// so two processes that share an id by mistake still elect a single leader.
     CandidateId, "candidate id"
 }
 
-/// One entrant in an election: an id for people and a value for programs (an address, say).
+/// A participant in an election: a human-readable id, and an opaque value such as the process's address.
 ///
 /// ```
 /// use election_core::Candidate;
@@ -117,15 +116,15 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// A candidate with an empty value.
+    /// Creates a candidate with an empty value.
     ///
     /// # Errors
-    /// [`Kind::InvalidConfig`] if the id is out of bounds (see [`CandidateId::new`]).
+    /// [`Kind::InvalidConfig`] if the id is invalid (see [`CandidateId::new`]).
     pub fn new(id: impl AsRef<str>) -> Result<Self, Error> {
         Ok(Self { id: CandidateId::new(id)?, value: Bytes::new() })
     }
 
-    /// The same candidate with a value that observers see, byte for byte.
+    /// Sets the value that observers see while this candidate leads.
     ///
     /// # Errors
     /// [`Kind::InvalidConfig`] if the value has more than [`MAX_VALUE_BYTES`].
@@ -143,13 +142,13 @@ impl Candidate {
         Ok(self)
     }
 
-    /// The id that people read.
+    /// Returns the candidate's id.
     #[must_use]
     pub fn id(&self) -> &CandidateId {
         &self.id
     }
 
-    /// The value that observers see.
+    /// Returns the candidate's value.
     #[must_use]
     pub fn value(&self) -> &Bytes {
         &self.value

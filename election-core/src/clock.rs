@@ -1,41 +1,41 @@
-//! The suspend-aware clock, by which all deadlines are measured.
+//! The suspend-aware clock that all deadlines use.
 //!
 //! Deadlines are compared with `CLOCK_BOOTTIME`, which keeps counting while the machine is suspended.
-//! [`std::time::Instant`] is `CLOCK_MONOTONIC` on Linux and stands still in suspend, so a laptop (or a
-//! virtual machine) that slept for an hour would wake up believing that its leadership is one second old. No
-//! deadline depends on the wall clock, which can be stepped by an hour in either direction.
+//! [`std::time::Instant`] is `CLOCK_MONOTONIC` on Linux and stops during suspend, so a machine that slept for an hour
+//! would wake up with an expired leadership that still looks valid. No deadline depends on the wall clock, which can
+//! be stepped in either direction.
 
 use std::fmt;
 use std::ops::{Add, Sub};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-/// A moment on a [`Clock`]: nanoseconds since an origin that only that clock knows.
+/// A point in time on a [`Clock`], in nanoseconds since that clock's origin.
 ///
 /// Instants of different clocks, or of different machines, must not be compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
 
 impl Instant {
-    /// The present moment on [`BootClock`].
+    /// Returns the current time on [`BootClock`].
     #[must_use]
     pub fn now() -> Self {
         BootClock.now()
     }
 
-    /// The moment `nanos` nanoseconds after the clock's origin.
+    /// Creates the instant `nanos` nanoseconds after the clock's origin.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the clock's origin (on [`BootClock`]: since the machine booted).
+    /// Returns the nanoseconds since the clock's origin (for [`BootClock`]: since boot).
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// The time from `earlier` to `self`; zero if `earlier` is the later one.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
     #[must_use]
     pub const fn saturating_duration_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -64,7 +64,7 @@ impl fmt::Debug for Instant {
     }
 }
 
-/// A duration as people read it, for logs and messages: `1.4s`, `350ms`, `87ms`.
+/// Rounds a duration for display in logs and messages: `1.4s`, `350ms`, `87ms`.
 #[must_use]
 pub fn rounded(duration: Duration) -> Duration {
     let millis = duration.as_nanos().div_ceil(1_000_000);
@@ -77,19 +77,18 @@ pub fn rounded(duration: Duration) -> Duration {
     Duration::from_millis(u64::try_from(millis / step * step).unwrap_or(u64::MAX))
 }
 
-/// A source of [`Instant`]s that never goes back and counts the time spent in suspend.
+/// A monotonic clock that includes the time spent in suspend.
 ///
-/// A trait so that tests can run on [`TokioClock`] (paused time) or [`ManualClock`]; production uses
-/// [`BootClock`].
+/// Production code uses [`BootClock`]. Tests can use [`TokioClock`] (paused time) or [`ManualClock`].
 pub trait Clock: fmt::Debug + Send + Sync {
-    /// The present moment.
+    /// Returns the current time.
     fn now(&self) -> Instant;
 }
 
 /// `CLOCK_BOOTTIME`, read through the vDSO: no system call.
 ///
-/// On systems other than Linux and Android, this is the monotonic clock. On macOS that also counts suspend;
-/// elsewhere, as on FreeBSD, it does not: never suspend a candidate's machine there.
+/// On systems other than Linux and Android, this is `CLOCK_MONOTONIC`. That includes suspend on macOS, but not on
+/// others such as FreeBSD: never suspend a candidate's machine there.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
@@ -121,14 +120,14 @@ impl Clock for BootClock {
 
 /// Tokio's clock, for tests that pause and advance it.
 ///
-/// Not for production: it is `CLOCK_MONOTONIC` and stands still in suspend.
+/// Not for production: it is `CLOCK_MONOTONIC`, which stops during suspend.
 #[derive(Debug, Clone, Copy)]
 pub struct TokioClock {
     origin: tokio::time::Instant,
 }
 
 impl TokioClock {
-    /// A clock whose origin lies one hour before the present moment of tokio's clock.
+    /// Creates a clock whose origin is one hour before tokio's current time.
     #[must_use]
     pub fn new() -> Self {
         Self { origin: tokio::time::Instant::now() }
@@ -148,14 +147,14 @@ impl Clock for TokioClock {
     }
 }
 
-/// A clock that moves only when told to: a test can simulate an hour of suspend in a microsecond.
+/// A clock for tests that moves only when it is [advanced](Self::advance).
 #[derive(Debug)]
 pub struct ManualClock {
     nanos: std::sync::atomic::AtomicU64,
 }
 
 impl ManualClock {
-    /// A clock that stands at `start`.
+    /// Creates a clock set to `start`.
     #[must_use]
     pub const fn new(start: Instant) -> Self {
         Self { nanos: std::sync::atomic::AtomicU64::new(start.0) }
@@ -163,7 +162,6 @@ impl ManualClock {
 
     /// Moves the clock forward.
     pub fn advance(&self, by: Duration) {
-        // Two that move it at the same moment are two movements.
         let _ = self.nanos.fetch_update(SeqCst, SeqCst, |nanos| Some((Instant(nanos) + by).0));
     }
 }
@@ -189,8 +187,8 @@ mod tests {
         assert!((uptime - a.as_nanos() as f64 / 1e9).abs() < 1.0);
     }
 
-    /// A suspend cannot be had in a test, but a time namespace whose boot clock is an hour ahead can: what differs
-    /// there is what differs after an hour of suspend. Run by the test below in such a namespace.
+    /// A test cannot suspend the machine, but a time namespace whose boot clock is an hour ahead looks the same as an
+    /// hour of suspend. The next test runs this one in such a namespace.
     #[test]
     #[ignore = "run by the_boot_clock_counts_time_in_suspend"]
     fn in_a_namespace_that_has_slept_for_an_hour() {

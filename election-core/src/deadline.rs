@@ -1,4 +1,4 @@
-//! [`SessionState`]: the one deadline that all leaderships of a session share; and [`Loss`], why it has ended.
+//! [`SessionState`], the deadline shared by all leaderships of a session, and [`Loss`], the reason it ended.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use crate::error::{Error, Kind, Operation, Result};
 use crate::runtime::runtime;
 use crate::timing::Timing;
 
-/// Deadlines below this are not deadlines but the reason of the end: one atomic word holds both, so that
-/// "extend" and "end" cannot cross each other.
+/// Smaller values are [`Loss`] codes. One atomic word holds either the deadline or the loss, so that extending a
+/// session cannot race with ending it.
 const FIRST_DEADLINE: u64 = 16;
 
-/// Why a leadership ended. The end is final: to lead again, campaign again.
+/// The reason a leadership ended. A loss is final: to lead again, start a new campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Loss {
     /// The service ended the session.
@@ -25,19 +25,19 @@ pub enum Loss {
     /// The leader's own record was deleted from the service, by an administrator or by a bug.
     #[error("our record was deleted from the service")]
     Deposed,
-    /// The deadline passed before a renewal was proven: the process was paused, or the service was out of reach.
+    /// The deadline passed before a renewal was proven: the process was paused, or the service was unreachable.
     #[error("the deadline passed without a proven renewal")]
     Unproven,
-    /// It was resigned, dropped, or its coordinator was closed.
+    /// The leadership was resigned or dropped, or its coordinator was closed.
     #[error("it was resigned or its coordinator was closed")]
     Closed,
-    /// The work hangs: see [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
+    /// The watchdog fired: see [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
     #[error("the work did not restart its watchdog in time")]
     Stalled,
 }
 
 impl Loss {
-    /// The error of an operation that this loss has ended.
+    /// Converts the loss into the error of the operation that it interrupted.
     #[must_use]
     pub fn during(self, operation: Operation) -> Error {
         Error::new(self.into(), operation).source(self)
@@ -53,7 +53,7 @@ impl Loss {
         }
     }
 
-    /// In metrics.
+    /// The label value in metrics.
     pub(crate) const fn word(self) -> &'static str {
         match self {
             Self::SessionExpired => "expired",
@@ -76,7 +76,6 @@ impl Loss {
     }
 }
 
-/// The kind of error that this loss is, wherever it is met.
 impl From<Loss> for Kind {
     fn from(loss: Loss) -> Self {
         match loss {
@@ -86,8 +85,8 @@ impl From<Loss> for Kind {
     }
 }
 
-/// Lets a leader's work stop with `?` when a check fails: the error is the one that
-/// [`lead`](crate::ElectorExt::lead) returns for this loss.
+/// Allows `leadership.check()?` in the leader's work. The error is the one that [`lead`](crate::ElectorExt::lead)
+/// returns for this loss.
 impl From<Loss> for Error {
     fn from(loss: Loss) -> Self {
         Self::new(loss.into(), Operation::Lead)
@@ -96,10 +95,10 @@ impl From<Loss> for Error {
     }
 }
 
-/// The local view of a session: until when it is proven, or why it has ended.
+/// The client-side state of a session: its deadline, or the reason it ended.
 ///
-/// Shared by the task that renews the session and by every leadership of the session. Its end is final: the first check,
-/// waiter or late renewal that sees the deadline pass ends the session for all, and no later renewal revives it.
+/// Shared by the session task and by every leadership of the session. The first caller to see the deadline pass ends
+/// the session for all of them, and no later renewal can revive it.
 pub struct SessionState {
     /// Nanoseconds on `clock`, or the code of a [`Loss`].
     deadline: AtomicU64,
@@ -107,15 +106,17 @@ pub struct SessionState {
     timing: Timing,
     opened: Instant,
     changed: Notify,
-    /// Removals of records that are under way.
+    /// The number of record removals in progress.
     removals: watch::Sender<usize>,
     /// The runtime of the task that renews the session.
     runtime: Option<Handle>,
 }
 
 impl SessionState {
-    /// A session that was asked for at `opened`, read before the request was sent. Call it on the runtime that renews the
-    /// session. `timing` is for the TTL that the service granted.
+    /// Creates the state of a new session. Call this on the runtime that renews the session.
+    ///
+    /// `opened` must be read before the request that opens the session is sent. `timing` must match the TTL that the
+    /// service granted.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>, timing: Timing, opened: Instant) -> Arc<Self> {
         Arc::new(Self {
@@ -129,31 +130,30 @@ impl SessionState {
         })
     }
 
-    /// The durations that the session lives by.
+    /// Returns the session's timing.
     #[must_use]
     pub fn timing(&self) -> &Timing {
         &self.timing
     }
 
-    /// When the session was asked for.
+    /// Returns the instant just before the session was requested.
     #[must_use]
     pub fn opened(&self) -> Instant {
         self.opened
     }
 
-    /// The clock of the deadline.
+    /// Returns the clock of the deadline.
     #[must_use]
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }
 
-    /// Extends the deadline to `sent` + [`validity`](Timing::validity) after a *proven* renewal that was sent at `sent`.
+    /// Records a *proven* renewal: extends the deadline to `sent` + [`validity`](Timing::validity), and returns it.
     ///
-    /// `sent` must have been read before the request was handed to the network. A renewal that proves less
-    /// than is known changes nothing.
+    /// `sent` must be read before the request is sent. The deadline never moves backwards.
     ///
     /// # Errors
-    /// The reason why the session has ended; also when the deadline had passed before the proof came.
+    /// The reason the session ended. This includes a proof that arrives after the deadline.
     pub fn prove(&self, sent: Instant) -> Result<Instant, Loss> {
         #[cfg(zoo)]
         let sent = if crate::zoo::planted("deadline-from-receipt") { self.clock.now() } else { sent };
@@ -163,14 +163,14 @@ impl SessionState {
             if seen >= new {
                 return Ok(Instant::from_nanos(seen));
             }
-            // Fails if another thread ended the session since: an end is never overwritten.
+            // Fails if another thread has ended the session since, so a loss is never overwritten.
             if self.deadline.compare_exchange(seen, new, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
                 return Ok(Instant::from_nanos(new));
             }
         }
     }
 
-    /// Ends the session. The first reason stays.
+    /// Ends the session. If it has already ended, the earlier reason is kept.
     pub fn end(&self, loss: Loss) {
         let ended = self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |seen| {
             match Loss::from_code(seen) {
@@ -183,10 +183,10 @@ impl SessionState {
         }
     }
 
-    /// The deadline, if it has not passed at the moment of the call.
+    /// Returns the deadline if it has not passed at the moment of the call.
     ///
     /// # Errors
-    /// Why the session has ended.
+    /// The reason the session ended.
     pub fn valid(&self) -> Result<Instant, Loss> {
         let mut seen = self.deadline.load(Ordering::SeqCst);
         loop {
@@ -197,7 +197,7 @@ impl SessionState {
             if crate::zoo::planted("flag-set-by-a-timer") {
                 return Ok(Instant::from_nanos(seen));
             }
-            // Read after the deadline: a pause between the two makes the answer stricter, not laxer.
+            // Read the clock after the deadline: a pause between the two reads can then only make the check fail.
             if self.clock.now().as_nanos() < seen {
                 return Ok(Instant::from_nanos(seen));
             }
@@ -212,7 +212,7 @@ impl SessionState {
         }
     }
 
-    /// Waits until the session has ended; at once if it has.
+    /// Waits until the session ends. Returns immediately if it has already ended.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
@@ -238,46 +238,46 @@ impl SessionState {
         }
     }
 
-    /// Runs a part of a campaign, for no longer than the session lasts.
+    /// Runs `campaign` until it completes or the session ends.
     ///
     /// # Errors
-    /// That of the campaign, or why the session has ended.
+    /// The error of `campaign`, or the reason the session ended.
     ///
     /// # Cancel safety
-    /// That of the campaign.
+    /// Cancel safe if `campaign` is.
     pub async fn campaign<T>(&self, campaign: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
-            // The end first: a win that comes with it is worth nothing.
+            // If both are ready the loss takes priority: a win on an ended session is invalid.
             biased;
             loss = self.ended() => Err(loss.during(Operation::Campaign)),
             done = campaign => done,
         }
     }
 
-    /// Announces the removal of a record: until the guard is dropped, [`removed`](Self::removed) waits.
+    /// Registers a record removal. [`removed`](Self::removed) waits until the returned guard is dropped.
     pub(crate) fn removing(self: &Arc<Self>) -> Removing {
         self.removals.send_modify(|removals| *removals += 1);
         Removing(self.clone())
     }
 
-    /// Waits until no removal of a record is under way.
+    /// Waits until no record removal is in progress.
     pub(crate) async fn removed(&self) {
-        // The sender is in `self`.
+        // Cannot fail: `self` owns the sender.
         let _ = self.removals.subscribe().wait_for(|removals| *removals == 0).await;
     }
 
-    /// Runs a task on the runtime of the session, whatever becomes of the caller's.
+    /// Spawns a task on the session's runtime, which may outlive the caller's.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.clone().unwrap_or_else(runtime).spawn(task);
     }
 
-    /// Notified when the session ends early. Enable it before looking at [`valid`](Self::valid).
+    /// Notified when the session ends. Enable the future before calling [`valid`](Self::valid).
     pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
         self.changed.notified()
     }
 }
 
-/// A removal of a record that is under way.
+/// Counts a record removal as in progress until dropped.
 pub(crate) struct Removing(Arc<SessionState>);
 
 impl Drop for Removing {
@@ -302,7 +302,7 @@ mod tests {
     const START: Instant = Instant::from_nanos(1_000_000_000);
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// One that is valid for a second.
+    /// A session that is valid for one second.
     fn session() -> (Arc<ManualClock>, Arc<SessionState>) {
         let clock = Arc::new(ManualClock::new(START));
         let timing = Timing { drift: 0.0, margin: Duration::ZERO, ..Timing::for_ttl(SECOND) };

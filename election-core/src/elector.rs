@@ -1,4 +1,4 @@
-//! The trait: [`Elector`], and [`Coordinator`], what the electors of one process share.
+//! The [`Elector`] and [`Coordinator`] traits, and the types that observers receive.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,116 +10,122 @@ use crate::error::Result;
 use crate::event::{CandidateStatus, LeaderEvents};
 use crate::leadership::Leadership;
 
-/// One process's access to one election.
+/// A process's handle to one election.
+///
+/// Get one from [`Coordinator::elector`]. Most applications call
+/// [`lead_until`](crate::ElectorExt::lead_until) instead of using `campaign` and `resign` directly.
 ///
 /// # Contract
-/// What every implementation keeps, and what [`conformance`](crate::conformance) tests:
+/// Every implementation guarantees the following, and the `conformance` suite tests it:
 ///
-/// 1. **At most one valid claim at any instant of real time.** A claim runs from the first successful
-///    [`check`](crate::LeadershipHandle::check) to the deadline, the start of `resign` or the drop, whichever
+/// 1. **At most one valid claim at any instant of real time.** A claim lasts from the first successful
+///    [`check`](crate::LeadershipHandle::check) until the deadline, the call to `resign` or the drop, whichever
 ///    comes first. This holds under pauses, crashes, partitions, clock steps, and clock rates that differ by
 ///    no more than the configured drift.
 /// 2. **Tokens strictly increase** from one leadership of an election to the next.
-/// 3. **Loss is final**, and nothing is left behind: a failed or dropped campaign leaves no record, and a
-///    killed process's records expire with its session.
-/// 4. **Waiting is a queue**: first come, first served, without a thundering herd.
-/// 5. **Observers are told the truth**: first the current state, then its changes, and always the newest one;
-///    see [`observe`](Self::observe).
+/// 3. **Loss is final, and nothing leaks.** A failed or dropped campaign leaves no record, and the records of a
+///    killed process expire with its session.
+/// 4. **Candidates are elected in order of arrival**, without a thundering herd.
+/// 5. **Observers see leaders in order**, starting with the current state, and never miss the latest one. See
+///    [`observe`](Self::observe).
 ///
-/// # For implementors
-/// Build on [`backend`](crate::backend), and run the conformance laws (feature `conformance`).
+/// # Implementing
+/// Build on [`backend`](crate::backend), and run the conformance suite (feature `conformance`).
 ///
-/// # For wrappers
-/// The trait is used as `Arc<dyn Elector>`. A wrapper must delegate all four methods: otherwise the default
-/// `resign` hides the inner elector's.
+/// The trait is used as `Arc<dyn Elector>`. A wrapper must delegate all four methods; otherwise the default `resign`
+/// bypasses the inner elector's.
 #[async_trait]
 pub trait Elector: fmt::Debug + Send + Sync {
-    /// The election.
+    /// Returns the name of the election.
     fn election(&self) -> &ElectionName;
 
-    /// Enters the election and waits, in the order of arrival, until elected.
+    /// Joins the election's queue and waits until elected.
     ///
-    /// A process may run several campaigns in one election at the same time: each is a separate candidacy.
+    /// A process may run several concurrent campaigns in one election. Each is a separate candidacy.
     ///
     /// # Errors
-    /// Retryable: [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout) if the
-    /// service cannot be reached within a bounded time; [`SessionLost`](crate::Kind::SessionLost) if the
-    /// session or this candidacy's record disappeared while it waited. Not retryable: `PermissionDenied`,
-    /// `InvalidConfig`, `Closed`. No error leaves a live candidacy behind.
-    /// [`ElectorExt::lead`](crate::ElectorExt::lead) does the retrying for you.
+    /// Retryable: [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout) if the service cannot
+    /// be reached within a bounded time; [`SessionLost`](crate::Kind::SessionLost) if the session or this candidacy's
+    /// record disappeared while it waited. [`ElectorExt::lead`](crate::ElectorExt::lead) retries these.
+    ///
+    /// Not retryable: `PermissionDenied`, `InvalidConfig`, `Closed`. Every error withdraws the candidacy.
     ///
     /// # Cancel safety
-    /// Dropping the future at any point withdraws the candidacy: within a round trip if the service can be
-    /// reached, else within the TTL.
+    /// Dropping the future at any point withdraws the candidacy: within a round trip if the service is reachable,
+    /// otherwise within the TTL.
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership>;
 
-    /// Ends a leadership, even if it returns an error: see [`Leadership::resign`].
+    /// Ends a leadership. It ends even if this returns an error: see [`Leadership::resign`].
     ///
     /// # Errors
-    /// [`NotLeader`](crate::Kind::NotLeader) if it had ended before; every other error means "not confirmed",
-    /// never "still leader".
+    /// [`NotLeader`](crate::Kind::NotLeader) if the leadership had already ended. Any other error means that the service
+    /// did not confirm the removal of the record.
     ///
     /// # Cancel safety
-    /// Dropping the future loses the confirmation, not the resignation.
+    /// Dropping the future does not cancel the resignation; only the confirmation is lost.
     async fn resign(&self, leadership: Leadership) -> Result<()> {
         leadership.resign().await
     }
 
-    /// Follows the leadership of the election.
+    /// Returns a stream of the election's leaders.
     ///
-    /// The first item is the current state: it does not wait for a change, and is never older than a claim made
-    /// before the call. Tokens never decrease along the stream; a leader that [changes its
-    /// value](crate::LeadershipHandle::set_value) is shown again, with the same token. Intermediate states may be skipped, the
-    /// newest never is. While the service cannot be reached, the stream yields [`Disconnected`](crate::LeaderEvent::Disconnected),
-    /// and then it recovers by itself. It ends only after an `Err`, or when dropped; a new observation may succeed if
-    /// that error [is retryable](crate::Error::is_retryable).
+    /// - The first item is the current state. It is never older than a claim made before the call.
+    /// - Tokens never decrease. A leader that [changes its value](crate::LeadershipHandle::set_value) is reported
+    ///   again, with the same token.
+    /// - Intermediate states may be skipped, but the latest one never is.
+    /// - While the service is unreachable, the stream yields [`Disconnected`](LeaderEvent::Disconnected). It reconnects
+    ///   automatically.
+    /// - The stream ends only after an `Err`. If that error [is retryable](crate::Error::is_retryable), a new
+    ///   observation may succeed.
     ///
     /// # Cancel safety
     /// Dropping the stream ends the observation.
     fn observe(&self) -> LeaderEvents;
 }
 
-/// What the electors of one process share: the connection and the session.
+/// The connection and session shared by the electors of one process.
 ///
-/// One session carries any number of elections and candidacies. Renewing it costs the same however many there
-/// are, except on etcd, where each renewal rewrites every record. When the session expires, a new one is
-/// opened for later campaigns.
+/// One session carries any number of elections and candidacies. The cost of a renewal does not depend on their number,
+/// except on etcd, where each renewal rewrites every record. When the session expires, a new one is opened for later
+/// campaigns.
 ///
-/// Sessions are renewed on a [thread of their own](crate::backend::runtime): work that blocks all threads of the
-/// application's runtime costs no leadership, as long as no [watchdog](crate::LeadershipHandle::restart_watchdog) fires.
-/// The memory backend and clients that the application has made itself run on the application's runtime.
+/// Sessions are renewed on a [dedicated thread](crate::backend::runtime), so work that blocks the application's runtime
+/// does not cost the leadership unless a [watchdog](crate::LeadershipHandle::restart_watchdog) fires. The memory
+/// backend, and clients that the application created itself, run on the application's runtime.
 #[async_trait]
 pub trait Coordinator: fmt::Debug + Send + Sync {
-    /// The name of the backend: `etcd`, `zk`, `raft` or `memory`.
+    /// Returns the name of the backend: `etcd`, `zk`, `raft` or `memory`.
     fn backend(&self) -> &'static str;
 
-    /// Access to the election `name`. No request is sent.
+    /// Returns an elector for the election `name`. This sends no request.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the name is out of bounds (see [`ElectionName`]).
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the name is invalid (see [`ElectionName`]).
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>>;
 
-    /// The candidates of the election `name`, in the order of the queue: the first one leads, the others wait.
+    /// Lists the candidates of the election `name` in queue order: the first one leads, the others wait.
     ///
-    /// It includes every leadership and every place in the queue that was taken before the call. Candidates of other clients
-    /// (`etcdctl elect`, Curator's `LeaderLatch`) are listed, too. This reads all records: to follow the leader, use
+    /// The list reflects every change to the queue that completed before the call. It includes candidates of other
+    /// clients (`etcdctl elect`, Curator's `LeaderLatch`). This reads all records; to track only the leader, use
     /// [`observe`](Elector::observe).
     ///
     /// # Errors
-    /// [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout) if the service cannot be reached within
-    /// a bounded time, `InvalidConfig` if the name is out of bounds, `PermissionDenied`, `Closed`.
+    /// [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout) if the service cannot be reached
+    /// within a bounded time; `InvalidConfig` if the name is invalid; `PermissionDenied`; `Closed`.
     ///
     /// # Cancel safety
-    /// Cancel safe: it changes nothing.
+    /// Cancel safe: it only reads.
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>>;
 
-    /// Ends every claim made through this coordinator at once, then removes its records and its session from the
-    /// service. Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error.
+    /// Immediately ends all leaderships of this coordinator, then removes its records and its session from the service.
+    ///
+    /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. Calling `close`
+    /// again returns the same result.
     ///
     /// # Errors
-    /// "Not confirmed": what is left in the service is removed when the session expires. Closing twice is no error.
+    /// If the service did not confirm the removal. The records are then removed when the session expires.
     ///
     /// # Cancel safety
-    /// Dropping the future loses the confirmation; the session is ended in the background.
+    /// Once the future has been polled, dropping it loses only the confirmation: the session is closed in the background.
     async fn close(&self) -> Result<()>;
 }

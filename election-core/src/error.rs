@@ -1,10 +1,10 @@
-//! One opaque [`Error`]: what failed ([`Operation`]), where, why ([`Kind`]) and what to do about it.
+//! The [`Error`] type of all backends, with its [`Kind`] and the [`Operation`] that failed.
 
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
-/// The result of every fallible function of this project.
+/// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation failed.
@@ -14,25 +14,25 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Kind {
     /// The coordination service cannot be reached, or has no quorum. Retryable.
     Unavailable,
-    /// No answer within the bound; the operation may or may not have taken effect. Retryable.
+    /// The service did not answer in time. The operation may or may not have taken effect. Retryable.
     Timeout,
-    /// The session, or the candidate's own record, is gone. Retryable: campaign anew.
+    /// The session or the candidate's own record is gone. Retryable: campaign again.
     SessionLost,
-    /// The leadership had already ended, or a newer leader has written. Not retryable, because the same call
-    /// can never succeed; but a worker need not exit: stop the work and campaign again.
+    /// The leadership had already ended, or a newer leader has written. Not retryable, because the same call can never
+    /// succeed. The process need not exit: stop the work and campaign again.
     NotLeader,
-    /// The credentials or the certificate were refused, or lack the necessary rights.
+    /// The credentials or the certificate were rejected, or lack the required permissions.
     PermissionDenied,
-    /// A setting, a name or a value is out of bounds; the message names it and its limit.
+    /// A setting, name or value is invalid. The message names it and its limit.
     InvalidConfig,
     /// The coordinator was closed.
     Closed,
-    /// Something that should not happen: a malformed answer, a record in an unknown format, a bug.
+    /// A malformed response, a record in an unknown format, or a bug.
     Unexpected,
 }
 
 impl Kind {
-    /// Whether the same call may succeed later without a change of configuration.
+    /// Returns `true` if the same call may succeed later without a change of configuration.
     #[must_use]
     pub const fn is_retryable(self) -> bool {
         match self {
@@ -45,7 +45,7 @@ impl Kind {
         }
     }
 
-    /// What a person can do about it, for messages that do not say so themselves.
+    /// The default message: a suggested remedy.
     const fn advice(self) -> &'static str {
         match self {
             Self::Unavailable => "check that the coordination service runs and can be reached, then retry",
@@ -75,16 +75,16 @@ impl fmt::Display for Kind {
     }
 }
 
-/// What was being done.
+/// The operation that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Operation {
-    /// Reading a configuration, a name or a URL.
+    /// Parsing or validating a configuration, a name or a URL.
     Configure,
     /// Connecting to the coordination service, or opening a session.
     Connect,
     /// [`Elector::campaign`](crate::Elector::campaign).
     Campaign,
-    /// Working as the leader.
+    /// Running the leader's work.
     Lead,
     /// [`Elector::resign`](crate::Elector::resign).
     Resign,
@@ -119,10 +119,10 @@ impl fmt::Display for Operation {
 
 type Source = Arc<dyn StdError + Send + Sync>;
 
-/// An error of any backend.
+/// The error type of all backends.
 ///
-/// `Display` is one line that names the backend, the operation, the election and the cause, and says what to
-/// do. It holds no secret.
+/// `Display` prints one line with the backend, the operation, the election, the cause and a suggested remedy. It never
+/// contains secrets.
 #[derive(Clone)]
 pub struct Error(Box<Inner>);
 
@@ -137,7 +137,7 @@ struct Inner {
 }
 
 impl Error {
-    /// An error with nothing but its kind and what was being done.
+    /// Creates an error with the default message of its kind.
     #[must_use]
     pub fn new(kind: Kind, operation: Operation) -> Self {
         let inner = Inner { kind, operation, backend: None, election: None, message: None, source: None };
@@ -150,72 +150,72 @@ impl Error {
         Self::new(Kind::InvalidConfig, Operation::Configure).message(message)
     }
 
-    /// Names the backend: `etcd`, `zk`, `raft`, `memory`.
+    /// Sets the backend: `etcd`, `zk`, `raft` or `memory`.
     #[must_use]
     pub fn backend(mut self, backend: &'static str) -> Self {
         self.0.backend = Some(backend);
         self
     }
 
-    /// Names the election.
+    /// Sets the election.
     #[must_use]
     pub fn election(mut self, election: impl AsRef<str>) -> Self {
         self.0.election = Some(election.as_ref().into());
         self
     }
 
-    /// Says what was found, what the limit is, and what to do. Replaces the general advice of the kind.
+    /// Replaces the default message. State what went wrong, the limit if there is one, and the remedy.
     #[must_use]
     pub fn message(mut self, message: impl Into<String>) -> Self {
         self.0.message = Some(message.into());
         self
     }
 
-    /// Keeps the error that caused this one. It must hold no secret.
+    /// Sets the underlying error, which must not contain secrets.
     #[must_use]
     pub fn source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.0.source = Some(source.into().into());
         self
     }
 
-    /// The same error, reported for another operation.
+    /// Replaces the operation.
     #[must_use]
     pub fn during(mut self, operation: Operation) -> Self {
         self.0.operation = operation;
         self
     }
 
-    /// Why the operation failed.
+    /// Returns why the operation failed.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.0.kind
     }
 
-    /// What was being done.
+    /// Returns the operation that failed.
     #[must_use]
     pub fn operation(&self) -> Operation {
         self.0.operation
     }
 
-    /// The election, where there is one.
+    /// Returns the name of the election, if the error concerns one.
     #[must_use]
     pub fn election_name(&self) -> Option<&str> {
         self.0.election.as_deref()
     }
 
-    /// Whether the same call may succeed later: [`Kind::is_retryable`].
+    /// Returns `true` if the same call may succeed later. See [`Kind::is_retryable`].
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         self.0.kind.is_retryable()
     }
 
-    /// The part of the `Display` text after the kind, on one line: use it in the message of another error
-    /// with the same cause.
+    /// Returns the message and the source on one line, without backend, operation, election and kind. Use it to quote
+    /// this error in the message of another.
     #[must_use]
     pub fn reason(&self) -> String {
         let message = self.0.message.as_deref().unwrap_or_else(|| self.0.kind.advice());
         match &self.0.source {
-            // Whatever the service answered.
+            // The source may quote a multi-line response of the service.
             Some(source) => format!("{message} ({})", source.to_string().replace(['\n', '\r'], " ")),
             None => message.to_owned(),
         }

@@ -1,4 +1,4 @@
-//! [`ElectorExt`]: campaign, work, resign, in the right order.
+//! [`ElectorExt`]: helpers that campaign, run the leader's work and resign, in the safe order.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -23,26 +23,27 @@ use crate::event::{Leader, LeaderEvent};
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::logging::log_due;
 
-/// Of a worker whose work fails again and again.
+/// The maximum backoff after repeated failures of the work.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// Methods that work on every [`Elector`], whatever its backend.
+/// Convenience methods for every [`Elector`].
 pub trait ElectorExt: Elector {
-    /// Campaigns until elected, runs `work` with a [`LeadershipHandle`], and resigns when the work has ended.
+    /// Campaigns until elected, runs `work` with a [`LeadershipHandle`], and resigns when the work returns.
     ///
-    /// If the campaign fails with a retryable error (the service is not up yet, a session was lost while waiting),
-    /// the error is logged and the campaign retried for ever, with growing, jittered delays. When the leadership
-    /// is lost or the coordinator is closed, the work is dropped at once: another process may already lead.
+    /// Retryable campaign errors (the service is not up yet, the session was lost while waiting) are logged and retried
+    /// indefinitely, with backoff. If the leadership is lost or the coordinator is closed, the work is dropped
+    /// immediately, because another process may already lead.
     ///
-    /// Two processes never run the work at the same time, provided that
-    /// - the work ends when its future does. Everything else that acts as the leader (tasks, threads, request
-    ///   handlers) must have ended before the work returns; keep tasks in a [`JoinSet`]. `lead` resigns then,
-    ///   and the next leader starts within milliseconds, even if a [`check`](LeadershipHandle::check) has
-    ///   just succeeded here;
-    /// - nobody deletes the leader's record or session: the next leader could start before this process notices;
-    /// - the work is not in the middle of a step when the leadership ends: a process that was paused, or that
-    ///   blocks its thread, runs on to its next `await` while its successor leads. Only a [fence](crate::fencing)
-    ///   refuses what it writes in that time.
+    /// Two processes never run the work at the same time, provided that:
+    ///
+    /// - The work does not outlive its future. Tasks, threads and request handlers that act as the leader must finish
+    ///   before the work returns; keep tasks in a [`JoinSet`]. `lead` then resigns, and the next leader starts within
+    ///   milliseconds, even if a [`check`](LeadershipHandle::check) has just succeeded here.
+    /// - No administrator deletes the leader's record or session. The next leader could start before this process
+    ///   notices.
+    /// - The work is not in the middle of a step when the leadership ends. A process that was paused, or that blocks its
+    ///   thread, continues to its next `await` while its successor leads. Only a [fence](crate::fencing) can reject what
+    ///   it writes in that time.
     ///
     /// [`JoinSet`]: https://docs.rs/tokio/1/tokio/task/struct.JoinSet.html
     ///
@@ -64,9 +65,9 @@ pub trait ElectorExt: Elector {
     /// ```
     ///
     /// # Errors
-    /// [`Kind::SessionLost`] if the leadership was lost before the work ended, [`Kind::Closed`] if that was
-    /// because the coordinator was closed, and those errors of [`campaign`](Elector::campaign) that are not
-    /// retryable. A resignation that is not confirmed is only logged: the work is done.
+    /// [`Kind::SessionLost`] if the leadership was lost before the work returned, [`Kind::Closed`] if the coordinator
+    /// was closed, and the non-retryable errors of [`campaign`](Elector::campaign). An unconfirmed resignation is only
+    /// logged, because the work has completed.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then resigns in the background.
@@ -82,17 +83,17 @@ pub trait ElectorExt: Elector {
         }
     }
 
-    /// Leads whenever it is this process's turn, until `shutdown` completes: the loop of a whole worker.
+    /// Runs `work` each time this process is elected, until `shutdown` completes. This is the main loop of a worker.
     ///
-    /// It campaigns, runs `work`, resigns, and campaigns again: at once after a lost leadership, and up to 100 ms after the work
-    /// has returned. If the work fails again and again, the delay grows to 30 s. Errors and losses are logged.
-    /// [`lead`](Self::lead) says what the work must do, and when it is dropped.
+    /// It campaigns, runs `work`, resigns, and campaigns again: immediately after a lost leadership, and within 100 ms
+    /// after the work has returned. If the work keeps failing, the delay grows to 30 s. Errors and losses are logged.
+    /// The requirements on the work are those of [`lead`](Self::lead).
     ///
-    /// On `shutdown` a process that waits leaves the queue. One that leads tells its work to stop:
-    /// [`check`](LeadershipHandle::check) fails from then on, and [`lost`](LeadershipHandle::lost) returns. It resigns when
-    /// the work has returned, however long that takes, and so have all
-    /// [holders of the leadership](LeaderStatus::leadership). A later end of the process costs only time: another one leads
-    /// when the session has expired.
+    /// # Shutdown
+    /// When `shutdown` completes, a waiting process leaves the queue. A leader signals its work to stop:
+    /// [`check`](LeadershipHandle::check) fails and [`lost`](LeadershipHandle::lost) returns. It resigns once the work
+    /// has returned and every [`LeadershipGuard`] is dropped, however long that takes. If the process is killed before
+    /// then, the next leader starts when the session expires.
     ///
     /// ```no_run
     /// # use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, Result};
@@ -112,8 +113,8 @@ pub trait ElectorExt: Elector {
     /// ```
     ///
     /// # Errors
-    /// Those errors of [`campaign`](Elector::campaign) that are not retryable. End the process then: it would never lead
-    /// again.
+    /// The non-retryable errors of [`campaign`](Elector::campaign). Exit the process on error; otherwise it would keep
+    /// running and never lead again.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then resigns in the background.
@@ -131,8 +132,9 @@ pub trait ElectorExt: Elector {
         }
     }
 
-    /// Leads only if nobody else does: `None` if another candidate leads, or is elected first. Give each candidate an id of its
-    /// own.
+    /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first.
+    ///
+    /// Candidates are told apart by their ids, so each must have a unique one.
     ///
     /// # Errors
     /// Those of [`campaign`](Elector::campaign) and [`observe`](Elector::observe).
@@ -152,7 +154,7 @@ pub trait ElectorExt: Elector {
                     match events.next().await {
                         Some(Ok(LeaderEvent::Elected(leader))) if leader.id != id.as_str() => return,
                         Some(Ok(_)) => {}
-                        // The campaign says what is wrong.
+                        // The campaign reports the error.
                         Some(Err(_)) | None => pending().await,
                     }
                 }
@@ -165,8 +167,10 @@ pub trait ElectorExt: Elector {
         }
     }
 
-    /// The current leader, or `None` if nobody leads. Each call asks the service: to route requests or to
-    /// display the leader, keep one [`observe`](Elector::observe) stream open instead.
+    /// Returns the current leader, or `None` if there is none.
+    ///
+    /// Each call queries the service. To route requests or display the leader, keep one
+    /// [`observe`](Elector::observe) stream open instead.
     ///
     /// # Errors
     /// [`Kind::Unavailable`] if the service cannot be reached, and the errors of
@@ -190,7 +194,7 @@ pub trait ElectorExt: Elector {
 
 impl<E: Elector + ?Sized> ElectorExt for E {}
 
-/// The future of [`ElectorExt::lead_until`].
+/// The future returned by [`ElectorExt::lead_until`].
 #[must_use = "a worker does nothing until it is awaited"]
 pub struct LeadUntil<'a> {
     future: BoxFuture<'a, Result<()>>,
@@ -198,7 +202,7 @@ pub struct LeadUntil<'a> {
 }
 
 impl LeadUntil<'_> {
-    /// Whether this worker leads, for what runs beside the work: request handlers, or a page for operators.
+    /// Returns a handle through which other tasks, such as request handlers, can tell whether this worker leads.
     #[must_use]
     pub fn status(&self) -> LeaderStatus {
         self.status.clone()
@@ -275,7 +279,7 @@ async fn campaign_until_elected<E: Elector + ?Sized>(
         match elector.campaign(candidate.clone()).await {
             Err(error) if error.is_retryable() => {
                 let delay = backoff.next_delay();
-                // An outage concerns all elections alike.
+                // Rate-limited by reason, not by election: an outage affects all elections.
                 if log_due(&error.reason()) {
                     let retry_in = rounded(delay);
                     tracing::warn!(election = %elector.election(), %error, ?retry_in, "campaign failed, retrying");
@@ -287,7 +291,7 @@ async fn campaign_until_elected<E: Elector + ?Sized>(
     }
 }
 
-/// Runs the work under a leadership, then resigns. On `shutdown` the work is told to stop.
+/// Runs the work under a leadership, then resigns. `shutdown` signals the work to stop.
 async fn work_and_resign<L, W, F, T>(
     elector: &L,
     leadership: Leadership,
@@ -305,7 +309,7 @@ where
     let (election, token) = (leadership.election().clone(), leadership.token());
     tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected");
     let shared = status.begin(&handle);
-    // What the work logs says under which leadership.
+    // The span tags the work's log lines with the election and the token.
     let work = work(handle.clone()).instrument(tracing::info_span!("leadership", %election, %token));
     let done = {
         let work = run_while_leading(&handle, work);
@@ -337,7 +341,7 @@ where
     done
 }
 
-/// Waits, and says every ten seconds what for.
+/// Awaits `future`, and logs `what` every ten seconds until it completes.
 async fn warn_while_waiting<F: Future>(election: &ElectionName, what: &str, future: F) -> F::Output {
     tokio::pin!(future);
     loop {
@@ -349,10 +353,10 @@ async fn warn_while_waiting<F: Future>(election: &ElectionName, what: &str, futu
     }
 }
 
-/// Runs the work to its end, or until leadership is lost.
+/// Runs the work until it completes or the leadership is lost.
 ///
-/// Before each step it is asked whether the work may go on: a process that was paused finds everything ready that the work had waited
-/// for, and timers that have not fired yet.
+/// The deadline is checked before each poll: after a pause of the process, the work's I/O can be ready before the
+/// deadline's timer has fired.
 async fn run_while_leading<F: Future>(handle: &LeadershipHandle, work: F) -> Result<F::Output> {
     tokio::pin!(work);
     let work = poll_fn(|context| match handle.still_valid() {
@@ -360,8 +364,8 @@ async fn run_while_leading<F: Future>(handle: &LeadershipHandle, work: F) -> Res
         Err(loss) => Poll::Ready(Err(loss)),
     });
     let loss = tokio::select! {
-        // The work comes last: if it is always ready to go on it uses up what a task may do at a time, and nothing after it
-        // would ever be ready.
+        // The work is polled last: work that is always ready exhausts the task's coop budget, and would starve any
+        // branch after it.
         biased;
         loss = handle.really_lost() => loss,
         done = work => match done {
@@ -372,21 +376,23 @@ async fn run_while_leading<F: Future>(handle: &LeadershipHandle, work: F) -> Res
     Err(Error::from(loss).election(handle.election()))
 }
 
-/// Whether a worker of this process leads: see [`LeadUntil::status`](crate::LeadUntil::status).
+/// A shared view of whether a worker leads. Returned by [`LeadUntil::status`].
 #[derive(Clone, Default)]
 pub struct LeaderStatus(Arc<Mutex<Option<LeadershipGuard>>>);
 
 impl LeaderStatus {
-    /// Whether the worker leads at the moment of the call. To act on it, take the [`leadership`](Self::leadership).
+    /// Returns `true` if the worker leads at the moment of the call. To act as the leader, use
+    /// [`leadership`](Self::leadership) instead.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.current().as_ref().is_some_and(|current| current.check().is_ok())
     }
 
-    /// The leadership, if the worker leads: for a request handler that acts as the leader, say.
+    /// Returns a guard for the current leadership, or `None` if the worker does not lead.
     ///
-    /// The worker does not resign before all that it gave out here are dropped, so that the next leader does not start in the
-    /// middle of a request. If the leadership is lost, it does not wait: [`check`](LeadershipHandle::check) before every act.
+    /// The worker does not resign until all guards are dropped, so the next leader does not start in the middle of a
+    /// request. A guard cannot prevent the loss of the leadership: call [`check`](LeadershipHandle::check) before every
+    /// action.
     #[must_use]
     pub fn leadership(&self) -> Option<LeadershipGuard> {
         self.current().as_ref().filter(|current| current.check().is_ok()).cloned()
@@ -409,7 +415,7 @@ impl fmt::Debug for LeaderStatus {
     }
 }
 
-/// A [`LeadershipHandle`] that its worker waits for: see [`LeaderStatus::leadership`].
+/// A [`LeadershipHandle`] that delays the worker's resignation until it is dropped. See [`LeaderStatus::leadership`].
 #[derive(Clone)]
 pub struct LeadershipGuard {
     handle: LeadershipHandle,
@@ -418,12 +424,12 @@ pub struct LeadershipGuard {
 }
 
 impl LeadershipGuard {
-    /// Runs `work` to its end, or drops it when the leadership is lost, as [`lead`](crate::ElectorExt::lead) does. A shutdown lets
-    /// it finish.
+    /// Runs `work` to completion, or drops it when the leadership is lost, as [`lead`](ElectorExt::lead) does. A
+    /// graceful shutdown lets the work finish.
     ///
     /// # Errors
-    /// [`Kind::SessionLost`](crate::Kind::SessionLost) if the leadership was lost, [`Kind::Closed`](crate::Kind::Closed) if its
-    /// coordinator was closed. The work may have been done in part.
+    /// [`Kind::SessionLost`] if the leadership was lost, [`Kind::Closed`] if its coordinator was closed. The work may be
+    /// partly done.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work.
@@ -446,14 +452,14 @@ impl fmt::Debug for LeadershipGuard {
     }
 }
 
-/// A leadership that the status shows; no longer when this is dropped.
+/// Publishes a leadership in a [`LeaderStatus`] until it is dropped.
 struct Turn {
     status: LeaderStatus,
     released: mpsc::Receiver<Infallible>,
 }
 
 impl Turn {
-    /// Gives out no more guards, and waits until all are dropped.
+    /// Stops issuing guards, and waits until all are dropped.
     async fn released(mut self) {
         *self.status.current() = None;
         self.released.recv().await;

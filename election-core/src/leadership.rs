@@ -1,4 +1,4 @@
-//! [`Leadership`]: what a won campaign returns, and [`LeadershipHandle`], what its work holds.
+//! [`Leadership`], the result of a successful campaign, and [`LeadershipHandle`], its cloneable view.
 
 use std::fmt;
 use std::ops::Deref;
@@ -22,20 +22,20 @@ use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::token::FencingToken;
 
-/// A leader's record in the coordination service: [`Candidacy`](crate::backend::Candidacy), whatever the backend.
+/// A type-erased [`Candidacy`](crate::backend::Candidacy): the leader's record in the coordination service.
 pub(crate) trait LeaderRecord: Send + Sync {
     /// As [`CandidateRecord::set_value`](crate::backend::CandidateRecord::set_value).
     fn set_value(&self, value: Bytes) -> BoxFuture<'static, Result<()>>;
 
-    /// Removes the record in the background, after the leadership has ended: called by `resign`, by the drop or by the
-    /// watchdog, or not at all if the session has reached its deadline.
+    /// Removes the record in the background once the leadership has ended. Called by `resign`, by `Drop` or by the
+    /// watchdog; not called if the session has passed its deadline.
     fn remove(self: Box<Self>) -> Removed;
 }
 
-/// What became of the removal of a record.
+/// Receives the outcome of a record's removal.
 pub(crate) type Removed = oneshot::Receiver<Result<()>>;
 
-/// The leadership lasts, but its work must begin nothing new: see [`LeadershipHandle::stop`].
+/// The leadership is still valid, but its work must not start anything new. See [`LeadershipHandle::stop`].
 const STOPPING: u8 = 0x80;
 
 /// The watchdog was never started.
@@ -46,22 +46,22 @@ struct Shared {
     candidate: Candidate,
     token: FencingToken,
     session: Arc<SessionState>,
-    /// 0 while it lasts, [`STOPPING`] once the work was told to stop, else the code of the [`Loss`].
+    /// 0 while active, [`STOPPING`] during a graceful shutdown, otherwise the code of the [`Loss`].
     ended: AtomicU8,
     /// When the watchdog ends the leadership, in nanoseconds on the session's clock, or [`NEVER`].
     watchdog: AtomicU64,
-    /// The time that it was last given, in nanoseconds.
+    /// The most recent watchdog timeout, in nanoseconds.
     watchdog_timeout: AtomicU64,
     changed: Notify,
-    /// Made when it is first asked for.
+    /// Created on first use.
     #[cfg(feature = "tokio-util")]
     cancelled: std::sync::OnceLock<CancellationToken>,
-    /// Taken by what ends the leadership.
+    /// Taken when the leadership ends.
     record: Mutex<Option<Box<dyn LeaderRecord>>>,
 }
 
 impl Shared {
-    /// Ends it; `true` for the one call that did.
+    /// Ends the leadership. Returns `false` if it had already ended.
     fn end(&self, loss: Loss) -> bool {
         // The codes are small: see `Loss::code`.
         let code = loss.code() as u8;
@@ -75,12 +75,12 @@ impl Shared {
         first
     }
 
-    /// Whether another process cannot lead yet.
+    /// Returns the deadline before which no other process can lead, also during a graceful shutdown.
     fn valid(&self) -> Result<Instant, Loss> {
         self.deadline(true)
     }
 
-    /// Whether the work may begin something new.
+    /// Like `valid`, but fails during a graceful shutdown.
     #[inline]
     fn may_act(&self) -> Result<Instant, Loss> {
         self.deadline(false)
@@ -110,11 +110,11 @@ impl Shared {
         }
     }
 
-    /// Starts to remove the record, unless that is left to another:
-    /// - after [`Loss::Unproven`] the backend ends the session, and the record with it;
-    /// - after [`Loss::Stalled`] the watchdog's task removes it.
+    /// Starts removing the record, except in two cases:
+    /// - after [`Loss::Unproven`], the session task closes the session, which removes the record;
+    /// - after [`Loss::Stalled`], the watchdog task removes it.
     ///
-    /// Both do so a margin later, because an act that was checked right before may still be under way.
+    /// Both wait for a margin first, because an action whose check has just succeeded may still be in progress.
     fn remove_record(&self, lost: Option<Loss>) -> Option<Removed> {
         if lost == Some(Loss::Stalled) {
             return None;
@@ -128,53 +128,54 @@ impl Shared {
     }
 }
 
-/// A view of a [`Leadership`] for the leader's work: clone it into every task that acts as leader.
+/// A cloneable view of a [`Leadership`], for the tasks that do the leader's work.
 ///
-/// Dropping handles does not end the leadership, and keeping them does not prolong it. A handle that outlives
-/// its leadership reports [`Loss::Closed`], unless the leadership was lost before.
+/// Dropping a handle does not end the leadership, and keeping one does not extend it. A handle that outlives its
+/// leadership reports [`Loss::Closed`], unless the leadership was lost first.
 #[derive(Clone)]
 pub struct LeadershipHandle(Arc<Shared>);
 
 impl LeadershipHandle {
-    /// Returns the token of this leadership if it is valid at the moment of the call.
+    /// Returns the fencing token if the leadership is valid at the moment of the call.
     ///
-    /// The deadline is compared with the clock, so the answer is right even if no task of this process has
-    /// run for a minute. A check takes no lock, allocates nothing and makes no system call: call it before
-    /// every act. The answer holds only for that moment, because a process can be paused between the check
-    /// and the act. So send the token along, to a resource that compares it (see [`fencing`](crate::fencing)).
+    /// This compares the deadline with the clock, so the result is correct even if the process was just paused. It takes
+    /// no lock, does not allocate and makes no system call: call it before every action.
+    ///
+    /// A process can still be paused between the check and the action. To be safe from that, send the token to a
+    /// resource that compares it (see [`fencing`](crate::fencing)).
     ///
     /// # Errors
-    /// Why the leadership ended. Once a check has failed, all later ones fail, too. When the process shuts down
-    /// (see [`lead_until`](crate::ElectorExt::lead_until)), the reason is [`Loss::Closed`].
+    /// The reason the leadership ended. Once a check has failed, all later checks fail. During a graceful shutdown (see
+    /// [`lead_until`](crate::ElectorExt::lead_until)), the reason is [`Loss::Closed`].
     #[inline]
     pub fn check(&self) -> Result<FencingToken, Loss> {
         self.0.may_act().map(|_| self.0.token)
     }
 
-    /// The local deadline, on the coordinator's clock: [`check`](Self::check) fails from this instant on,
-    /// unless a renewal is proven before.
+    /// Returns the current deadline, on the coordinator's clock. [`check`](Self::check) fails from this instant on,
+    /// unless a renewal extends it first.
     ///
     /// # Errors
-    /// Why the leadership ended.
+    /// The reason the leadership ended.
     pub fn valid_until(&self) -> Result<Instant, Loss> {
         self.0.may_act()
     }
 
-    /// Waits until the leadership has ended, and returns why; at once if it already has.
+    /// Waits until the leadership ends, and returns the reason. Returns immediately if it has already ended.
     ///
-    /// Prompt, but only advisory: the task that waits may run late. [`check`](Self::check) is never late.
+    /// This is advisory, because the waiting task may be scheduled late. Only [`check`](Self::check) is never late.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
     pub async fn lost(&self) -> Loss {
-        // Also after something in the same task that has used up its budget.
+        // Must complete even if another future in the same task has exhausted the coop budget.
         unconstrained(self.until_err(Shared::may_act)).await
     }
 
-    /// A token that is cancelled when [`lost`](Self::lost) returns: when the leadership has ended, or the process shuts down.
+    /// Returns a [`CancellationToken`] that is cancelled when the leadership ends or a graceful shutdown begins.
     ///
-    /// For tasks and libraries that take a [`CancellationToken`]. Each call returns a new child token: to cancel it ends no
-    /// leadership, and no other token. It is as advisory as `lost`.
+    /// Each call returns a new child token: cancelling it affects neither the leadership nor other tokens. Like
+    /// [`lost`](Self::lost), it is advisory.
     ///
     /// ```
     /// # use election_core::{memory, Candidate, Coordinator, ElectorExt};
@@ -203,20 +204,20 @@ impl LeadershipHandle {
         cancelled.child_token()
     }
 
-    /// Like [`lost`](Self::lost), but goes on waiting while the work finishes what it has begun before a shutdown.
+    /// Like [`lost`](Self::lost), but keeps waiting during a graceful shutdown.
     pub(crate) async fn really_lost(&self) -> Loss {
         unconstrained(self.until_err(Shared::valid)).await
     }
 
-    /// Whether another process cannot lead yet, even if the work was told to stop.
+    /// Like [`check`](Self::check), but succeeds during a graceful shutdown.
     pub(crate) fn still_valid(&self) -> Result<(), Loss> {
         self.0.valid().map(drop)
     }
 
-    /// Tells the work to begin nothing new: from now on [`check`](Self::check) fails. The leadership lasts until it is resigned,
-    /// so that the work can finish what it has begun.
+    /// Begins a graceful shutdown: [`check`](Self::check) fails from now on, but the leadership is held until it is
+    /// resigned, so that the work can finish its current step.
     pub(crate) fn stop(&self) {
-        // An end is never overwritten.
+        // Never overwrites a loss.
         let _ = self.0.ended.compare_exchange(0, STOPPING, Ordering::SeqCst, Ordering::SeqCst);
         self.0.changed.notify_waiters();
     }
@@ -226,7 +227,7 @@ impl LeadershipHandle {
             let own = self.0.changed.notified();
             let session = self.0.session.changed();
             tokio::pin!(own, session);
-            // Registered before the look, so that an end between the two is not missed.
+            // Register before reading the state, so that no notification is missed in between.
             own.as_mut().enable();
             session.as_mut().enable();
             match state(&self.0) {
@@ -243,14 +244,14 @@ impl LeadershipHandle {
         }
     }
 
-    /// Ends the leadership unless this is called again within `timeout`: a leader whose work hangs is replaced.
+    /// Starts or restarts a watchdog that ends the leadership unless this is called again within `timeout`.
     ///
-    /// Sessions are renewed in the background, so without a watchdog a leader whose work hangs leads for ever. Call this
-    /// when the work begins and whenever it has got on: after each invoice, say. When the watchdog fires,
-    /// [`check`](Self::check) fails with [`Loss::Stalled`], and the record is removed a hundredth of `timeout` later.
+    /// Sessions are renewed in the background, so without a watchdog a leader whose work hangs leads forever. Call this
+    /// when the work starts and whenever it makes progress. When the watchdog fires, [`check`](Self::check) fails with
+    /// [`Loss::Stalled`], and the record is removed `timeout / 100` later.
     ///
-    /// A call that hangs cannot be stopped. It may return while the next process leads, so send the
-    /// [token](Self::token) along with everything that it writes.
+    /// A blocked call cannot be interrupted, and may return while the next process leads. Send the
+    /// [token](Self::token) with every write.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -272,7 +273,7 @@ impl LeadershipHandle {
         self.0.watchdog_timeout.store(due - now.as_nanos(), Ordering::SeqCst);
         let before = self.0.watchdog.swap(due, Ordering::SeqCst);
         if due < before {
-            // The deadline is nearer than `lost` knows.
+            // The deadline moved closer: tasks in `lost` must reset their timers.
             self.0.changed.notify_waiters();
         }
         if before == NEVER {
@@ -294,10 +295,10 @@ impl LeadershipHandle {
         }
     }
 
-    /// Changes the value that observers see, without a new election: leader and token stay the same.
+    /// Changes the value that observers see. The leader and its token stay the same.
     ///
-    /// If an answer is lost, the request is sent again. Of several calls in a row the last one wins, whatever became of those
-    /// before it. [`candidate`](Self::candidate) keeps the value with which it campaigned, and so does the next campaign.
+    /// The request is retried if its response is lost. Of several consecutive calls the last one wins, even if earlier
+    /// ones failed or were cancelled. [`candidate`](Self::candidate) and later campaigns keep the original value.
     ///
     /// ```
     /// # use election_core::LeadershipHandle;
@@ -307,15 +308,15 @@ impl LeadershipHandle {
     /// ```
     ///
     /// # Errors
-    /// [`SessionLost`](Kind::SessionLost) or [`Closed`](Kind::Closed) if the leadership has ended, or the work was told to
-    /// stop; a successor's value is never changed.
-    /// [`InvalidConfig`](Kind::InvalidConfig) if the value has more than [`MAX_VALUE_BYTES`](crate::MAX_VALUE_BYTES).
-    /// [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the service has not confirmed the value by the
-    /// [deadline](Self::valid_until) that held at the time of the call, though the leadership goes on: observers may see
-    /// the old value or the new one.
+    /// - [`SessionLost`](Kind::SessionLost) or [`Closed`](Kind::Closed) if the leadership has ended or a graceful
+    ///   shutdown has begun. A successor's value is never changed.
+    /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_VALUE_BYTES`](crate::MAX_VALUE_BYTES).
+    /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
+    ///   service did not confirm the value by the [deadline](Self::valid_until) in force at the time of the call.
+    ///   Observers may see the old or the new value.
     ///
     /// # Cancel safety
-    /// Dropping the future leaves open which of the two values observers see, until the next call.
+    /// If the future is dropped, observers may see the old or the new value until the next call.
     pub async fn set_value(&self, value: impl Into<Bytes>) -> Result<()> {
         let value = self.candidate().clone().with_value(value)?.value().clone();
         let written: Result<()> = tokio::select! {
@@ -326,7 +327,7 @@ impl LeadershipHandle {
         written.map_err(|error| error.during(Operation::SetValue).election(self.election()))
     }
 
-    /// Asks until the service has answered, or the present deadline has passed.
+    /// Retries until the service answers or the current deadline passes.
     async fn write(&self, value: Bytes) -> Result<()> {
         let until = self.valid_until()?;
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
@@ -352,33 +353,32 @@ impl LeadershipHandle {
         }
     }
 
-    /// The token of this leadership, whether or not it is still valid.
+    /// Returns the fencing token, whether or not the leadership is still valid.
     #[must_use]
     pub fn token(&self) -> FencingToken {
         self.0.token
     }
 
-    /// The election that was won.
+    /// Returns the name of the election.
     #[must_use]
     pub fn election(&self) -> &ElectionName {
         &self.0.election
     }
 
-    /// The candidate who won it.
+    /// Returns the candidate that was elected.
     #[must_use]
     pub fn candidate(&self) -> &Candidate {
         &self.0.candidate
     }
 
-    /// The present moment on the clock of [`valid_until`](Self::valid_until).
+    /// Returns the current time on the clock of [`valid_until`](Self::valid_until).
     #[must_use]
     pub fn now(&self) -> Instant {
         self.0.session.clock().now()
     }
 
     /// For backends: ends the leadership because its record ([`Loss::Deposed`]) or its session
-    /// ([`Loss::SessionExpired`]) is gone. The first reason stays: if the session had already ended, that is
-    /// why the record is gone.
+    /// ([`Loss::SessionExpired`]) is gone. If the leadership or its session has already ended, the earlier reason is kept.
     pub fn end(&self, loss: Loss) {
         let loss = self.0.valid().err().unwrap_or(loss);
         self.0.end(loss);
@@ -396,21 +396,19 @@ impl fmt::Debug for LeadershipHandle {
     }
 }
 
-/// A won election. It cannot be cloned: its holder leads, as long as [`check`](LeadershipHandle::check)
-/// succeeds.
+/// The result of a successful campaign. Its owner leads as long as [`check`](LeadershipHandle::check) succeeds.
 ///
 /// The leadership can be lost while you hold this value. Dropping it resigns in the background;
-/// [`resign`](Self::resign) also waits for the service's confirmation. It derefs to [`LeadershipHandle`].
+/// [`resign`](Self::resign) also waits for the service's confirmation. It cannot be cloned, but dereferences to a
+/// [`LeadershipHandle`], which can.
 #[must_use = "dropping a leadership resigns it"]
 pub struct Leadership {
     handle: LeadershipHandle,
 }
 
 impl Leadership {
-    /// A leadership of `candidate`, valid as long as `session` is.
-    ///
-    /// # Errors
-    /// Why the session has ended meanwhile. The record is removed in this case, too.
+    /// Creates a leadership that is valid as long as `session` is. Fails, and removes the record, if the session has
+    /// already ended.
     pub(crate) fn new(
         election: ElectionName,
         candidate: Candidate,
@@ -440,24 +438,24 @@ impl Leadership {
         }
     }
 
-    /// A view for the tasks that do the leader's work.
+    /// Returns a handle for the tasks that do the leader's work.
     #[must_use]
     pub fn handle(&self) -> LeadershipHandle {
         self.handle.clone()
     }
 
-    /// Ends the leadership, even if it returns an error.
+    /// Ends the leadership. It ends even if this returns an error.
     ///
-    /// Every check fails from the moment of the call; only then is the record removed, if it is still ours. Stop
-    /// the work before you resign: [`ElectorExt::lead`](crate::ElectorExt::lead) does both in the right order.
+    /// Checks fail from the moment of the call, before the record is removed. Stop the work before you resign;
+    /// [`ElectorExt::lead`](crate::ElectorExt::lead) does both in the right order.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if it had already ended; a successor's record is never touched. Any other error
-    /// means "not confirmed", never "still leader": the record is removed in the background, at the latest
-    /// when the session expires.
+    /// [`Kind::NotLeader`] if the leadership had already ended; a successor's record is never touched. Any other error
+    /// means that the service did not confirm the removal of the record. It is then removed in the background, at the
+    /// latest when the session expires.
     ///
     /// # Cancel safety
-    /// Dropping the future loses the confirmation, not the resignation.
+    /// Dropping the future does not cancel the resignation; only the confirmation is lost.
     pub fn resign(self) -> impl Future<Output = Result<()>> + Send + 'static {
         let lost = self.handle.0.valid().err();
         #[cfg(zoo)]
@@ -501,7 +499,7 @@ impl Drop for Leadership {
     fn drop(&mut self) {
         let lost = self.handle.0.valid().err();
         self.handle.0.end(Loss::Closed);
-        // The outcome goes nowhere: a drop cannot report.
+        // `Drop` cannot report the outcome.
         drop(self.handle.0.remove_record(lost));
     }
 }

@@ -1,18 +1,20 @@
-//! The vocabulary and the contract of leader election: one trait, [`Elector`], over any coordination service.
+//! The contract of leader election: one trait, [`Elector`], over any coordination service.
 //!
-//! | word | type |
-//! | --- | --- |
-//! | election | a named contest: [`ElectionName`] |
-//! | candidate | one entrant: [`Candidate`] |
-//! | elector | one process's access to one election: [`Elector`] |
-//! | coordinator | the connection and the session that the electors of one process share: [`Coordinator`] |
-//! | leadership | what a won campaign returns: [`Leadership`]; the work gets a [`LeadershipHandle`] |
-//! | fencing token | a number that strictly increases from one leadership to the next: [`FencingToken`] |
-//! | loss | why a leadership ended: [`Loss`] |
-//! | leader event | what an observer sees: [`LeaderEvent`] |
+//! Applications use this crate through the facade crate `election`. Depend on it directly to write a backend.
 //!
-//! This crate contains no client of a coordination service and opens no socket. [`memory`] is the reference
-//! model that the other backends are compared with.
+//! | term | meaning | type |
+//! | --- | --- | --- |
+//! | election | a named queue of candidates; the first one leads | [`ElectionName`] |
+//! | candidate | a participant in an election | [`Candidate`] |
+//! | elector | a process's handle to one election | [`Elector`] |
+//! | coordinator | the connection and session shared by the electors of a process | [`Coordinator`] |
+//! | leadership | the result of a successful campaign | [`Leadership`], [`LeadershipHandle`] |
+//! | fencing token | a number that strictly increases from one leadership to the next | [`FencingToken`] |
+//! | loss | the reason a leadership ended | [`Loss`] |
+//! | leader event | a change of leader, as seen by an observer | [`LeaderEvent`] |
+//!
+//! This crate does no network I/O. [`backend`] has the building blocks for backends, and [`memory`] is an in-memory
+//! backend for tests.
 
 pub mod backend;
 mod backoff;

@@ -1,4 +1,4 @@
-//! What keeps a lasting failure from filling the log.
+//! Rate-limited logging, so that a lasting failure or wait does not flood the log.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -9,11 +9,12 @@ use tokio::time::timeout;
 use crate::clock::{Instant, rounded};
 use crate::token::FencingToken;
 
-/// How often the same failure is logged.
+/// The minimum interval between two log lines about the same failure.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Whether to log a failure that may last or come from a thousand elections at once: true once a minute for each `reason`
-/// in this process. Leave out of the reason what differs each time.
+/// Returns `true` if a recurring failure should be logged now: once a minute for each `reason` in this process.
+///
+/// Keep details that change between occurrences out of `reason`.
 ///
 /// ```
 /// use election_core::backend::log_due;
@@ -34,15 +35,15 @@ pub fn log_due(reason: &str) -> bool {
     due
 }
 
-/// Waits for the candidate ahead, and logs that: when the wait begins, and once a minute.
+/// Awaits `wait`, and logs the candidate being waited for: at the start, then once a minute.
 ///
-/// A process may wait in ten thousand elections, so it writes 100 such lines a minute at most.
+/// A process may wait in thousands of elections, so these lines are limited to 100 a minute per process.
 ///
 /// # Cancel safety
-/// That of `wait`.
+/// Cancel safe if `wait` is.
 pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: FencingToken, wait: F) -> F::Output {
     const LINES: usize = 100;
-    /// When the minute began, and how many lines it has seen.
+    /// The start of the current period, and the number of lines in it.
     static LOGGED: Mutex<(Option<Instant>, usize)> = Mutex::new((None, 0));
     let begun = tokio::time::Instant::now();
     tokio::pin!(wait);

@@ -1,4 +1,4 @@
-//! The runtime of the sessions, and the watch on the application's.
+//! The dedicated runtime for sessions, and a warning for when the application's runtime is blocked.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use tokio::time::{Instant, sleep};
 use crate::clock::rounded;
 use crate::logging::log_due;
 
-/// The runtime on which the backends of this process keep their connections and sessions: one thread, `election`, started
-/// on first use and never stopped.
+/// Returns the runtime for the connections and sessions of all backends in this process. It has one thread, named
+/// `election`, which starts on first use and never stops.
 ///
-/// Renewals must not wait for the application: work that blocks every thread of its runtime for a second would cost it
-/// the leadership. Start whatever a renewal needs here: the connection, its timers, the task that owns the session.
+/// Renewals must not depend on the application's runtime, where blocking work would cost the leadership. Start
+/// everything that a renewal needs here: the connection, its timers and the session task.
 ///
 /// # Panics
-/// If the system refuses another thread, as [`std::thread::spawn`] does.
+/// If the OS fails to create the thread, as [`std::thread::spawn`] does.
 #[must_use]
 pub fn runtime() -> Handle {
     // A simulated process has the one thread of the simulation.
@@ -26,24 +26,24 @@ pub fn runtime() -> Handle {
         return Handle::current();
     }
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-        // Of the multi-threaded kind, which is woken by a system call only while it sleeps.
+        // The multi-threaded scheduler needs a system call to wake its worker only while that is parked.
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(1).thread_name("election").enable_all().build().expect("another thread")
     });
     RUNTIME.handle().clone()
 }
 
-/// Warns when the application's runtime is too busy to run its tasks in time. Ends when it is dropped.
+/// Logs a warning when the application's runtime schedules its tasks late. Stops when dropped.
 #[derive(Debug)]
 pub struct BusyWarning(JoinHandle<()>);
 
 impl BusyWarning {
-    /// How often it looks.
+    /// The interval between measurements.
     const PERIOD: Duration = Duration::from_secs(1);
-    /// How late a task may be.
+    /// The scheduling delay above which it warns.
     const LATE: Duration = Duration::from_millis(300);
 
-    /// Watches the runtime of the caller.
+    /// Starts monitoring the current runtime.
     #[must_use]
     pub fn start() -> Self {
         Self(tokio::spawn(async {

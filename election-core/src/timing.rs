@@ -1,47 +1,46 @@
-//! [`Timing`]: the few durations that a session depends on, and the sums they must satisfy.
+//! [`Timing`]: the TTL and renewal settings of a session, and their validation.
 
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 
-/// How long a session lives, how often it is renewed, and how much of it is trusted.
+/// The TTL of a session, its renewal schedule, and the safety allowances subtracted from the TTL.
 ///
 /// A leadership's deadline is the instant just before its last *proven* renewal was sent, plus the
-/// [`validity`](Self::validity): `ttl` × (1 − `drift`) − `margin`. (See Gray and Cheriton, "Leases", SOSP
-/// 1989; here the clocks' rates are bounded, not their difference.)
+/// [`validity`](Self::validity): `ttl` × (1 − `drift`) − `margin`. See Gray and Cheriton, "Leases" (SOSP 1989); we
+/// bound the rates of the clocks, not their offset.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Timing {
-    /// How long the service keeps a session that is not renewed: never more than the TTL that it granted.
+    /// How long the service keeps a session that is not renewed. Must not exceed the TTL that the service granted.
     pub ttl: Duration,
-    /// The time from one renewal to the next.
+    /// The interval between renewals.
     pub renew_every: Duration,
-    /// How long one attempt to renew may take before it is given up and another is made.
+    /// How long one renewal attempt may take before it is retried.
     pub attempt_timeout: Duration,
-    /// By what fraction our clock may run slower than the service's: 0.01 is one percent. ntpd changes a
-    /// clock's rate by at most 0.0005, so 0.01 leaves room for bad oscillators; chrony by up to 0.083, unless
-    /// its `maxslewrate` is lower.
+    /// The fraction by which the local clock may run slower than the service's: 0.01 is one percent. ntpd slews a clock
+    /// by at most 0.0005, so 0.01 leaves room for bad oscillators. chrony slews by up to 0.083, unless its
+    /// `maxslewrate` is lower.
     pub drift: f64,
-    /// Also subtracted from the TTL: the time between a check and the act that it allows.
+    /// The time allowed between a successful check and the end of the action that it guards. Subtracted from the TTL.
     pub margin: Duration,
 }
 
 impl Timing {
-    /// The smallest TTL that makes sense over a network.
+    /// The minimum TTL: anything shorter is impractical over a network.
     pub const MIN_TTL: Duration = Duration::from_millis(20);
-    /// A longer failover than this is a mistake in units.
+    /// The maximum TTL: anything longer is most likely a mistake in units.
     pub const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// The default proportions for a TTL: a renewal every third of it, a quarter of it for each attempt, and
-    /// one percent each for drift and margin.
+    /// Returns the default timing for a TTL: renewal every TTL/3, an attempt timeout of TTL/4, and one percent each for
+    /// drift and margin.
     #[must_use]
     pub fn for_ttl(ttl: Duration) -> Self {
         Self { ttl, renew_every: ttl / 3, attempt_timeout: ttl / 4, drift: 0.01, margin: ttl / 100 }
     }
 
-    /// The same timings with another `drift`: the more the clocks' rates may differ, the less of the TTL can
-    /// be trusted, and the more often the session is renewed.
+    /// Sets `drift`, and scales the renewal interval and attempt timeout to the part of the TTL that remains usable.
     ///
-    /// A drift that is out of range is stored as it is, for [`validate`](Self::validate) to refuse.
+    /// A drift that is out of range is stored unchanged, and rejected by [`validate`](Self::validate).
     #[must_use]
     pub fn with_drift(self, drift: f64) -> Self {
         if ![drift, self.drift].iter().all(|drift| (0.0..1.0).contains(drift)) {
@@ -53,31 +52,30 @@ impl Timing {
         Self { drift, renew_every, attempt_timeout, ..self }
     }
 
-    /// How long a leadership is valid after a proven renewal was sent; zero if drift and margin use up the TTL.
+    /// Returns how long a leadership stays valid after a proven renewal was sent; zero if drift and margin use up the TTL.
     #[must_use]
     pub fn validity(&self) -> Duration {
         let trusted = if self.drift.is_nan() { 0.0 } else { (1.0 - self.drift).clamp(0.0, 1.0) };
         #[cfg(zoo)]
         let trusted = if crate::zoo::planted("drift-ignored") { 1.0 } else { trusted };
-        // Longer ones are refused; capped, they are in the range of the multiplication.
+        // `validate` rejects longer TTLs; the cap keeps the multiplication from overflowing.
         self.ttl.min(Self::MAX_TTL).mul_f64(trusted).saturating_sub(self.margin)
     }
 
-    /// The shortest validity that is enough for these timings: if one renewal fails, the next must still come
-    /// in time.
+    /// Returns the minimum [`validity`](Self::validity) that lets a session survive one failed renewal attempt.
     ///
-    /// `behind` is how many renewals later a renewal is proven: 0, but 1 on ZooKeeper.
+    /// `behind` is the number of later renewals that it takes to prove a renewal: 1 on ZooKeeper, otherwise 0.
     #[must_use]
     pub fn needed(&self, behind: u32) -> Duration {
         let renewals = self.renew_every.saturating_mul(behind.saturating_add(1));
         renewals.saturating_add(self.attempt_timeout.saturating_mul(2))
     }
 
-    /// Refuses timings that do not fit together.
+    /// Checks that the settings are in range and consistent. For `behind`, see [`needed`](Self::needed).
     ///
     /// # Errors
-    /// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), with the value that is out of range, or the sum
-    /// that was found and the one needed.
+    /// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig). The message names the value that is out of range, or the
+    /// actual and the required validity.
     pub fn validate(&self, behind: u32) -> Result<()> {
         let Self { ttl, renew_every, attempt_timeout, drift, margin } = *self;
         if ttl < Self::MIN_TTL || ttl > Self::MAX_TTL {
@@ -126,7 +124,7 @@ mod tests {
             timing.validate(0).unwrap();
             assert!(timing.validity() <= ttl.mul_f64(1.0 - drift));
         }
-        // The same bound without the proportions is refused.
+        // The same drift without scaled renewals is rejected.
         assert!(Timing { drift: 0.35, ..timing }.validate(0).is_err());
         for nonsense in [1.0, 1.5, -0.1, f64::NAN] {
             assert!(timing.with_drift(nonsense).validate(0).is_err());
@@ -163,7 +161,7 @@ mod tests {
             Timing { renew_every: Duration::ZERO, ..good },
             Timing { attempt_timeout: Duration::ZERO, ..good },
             Timing { margin: Duration::from_secs(5), ..good },
-            // Their sums are beyond what a duration holds.
+            // The sum overflows a `Duration`.
             Timing { renew_every: Duration::MAX, ..good },
             Timing { attempt_timeout: Duration::MAX, ..good },
         ] {

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 /// A number that strictly increases from one leadership of an election to the next.
 ///
-/// It comes from the replicated store (etcd: create revision; ZooKeeper: `czxid`; Raft: log index of the
-/// granting entry), never from a clock, a random number or a local counter. Send it with every write: if a
-/// resource refuses every token below the highest it has seen, no former leader can write to it, however late
-/// its bytes arrive. See Kleppmann, "How to do distributed locking" (2016), and Burrows, "The Chubby lock
-/// service" (OSDI 2006), where it is called a sequencer.
+/// It comes from the replicated store (etcd: create revision; ZooKeeper: `czxid`; Raft: log index of the granting
+/// entry), never from a clock, a random number or a local counter. Send it with every write. A resource that rejects
+/// every token below the highest it has seen is safe from former leaders, however late their writes arrive. See
+/// Kleppmann, "How to do distributed locking" (2016), and Burrows, "The Chubby lock service" (OSDI 2006), where it is
+/// called a sequencer.
 ///
 /// Tokens of different elections, or of different coordination services, must not be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 pub struct FencingToken(u64);
 
 impl FencingToken {
-    /// Wraps a number that a coordination service issued.
+    /// Wraps a number issued by a coordination service.
     #[must_use]
     pub const fn new(value: u64) -> Self {
         Self(value)
     }
 
-    /// The number itself, to be sent to the resource.
+    /// Returns the number, to be sent to the resource.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0

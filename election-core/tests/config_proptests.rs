@@ -1,4 +1,4 @@
-//! Whatever is asked for is refused with a reason, or safe.
+//! Property tests: every timing and name is either safe, or rejected with a reason.
 #![allow(missing_docs)]
 
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use election_core::{Candidate, CandidateId, ElectionName, Kind, MAX_NAME_BYTES, Timing};
 use proptest::prelude::*;
 
-/// Durations that people write, and those that nobody should.
+/// Typical and extreme durations.
 fn duration() -> impl Strategy<Value = Duration> {
     prop_oneof![
         4 => (0u64..200_000).prop_map(Duration::from_millis),
@@ -35,7 +35,7 @@ fn timing() -> impl Strategy<Value = Timing> {
             margin,
         },
     );
-    // Near the default proportions, or nearly nothing would be accepted.
+    // Close to the default proportions; otherwise almost every case would be rejected.
     let near = (20u64..100_000, 1u32..8, 1u32..12, 0.0..0.3, 0u32..30).prop_map(
         |(ttl, renew, attempt, drift, margin)| {
             let ttl = Duration::from_millis(ttl);
@@ -60,18 +60,18 @@ proptest! {
 
     #[test]
     fn a_timing_is_refused_with_a_reason_or_safe(timing in timing(), behind in prop_oneof![0u32..3, any::<u32>()]) {
-        // Neither panics, whatever is asked.
+        // Neither may panic on any input.
         let (validity, needed) = (timing.validity(), timing.needed(behind));
         let Timing { ttl, renew_every, attempt_timeout, drift, margin } = timing;
         match timing.validate(behind) {
             Ok(()) => {
-                // By a clock that is slower than the service's by the bound, the validity takes longer: not too long.
+                // Even on the slowest clock that the drift allows, validity plus margin must not exceed the TTL.
                 let real = (nanos(validity) + nanos(margin)) / (1.0 - drift);
                 // The validity is rounded to a nanosecond of our clock.
                 let rounded = 1.0 / (1.0 - drift);
                 prop_assert!(real <= nanos(ttl) * (1.0 + 1e-9) + rounded, "{real} ns of {ttl:?}");
                 prop_assert!(validity <= ttl);
-                // The last proof, `behind` renewals old, when a renewal begins, fails and is repeated.
+                // The age of the last proof (`behind` renewals back) after one renewal has failed and been retried.
                 let repeated = nanos(renew_every) * (f64::from(behind) + 1.0) + 2.0 * nanos(attempt_timeout);
                 prop_assert!(repeated <= nanos(validity) * (1.0 + 1e-9), "{repeated} ns of {validity:?}");
                 prop_assert!(!renew_every.is_zero() && !attempt_timeout.is_zero());

@@ -1,4 +1,4 @@
-//! The laws on the reference model, in real time: the first backend, and the example of a fixture.
+//! The conformance suite on the in-memory backend, in real time. Also an example of a fixture.
 #![allow(missing_docs)]
 
 use std::sync::{Arc, LazyLock};
@@ -9,7 +9,7 @@ use election_core::conformance::{Fixture, Needs, Process, conformance_tests};
 use election_core::memory::{MemoryCoordinator, Service};
 use election_core::{Coordinator, ElectionName, FencingToken};
 
-/// Long enough that two busy cores miss no renewal; as many times that as `TESTKIT_SLOW` says.
+/// Long enough that two busy cores miss no renewal. Multiplied by `TESTKIT_SLOW`.
 static TTL: LazyLock<Duration> = LazyLock::new(|| {
     let slow = std::env::var("TESTKIT_SLOW").ok().and_then(|times| times.parse().ok());
     Duration::from_millis(1500) * slow.unwrap_or(1)
@@ -17,7 +17,7 @@ static TTL: LazyLock<Duration> = LazyLock::new(|| {
 
 struct Memory(Service);
 
-/// Every law has a service of its own: it costs nothing.
+/// Every law gets its own service, which is cheap.
 async fn memory(_needs: Needs) -> Option<Memory> {
     Some(Memory(Service::builder().ttl(*TTL).build().expect("a valid TTL")))
 }
@@ -92,7 +92,7 @@ impl Process for MemoryProcess {
 
     async fn expire(&self) {
         let expired = async {
-            // One that has just been expired opens the next with its next campaign.
+            // Right after an expiry, the next session may not be open yet.
             while !self.coordinator.expire() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }

@@ -1,4 +1,4 @@
-//! How many elections are shared by several processes, as `docs/choosing.md` says.
+//! Tests the recipe in `docs/choosing.md` for spreading many elections over several processes.
 #![allow(missing_docs)]
 
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use tokio::time::sleep;
 
 const SHARDS: usize = 200;
 const PROCESSES: usize = 10;
-/// How many campaign for each shard.
+/// The number of candidates per shard.
 const CANDIDATES: usize = 3;
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// `splitmix64`: the same in every build, as the hashes of the standard library need not be.
+/// `splitmix64`, which unlike the hashers of `std` is stable across builds.
 fn hash(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -24,7 +24,7 @@ fn hash(number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-/// Who campaigns for a shard, the one who is to lead it first: all compute the same.
+/// The processes that campaign for a shard, in order of preference (rendezvous hashing).
 fn candidates(shard: usize) -> Vec<usize> {
     let mut processes: Vec<_> = (0..PROCESSES).collect();
     processes.sort_by_key(|process| hash((shard << 32 | process) as u64));
@@ -37,7 +37,7 @@ struct Process {
     leads: Arc<AtomicUsize>,
 }
 
-/// Counts a shard for as long as it is led.
+/// Counts one shard as led until dropped.
 struct Leading(Arc<AtomicUsize>);
 
 impl Leading {
@@ -61,13 +61,13 @@ impl Process {
             let (elector, leads) = (coordinator.elector(&format!("shard-{shard}")).unwrap(), leads.clone());
             tokio::spawn(async move {
                 loop {
-                    // The first choice does not wait.
+                    // The preferred process campaigns immediately, the others later.
                     sleep(MINUTE * place as u32).await;
                     let work = |_| async {
                         let _leading = Leading::new(&leads);
                         match place {
                             0 => std::future::pending().await,
-                            // Those who stand in for it look now and then whether it is back.
+                            // A standby resigns periodically, so that the preferred process can take over again.
                             _ => sleep(MINUTE * 10).await,
                         }
                     };
@@ -98,7 +98,7 @@ async fn each_shard_has_a_leader_and_goes_back_to_its_first_choice() {
     let fair = SHARDS / PROCESSES;
     assert!(share.iter().all(|leads| (fair / 2..fair * 2).contains(leads)), "{share:?}");
 
-    // Its shards go to many, and not all to one.
+    // The shards of a stopped process are spread over the others.
     sleep(MINUTE * 5).await;
     processes.remove(0).coordinator.close().await.unwrap();
     sleep(MINUTE).await;

@@ -1,16 +1,16 @@
-//! The demo, as newcomers run it.
+//! End-to-end tests of the billing demo.
 #![cfg(any(feature = "etcd", feature = "raft", feature = "zk"))]
 
 use tokio::process::Command;
 
-/// Its exit code and what it prints.
+/// Runs the demo, and returns its exit code and output.
 async fn billing(args: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_billing")).args(args).output().await.unwrap();
     let text = [output.stdout, output.stderr].concat();
     (output.status.code(), String::from_utf8(text).unwrap())
 }
 
-/// Six leaders were struck while a charge was on its way.
+/// Six leaders are killed or paused with a charge in flight, and all six late charges must be rejected.
 async fn every_invoice_is_charged_once(args: &[&str]) {
     let (code, said) = billing(args).await;
     assert_eq!(code, Some(0), "{said}");

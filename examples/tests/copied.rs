@@ -1,4 +1,4 @@
-//! The programs to copy, run as they are.
+//! End-to-end tests of the example programs, other than the billing demo.
 #![cfg(feature = "raft")]
 
 use std::process::Stdio;
@@ -27,7 +27,7 @@ impl Program {
         Self { process, lines }
     }
 
-    /// Reads on until a line has one of `words`.
+    /// Reads output until a line contains one of `words`.
     async fn says(&mut self, words: &[&str]) -> String {
         let mut said = Vec::new();
         let found = async {
@@ -43,13 +43,13 @@ impl Program {
         found.unwrap_or_else(|| panic!("not {words:?} but {said:?}"))
     }
 
-    /// Where the observer listens.
+    /// Returns the address on which the observer listens.
     async fn forwards(&mut self) -> String {
         let line = self.says(&["forwarding"]).await;
         line.split("forwarding ").nth(1).unwrap().split(' ').next().unwrap().to_owned()
     }
 
-    /// Tells it to end, and waits until it has.
+    /// Sends the signal, and waits for a successful exit.
     async fn end(mut self, signal: Signal) {
         kill_process(Pid::from_raw(self.process.id().unwrap().cast_signed()).unwrap(), signal).unwrap();
         let status = tokio::time::timeout(Duration::from_secs(20), self.process.wait()).await;
@@ -57,10 +57,10 @@ impl Program {
     }
 }
 
-/// A Raft group of one node: its address and the URL of the node.
+/// Returns the client URL and the member URL of a single-node Raft group.
 fn alone(data: &std::path::Path) -> (String, String) {
     let port = testkit::ports::Port::lease().unwrap();
-    // Longer than a busy disk takes.
+    // Long enough for a busy disk.
     let members = format!("raft://{}?ttl=3s&timeout=30s", port.address());
     let node = format!("{members}&node=1&data={}", data.display());
     (members, node)
@@ -82,12 +82,12 @@ async fn hands_over(signal: Signal) {
     let seen = observer.says(&["leads with token"]).await;
     assert!(seen.contains("worker-") && seen.contains("127.0.0.1:8080"), "{seen}");
     worker.end(signal).await;
-    // It resigns, and takes the whole group of one with it: the observer may miss the first.
+    // The single-node group stops right after the resignation, so the observer may miss the vacancy.
     observer.says(&["nobody leads", "out of reach"]).await;
     observer.end(Signal::INT).await;
 }
 
-/// A group of one node, an election on it, and an observer that forwards connections to its leader, with its address.
+/// Starts a single-node group and an observer that proxies to the leader. The last item is the observer's address.
 async fn routed(data: &std::path::Path) -> (Arc<dyn Coordinator>, Arc<dyn Elector>, Program, String) {
     let (members, node) = alone(data);
     let coordinator = election::connect(&node).await.unwrap();
@@ -105,7 +105,7 @@ async fn the_observer_forwards_to_whoever_leads() {
         let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = service.local_addr().unwrap().to_string();
         let candidate = Candidate::new("service").unwrap().with_value(address).unwrap();
-        // The client comes before there is a leader: it waits.
+        // The client connects before there is a leader, and waits.
         let client = tokio::spawn({
             let front = front.clone();
             async move {
@@ -122,7 +122,7 @@ async fn the_observer_forwards_to_whoever_leads() {
         let answer =
             tokio::time::timeout(Duration::from_secs(30), answer).await.expect("not routed").unwrap();
         assert_eq!(&answer, greeting);
-        // It may have said before that nobody did.
+        // Skip any vacancy that was logged before the election.
         observer.says(&["service leads"]).await;
         observer.says(&["nobody leads"]).await;
     }
@@ -141,7 +141,7 @@ async fn a_connection_that_a_dying_leader_refuses_goes_to_the_next() {
 
     let mut client = TcpStream::connect(front).await.unwrap();
     let mut answer = [0; 4];
-    // It is refused meanwhile, and may not be closed for that.
+    // The leader refuses the connection, but the proxy must keep the client's open.
     let early = tokio::time::timeout(Duration::from_millis(300), client.read(&mut answer)).await;
     assert!(early.is_err(), "{early:?}");
     dying.resign().await.unwrap();

@@ -1,4 +1,4 @@
-//! [`Candidacy`]: a record in the service that cannot be left behind.
+//! [`Candidacy`]: a guard that removes a candidate's record, however its campaign or leadership ends.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -18,34 +18,38 @@ use crate::error::{Error, Kind, Operation, Result};
 use crate::leadership::{LeaderRecord, Leadership, Removed};
 use crate::token::FencingToken;
 
-/// The record of a candidate in the coordination service: the requests that concern it after it was asked for.
+/// The requests that update and remove a candidate's record in the coordination service.
 pub trait CandidateRecord: Send + Sync + 'static {
-    /// Replaces the record's value. [`LeadershipHandle::set_value`](crate::LeadershipHandle::set_value) calls it again after a
-    /// retryable error.
+    /// Replaces the record's value. [`LeadershipHandle::set_value`](crate::LeadershipHandle::set_value) retries it after
+    /// a retryable error.
+    ///
+    /// The request must be conditional on the record's identity, so that it neither changes a successor's record nor
+    /// recreates a removed one. A delayed request must not overwrite a later one.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the record is gone: the request must compare the record's identity, so that it neither changes a
-    /// successor's record nor creates a removed one again. A request that arrives late must not undo a later one.
+    /// [`Kind::NotLeader`] if the record is gone.
     fn set_value(&self, value: Bytes) -> impl Future<Output = Result<()>> + Send;
 
-    /// Tries once to remove the record, **if it is still this candidacy's**. If the request that creates it is still under way,
-    /// wait for its outcome first: a record may not appear after its removal.
+    /// Makes one attempt to remove the record, **only if it still belongs to this candidacy**.
     ///
-    /// [`Break`](ControlFlow::Break) is the outcome: the record is gone, or certain to go with its session, or was gone before
-    /// ([`Kind::NotLeader`]). After [`Continue`](ControlFlow::Continue) it is called again.
+    /// If the request that creates the record is still in flight, wait for its outcome first. Otherwise the record could
+    /// appear after its removal.
+    ///
+    /// Return [`Break`](ControlFlow::Break) when done: the record is gone, is certain to expire with its session, or was
+    /// already gone ([`Kind::NotLeader`]). Return [`Continue`](ControlFlow::Continue) to be called again.
     fn remove(&self) -> impl Future<Output = ControlFlow<Result<()>, Error>> + Send;
 
-    /// What limits the removals that are under way, so that thousands of them leave the service time for renewals.
+    /// Returns the limiter for removals, if any. It keeps thousands of concurrent removals from starving renewals.
     fn limiter(&self) -> Option<&RequestLimiter> {
         None
     }
 }
 
-/// A candidate's record, from before its first request until it is removed.
+/// A guard that removes a candidate's record from the service.
 ///
-/// Make it **before** the request that creates the record. Whatever happens then, the record is removed: when this is dropped,
-/// and when the leadership ends that [`win`](Self::win) returns. Removal goes on in the background, with growing delays, until
-/// it is confirmed or the session has ended, which removes all its records.
+/// Create it **before** sending the request that creates the record. The record is removed when the guard is dropped,
+/// or when the leadership returned by [`win`](Self::win) ends. Removal is retried in the background, with backoff, until
+/// it is confirmed or the session ends, which removes all its records.
 pub struct Candidacy<R: CandidateRecord> {
     session: Arc<SessionState>,
     record: Option<Arc<R>>,
@@ -53,25 +57,26 @@ pub struct Candidacy<R: CandidateRecord> {
 }
 
 impl<R: CandidateRecord> Candidacy<R> {
-    /// Arms the removal of `record`. A resignation waits for its confirmation for no longer than `patience`, from its turn on.
+    /// Arms the removal of `record`.
+    ///
+    /// `timeout` bounds how long a resignation waits for confirmation, not counting the wait for the
+    /// [limiter](CandidateRecord::limiter).
     #[must_use]
     pub fn new(session: Arc<SessionState>, patience: Duration, record: R) -> Self {
         Self { session, record: Some(Arc::new(record)), patience }
     }
 
-    /// The record.
-    ///
-    /// # Panics
-    /// Never: only what ends the candidacy takes the record.
+    /// Returns the record.
     #[must_use]
     pub fn record(&self) -> &Arc<R> {
         self.record.as_ref().expect("taken by what ends the candidacy")
     }
 
-    /// The leadership of a candidate whose record exists while nobody is ahead of it, both in the same revision.
+    /// Converts the candidacy into a leadership. Call this only after one read, at a single revision, has shown that the
+    /// record exists and is first in the queue.
     ///
     /// # Errors
-    /// Why the session has ended meanwhile.
+    /// If the session has ended.
     pub fn win(
         self,
         election: ElectionName,
@@ -86,7 +91,7 @@ impl<R: CandidateRecord> Candidacy<R> {
         if let Some(record) = self.record.take()
             && self.session.valid().is_ok()
         {
-            // Announced here: a coordinator that is closed right after this waits for it.
+            // Registered before the spawn, so that a `close` right after this call waits for the removal.
             let removing = self.session.removing();
             let (session, patience) = (self.session.clone(), self.patience);
             self.session.spawn(async move {
@@ -122,7 +127,7 @@ impl<R: CandidateRecord> fmt::Debug for Candidacy<R> {
     }
 }
 
-/// Removes a record, however many attempts that takes.
+/// Removes a record, retrying until that succeeds or the session ends.
 async fn remove(
     session: &SessionState,
     record: &impl CandidateRecord,
@@ -154,7 +159,7 @@ async fn remove(
             sleep(backoff.next_delay()).await;
         }
     };
-    // A coordinator that is closed waits for the removals that were asked for before.
+    // `Loss::Closed` does not count: `close` waits for the removals that began before it.
     let lost = async {
         if session.ended().await == Loss::Closed {
             pending::<()>().await;
@@ -170,13 +175,13 @@ async fn remove(
         };
         let is_removed = outcome.is_some();
         let last = || last.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // The caller may have gone.
+        // The caller may have dropped the receiver.
         let _ = confirm.send(outcome.unwrap_or_else(|| Err(last().unwrap_or_else(unconfirmed))));
         if is_removed {
             return;
         }
     }
-    // Until then the record would be renewed with the session.
+    // Keep trying: the record would otherwise live as long as the session is renewed.
     tokio::select! {
         _ = removed => {}
         _ = session.ended() => {}
@@ -201,7 +206,7 @@ mod tests {
     const TTL: Duration = Duration::from_secs(10);
     const PATIENCE: Duration = Duration::from_secs(3);
 
-    /// A record whose removal fails so many times.
+    /// A record whose removal fails the given number of times.
     struct Stubborn(Arc<AtomicUsize>);
 
     impl CandidateRecord for Stubborn {

@@ -9,10 +9,10 @@ use tokio::time::{Instant, sleep_until};
 use crate::clock::rounded;
 use crate::error::{Error, Kind, Operation, Result};
 
-/// Lets a bounded number of requests be in flight, first come, first served.
+/// Bounds the number of requests in flight. Permits are granted in FIFO order.
 ///
-/// Ten thousand campaigns begun at once would time out together, be repeated, and leave the service no time for renewals.
-/// In turn each of them is answered within milliseconds. Renewals need no permit: they never wait.
+/// Ten thousand campaigns sent at once would time out together, be retried, and starve renewals. Sent a few at a time,
+/// each is answered within milliseconds. Renewals do not take permits.
 #[derive(Debug)]
 pub struct RequestLimiter {
     limit: usize,
@@ -22,28 +22,28 @@ pub struct RequestLimiter {
 }
 
 impl RequestLimiter {
-    /// Enough to keep a cluster busy. More only wait in its queues instead of ours.
+    /// The default limit: enough to saturate a cluster. Further requests would only queue at the server.
     pub const DEFAULT: usize = 64;
 
-    /// A limiter for `limit` requests in flight.
+    /// Creates a limiter that allows `limit` requests in flight.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self { limit, permits: Semaphore::new(limit), answered: Mutex::new(Instant::now()) }
     }
 
-    /// Waits for a permit, for as long as the requests that have one are being answered.
+    /// Waits for a permit, as long as the service keeps answering other requests.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] if none was answered for `patience`.
+    /// [`Kind::Unavailable`] if no request was answered for `timeout`.
     ///
     /// # Cancel safety
-    /// Cancel safe; the place in the queue is lost.
+    /// Cancel safe, except that the position in the queue is lost.
     pub async fn acquire(&self, patience: Duration) -> Result<RequestPermit<'_>> {
         self.acquire_many(1, patience).await
     }
 
-    /// The same for a request that counts as `weight` of them: a long one, say. One that weighs more than the limit takes
-    /// all of it.
+    /// Like [`acquire`](Self::acquire), for a large request that counts as `weight` requests. The weight is capped at
+    /// the limit.
     ///
     /// # Errors
     /// As [`acquire`](Self::acquire).
@@ -84,7 +84,7 @@ impl Default for RequestLimiter {
     }
 }
 
-/// The right to have one request in flight, until it is dropped.
+/// A permit for one request in flight. Released when dropped.
 #[derive(Debug)]
 pub struct RequestPermit<'a> {
     limiter: &'a RequestLimiter,
@@ -92,7 +92,7 @@ pub struct RequestPermit<'a> {
 }
 
 impl RequestPermit<'_> {
-    /// Tells that the service has answered, so that those who wait go on waiting.
+    /// Releases the permit and records that the service answered, which restarts the timeout of waiting requests.
     pub fn answered(self) {
         *self.limiter.answered.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
@@ -109,7 +109,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(3);
 
-    /// All of them together take a minute, which is far more than one may wait for an answer.
+    /// Together the requests take a minute, far longer than the timeout.
     #[tokio::test(start_paused = true)]
     async fn requests_wait_as_long_as_others_are_answered() {
         let limiter = Arc::new(RequestLimiter::new(2));

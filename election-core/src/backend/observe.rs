@@ -1,4 +1,4 @@
-//! Observers: one task follows an election, however many observers the process has.
+//! Observers: one task watches an election on behalf of all its observers in the process.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -15,26 +15,29 @@ use crate::error::{Error, Kind, Operation, Result};
 use crate::event::{Leader, LeaderEvent, LeaderEvents};
 use crate::token::FencingToken;
 
-/// What a backend does to follow the leadership of an election. [`observe`] does the rest.
+/// The backend's part of observing an election. [`observe`] builds the observers' streams on it.
 pub trait Observe: Send + Sync + 'static {
-    /// The name of the backend, in errors.
+    /// The name of the backend, for errors.
     const BACKEND: &'static str;
 
-    /// Where the coordinator keeps what its observers share.
+    /// Returns the coordinator's registry of observed elections.
     fn observers(&self) -> &Observers;
 
     /// Waits until the coordinator is closed.
     fn closed(&self) -> impl Future<Output = ()> + Send;
 
-    /// Follows an election for all observers of the process, until that cannot succeed any more. It is dropped when the last
-    /// observer is.
+    /// Watches an election for all its observers in the process. The future is dropped with the last observer.
     ///
-    /// It [shows](LeaderFeed::show) each change that the service tells of, in their order, and [answers](LeaderFeed::answer)
-    /// each observer that [begins](LeaderFeed::asked) with a state that was read since: what was told may lag behind a claim
-    /// that was made before. While the service cannot be reached it says [so](LeaderFeed::disconnected) and goes on.
+    /// An implementation must:
+    ///
+    /// - [publish](LeaderFeed::publish) each change that the service reports, in order;
+    /// - respond to a [read request](LeaderFeed::read_requested) with a linearizable read, and
+    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because a watch may lag behind a claim
+    ///   made before the observation began;
+    /// - report [`disconnected`](LeaderFeed::disconnected) while the service is unreachable, and keep trying.
     ///
     /// # Errors
-    /// Why it cannot go on. If the error is retryable, a new observation may succeed.
+    /// If watching cannot continue. If the error is retryable, a new observation may succeed.
     fn follow(
         &self,
         election: &ElectionName,
@@ -42,17 +45,17 @@ pub trait Observe: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Infallible>> + Send;
 }
 
-/// The elections that are observed through one coordinator.
+/// The registry of the elections observed through one coordinator.
 pub struct Observers {
     followed: Mutex<HashMap<ElectionName, Weak<Followed>>>,
     runtime: Handle,
 }
 
 impl Observers {
-    /// Elections are followed on the runtime of the caller: see [`runtime`](super::runtime).
+    /// Creates an empty registry. Its watches run on the current runtime: see [`runtime`](super::runtime).
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// If called outside a tokio runtime.
     #[must_use]
     pub fn new() -> Self {
         Self { followed: Mutex::default(), runtime: Handle::current() }
@@ -71,8 +74,7 @@ impl fmt::Debug for Observers {
     }
 }
 
-/// Follows the leadership of an election: the whole of [`Elector::observe`](crate::Elector::observe). The stream keeps the
-/// coordinator alive.
+/// Implements [`Elector::observe`](crate::Elector::observe) for a backend. The stream keeps the coordinator alive.
 pub fn observe<O: Observe>(coordinator: Arc<O>, election: ElectionName) -> LeaderEvents {
     let begin = async move {
         let observer = Observer::new(follow(&coordinator, &election));
@@ -90,16 +92,16 @@ pub fn observe<O: Observe>(coordinator: Arc<O>, election: ElectionName) -> Leade
     stream::once(begin).flatten().boxed()
 }
 
-/// The task that follows an election; started if there is none.
+/// Returns the shared watch of an election, and starts it if there is none.
 fn follow<O: Observe>(coordinator: &Arc<O>, election: &ElectionName) -> Arc<Followed> {
     let observers = coordinator.observers();
     let mut all = observers.followed.lock().unwrap_or_else(PoisonError::into_inner);
-    // One that has ended is replaced: a new observation may succeed.
+    // A watch that has failed is replaced, because a new one may succeed.
     if let Some(followed) = all.get(election).and_then(Weak::upgrade).filter(|one| !one.questions.is_closed())
     {
         return followed;
     }
-    // Not each time: there may be thousands.
+    // Prune only before the map grows, to amortise the cost over thousands of elections.
     if all.len() == all.capacity() {
         all.retain(|_, followed| followed.strong_count() > 0);
     }
@@ -129,24 +131,24 @@ fn follow<O: Observe>(coordinator: &Arc<O>, election: &ElectionName) -> Arc<Foll
     followed
 }
 
-/// What the observers of one election share. The task ends when the last of them is dropped.
+/// The watch shared by the observers of one election. Its task ends when the last observer is dropped.
 struct Followed {
-    /// How many observers have asked for the present state.
+    /// The number of read requests so far. Each new observer adds one.
     questions: watch::Sender<u64>,
     seen: watch::Receiver<Seen>,
 }
 
-/// The newest state.
+/// The latest state of an election.
 #[derive(Clone, Default)]
 struct Seen {
     event: Option<LeaderEvent>,
-    /// The state is not older than this question.
+    /// `event` is fresh enough for all read requests up to this number.
     answers: u64,
-    /// There will be no other.
+    /// The error that ended the watch.
     ended: Option<Error>,
 }
 
-/// Where [`Observe::follow`] tells the observers of an election what happens.
+/// The channel through which [`Observe::follow`] publishes an election's state to its observers.
 pub struct LeaderFeed {
     questions: watch::Receiver<u64>,
     seen: watch::Sender<Seen>,
@@ -155,7 +157,7 @@ pub struct LeaderFeed {
     down_since: Option<Instant>,
 }
 
-/// The observers that had begun at a certain moment.
+/// Identifies the observers that a read serves: those that started before [`LeaderFeed::begin_read`].
 #[derive(Debug, Clone, Copy)]
 pub struct ReadTicket(u64);
 
@@ -167,7 +169,7 @@ impl LeaderFeed {
         (feed, Arc::new(Followed { questions, seen: shown }))
     }
 
-    /// For tests of a backend: a feed, and an observation that has begun on it.
+    /// For backend tests: creates a feed and one observer's stream.
     #[must_use]
     pub fn for_test() -> (Self, LeaderEvents) {
         let (feed, followed) = Self::new();
@@ -178,7 +180,7 @@ impl LeaderFeed {
         (feed, events.boxed())
     }
 
-    /// Waits until an observer has begun that has not been answered; at once if there is one.
+    /// Waits until a new observer needs a linearizable read. Returns immediately if one is already waiting.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -191,26 +193,26 @@ impl LeaderFeed {
         }
     }
 
-    /// The observers that have begun until now. Call it before the state is read that [answers](Self::answer) them.
+    /// Returns the ticket for [`publish_read`](Self::publish_read). Call this before sending the read.
     #[must_use]
     pub fn begin_read(&self) -> ReadTicket {
         ReadTicket(*self.questions.borrow())
     }
 
-    /// Shows who leads, according to a state that was read after the question was taken.
+    /// Publishes the result of a linearizable read that was sent after `ticket` was taken.
     ///
     /// # Errors
-    /// As [`show`](Self::show).
+    /// As [`publish`](Self::publish).
     pub fn publish_read(&mut self, question: ReadTicket, leader: Option<Leader>) -> Result<()> {
         self.answered = self.answered.max(question.0);
         self.publish(leader)
     }
 
-    /// Shows who leads.
+    /// Publishes the current leader, or `None` for a vacancy.
     ///
     /// # Errors
-    /// The service has lost data: the token is below one that was shown before. Observers would wait for a higher one, so let
-    /// them begin anew.
+    /// If the token is lower than one published before, which means that the service has lost data. The observation must
+    /// restart; otherwise observers would ignore every leader until the tokens catch up.
     pub fn publish(&mut self, leader: Option<Leader>) -> Result<()> {
         if let Some(Leader { token, .. }) = leader {
             if let Some(highest) = self.highest.filter(|highest| token < *highest) {
@@ -226,7 +228,7 @@ impl LeaderFeed {
         Ok(())
     }
 
-    /// Tells all observers that the service cannot be reached, since `since` at the latest.
+    /// Reports to all observers that the service is unreachable. Repeated calls keep the first `since` of the outage.
     pub fn disconnected(&mut self, since: Instant) {
         let since = *self.down_since.get_or_insert(since);
         self.answered = *self.questions.borrow();
@@ -258,7 +260,7 @@ struct Observer {
 
 impl Observer {
     fn new(followed: Arc<Followed>) -> Self {
-        // Counted and sent in one step: of two that are asked at once the task must not hear the older one last.
+        // Increment and send atomically, so that concurrent requests reach the task in order.
         let mut question = 0;
         followed.questions.send_modify(|asked| {
             *asked += 1;
@@ -286,7 +288,7 @@ impl Observer {
     }
 }
 
-/// Keeps the promises of one observation: no token below one already shown, no state twice in a row.
+/// Enforces the guarantees of one stream: tokens never decrease, and no event is repeated.
 #[derive(Debug, Default)]
 struct EventFilter {
     last: Option<LeaderEvent>,
@@ -295,7 +297,7 @@ struct EventFilter {
 }
 
 impl EventFilter {
-    /// The event, if the observer is to see it.
+    /// Returns the event, unless it is stale or a duplicate.
     fn filter(&mut self, mut event: LeaderEvent) -> Option<LeaderEvent> {
         match &mut event {
             LeaderEvent::Elected(leader) => {
@@ -309,7 +311,7 @@ impl EventFilter {
                 self.leader = Some(leader.clone());
             }
             LeaderEvent::Vacant => {}
-            // The last one that was shown here.
+            // Report the last leader that this observer has seen.
             LeaderEvent::Disconnected { last, .. } => last.clone_from(&self.leader),
         }
         let repeated = match (&self.last, &event) {

@@ -1,19 +1,19 @@
-//! What follows a candidate's id in the name of its record, on services where other clients read the value.
+//! Versioning of record names, for services where the record's value must stay readable by other clients.
 //!
-//! `worker-1` is of format 1, and so is `worker-1,zone=eu`, with a field that a later version has added. `worker-1!2` is of
-//! format 2: only for a change after which an older version could lead beside a newer one, or wait for ever.
+//! `worker-1` has format 1. So does `worker-1,zone=eu`, with a field added by a later version. `worker-1!2` has format 2.
+//! Raise the format only for a change that could make an older version lead beside a newer one, or wait forever.
 
 use crate::error::{Error, Kind, Operation, Result};
 
-/// The candidate's id, without the fields of a later version.
+/// Returns the candidate's id from a record name, without any fields or format suffix.
 pub fn record_id(name: &str) -> &str {
     name.split([',', '!']).next().unwrap_or(name)
 }
 
-/// Whether this version understands the record of a candidate ahead.
+/// Checks that this version understands the record of a candidate ahead in the queue.
 ///
 /// # Errors
-/// `Unexpected` if its format is a later one.
+/// [`Kind::Unexpected`] if the record has a newer format.
 pub fn check_record_format(name: &str) -> Result<()> {
     let Some((id, rest)) = name.split_once('!') else { return Ok(()) };
     let format = record_id(rest);

@@ -1,4 +1,4 @@
-//! [`Sessions`]: the life cycle of a coordinator's session, the same on every service.
+//! [`Sessions`]: the session life cycle shared by all backends.
 
 use std::fmt;
 use std::future::pending;
@@ -16,64 +16,67 @@ use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::logging::log_due;
 
-/// The requests by which a backend opens, renews and ends its sessions. [`Sessions`] decides when.
+/// The requests that open, renew and close a backend's sessions. [`Sessions`] decides when to send them.
 pub trait SessionService: Send + Sync + 'static {
-    /// The name of the backend, in errors and logs.
+    /// The name of the backend, for errors and logs.
     const BACKEND: &'static str;
 
-    /// Whether a session that no candidacy holds is ended instead of renewed. The next campaign opens another one.
+    /// If `true`, a session without candidacies is closed instead of renewed. The next campaign opens a new one.
     const ENDS_UNUSED: bool = false;
 
-    /// A session: its [`SessionState`], and what the backend needs to know of it.
+    /// The backend's session: a [`SessionState`], plus data such as the lease id.
     type Session: AsRef<Arc<SessionState>> + Send + Sync + 'static;
 
-    /// Opens a session, or fails within a bounded time. It is called again after a failure, with growing delays.
+    /// Opens a session, or fails within a bounded time.
     ///
     /// # Errors
-    /// After a retryable one it is called again, with growing delays. Campaigns fail at once with one that no retry can mend,
-    /// and it is called again when the next campaign begins; after [`Kind::Closed`] it never is.
+    /// A retryable error is retried with backoff. Any other error fails the waiting campaigns immediately, and the next
+    /// campaign triggers a new attempt. After [`Kind::Closed`] there are no further attempts.
     fn open(&self) -> impl Future<Output = Result<Self::Session>> + Send;
 
-    /// Renews the session once. When the renewal is proven it calls [`prove`](SessionState::prove), with the moment before
-    /// the request was sent; when the service says that the session is gone, [`end`](SessionState::end).
+    /// Makes one attempt to renew the session.
+    ///
+    /// If the renewal is proven, call [`prove`](SessionState::prove) with the instant before the request was sent. If the
+    /// service reports that the session is gone, call [`end`](SessionState::end).
     ///
     /// # Errors
-    /// Not proven: it is called again, with growing delays, until the session has ended.
+    /// If the attempt failed. It is retried with backoff until the session ends.
     fn renew(&self, session: &Self::Session) -> impl Future<Output = Result<()>> + Send;
 
-    /// Runs beside the renewals for as long as the session lasts, for what the service tells about it. If it returns, the
-    /// session is not renewed any more: leaders stay valid until the deadline.
+    /// Runs concurrently with the renewals, to handle the service's notifications about the session. If it returns,
+    /// renewal stops; leaders stay valid until the deadline.
     fn watch(&self, session: &Arc<Self::Session>) -> impl Future<Output = ()> + Send {
         let _ = session;
         pending()
     }
 
-    /// Removes an ended session and its records from the service, so that others need not wait for the TTL.
+    /// Removes an ended session and its records from the service, so that other candidates need not wait for the TTL.
     ///
     /// # Errors
-    /// Not confirmed within a bounded time: the session goes with its TTL.
+    /// If the service does not confirm it within a bounded time. The session then expires with its TTL.
     fn close(&self, session: Arc<Self::Session>) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// The state of a coordinator's session.
 enum Phase<T> {
-    /// There is none at the moment. Why the last attempt to open one failed.
+    /// A session is being opened. Holds the error of the last attempt.
     Opening(Option<Error>),
     Open(Arc<T>),
-    /// None is opened until it is wanted: the last one was unused, or no retry can mend the failure.
+    /// No session is opened until a campaign needs one: the last was unused, or opening failed with this
+    /// non-retryable error.
     Idle(Option<Error>),
-    /// There will be no other. What became of the last one, as soon as that is known.
+    /// The coordinator is closed. Holds the outcome of closing the last session, once known.
     Closed(Option<Result<()>>),
 }
 
-/// The present session of a coordinator, and the task that opens, renews and closes it.
+/// A coordinator's current session, and the task that opens, renews and closes it.
 ///
-/// Exactly one task owns a session. It watches the deadline in an arm of its own, where no request can hold it up, and runs no
-/// code of the application. When a session has ended, its claims end first, then its records are removed in the background
-/// while the next session is opened. Dropping this closes the session in the background.
+/// Exactly one task owns a session. It watches the deadline in a `select!` branch that no request can block, and runs no
+/// application code. When a session ends, its leaderships end first; its records are then removed in the background
+/// while the next session is opened. Dropping this value closes the session in the background.
 pub struct Sessions<S: SessionService> {
     phase: watch::Receiver<Phase<S::Session>>,
-    /// Notified when a session is wanted in [`Phase::Idle`].
+    /// Notified when a campaign needs a session in [`Phase::Idle`].
     wanted: Arc<Notify>,
     closing: watch::Sender<bool>,
     patience: Duration,
@@ -81,11 +84,11 @@ pub struct Sessions<S: SessionService> {
 }
 
 impl<S: SessionService> Sessions<S> {
-    /// Starts the task, on the runtime of the caller: see [`runtime`](super::runtime). `patience` is how long a campaign waits
-    /// for a session.
+    /// Spawns the session task on the current runtime: see [`runtime`](super::runtime). `timeout` is how long a
+    /// campaign waits for a session.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// If called outside a tokio runtime.
     #[must_use]
     pub fn start(service: S, patience: Duration) -> Self {
         let (phase, phases) = watch::channel(Phase::Opening(None));
@@ -103,11 +106,12 @@ impl<S: SessionService> Sessions<S> {
         Self { phase: phases, wanted, closing, patience, task }
     }
 
-    /// Waits for the first session, as a coordinator does before it is returned. What may pass by itself is logged, and is no
-    /// error: the service may start later than this process.
+    /// Waits for the first session. Call this before returning a new coordinator.
+    ///
+    /// A retryable error is logged and not returned, because the service may start after this process.
     ///
     /// # Errors
-    /// What no retry can mend.
+    /// If opening the session failed with a non-retryable error.
     pub async fn connected(&self) -> Result<()> {
         match self.current(Operation::Connect).await {
             Err(error) if error.is_retryable() => {
@@ -118,11 +122,11 @@ impl<S: SessionService> Sessions<S> {
         }
     }
 
-    /// The present session. Waits for one if there is none.
+    /// Returns the current session, waiting for one if necessary.
     ///
     /// # Errors
-    /// [`Kind::Closed`] after [`close`](Self::close). Why no session could be opened, if none is open in time; at once if no
-    /// retry can mend that.
+    /// [`Kind::Closed`] after [`close`](Self::close). Otherwise the error of the last attempt to open a session: after
+    /// the timeout if it is retryable, immediately if not.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -131,7 +135,7 @@ impl<S: SessionService> Sessions<S> {
         found.map_err(|error| error.backend(S::BACKEND).during(operation))
     }
 
-    /// `news` tells whether a refusal that is already known is an answer. Else it calls for another attempt.
+    /// If `accept_error` is false, a stored non-retryable error triggers one new attempt instead of being returned.
     async fn find(&self, mut news: bool) -> Result<Arc<S::Session>> {
         let mut phases = self.phase.clone();
         let (mut until, mut overdue) = (Instant::now() + self.patience, false);
@@ -156,13 +160,13 @@ impl<S: SessionService> Sessions<S> {
                     return Err(Error::new(Kind::Unavailable, Operation::Connect)
                         .message(format!("no session could be opened within {patience:?}")));
                 }
-                // The attempt that is under way will tell why.
+                // Wait for the attempt in progress, whose error names the cause.
                 Err(_) => (until, overdue) = (until + self.patience * 2 + Duration::from_secs(2), true),
             }
         }
     }
 
-    /// The present session, if one is open.
+    /// Returns the current session, if one is open.
     #[must_use]
     pub fn get(&self) -> Option<Arc<S::Session>> {
         match &*self.phase.borrow() {
@@ -171,16 +175,16 @@ impl<S: SessionService> Sessions<S> {
         }
     }
 
-    /// Ends all claims at once, then removes the session and its records from the service.
+    /// Immediately ends all leaderships, then removes the session and its records from the service.
     ///
     /// # Errors
-    /// Not confirmed: what is left goes with the TTL.
+    /// If the service did not confirm the removal. The session then expires with its TTL.
     ///
     /// # Cancel safety
-    /// Dropping the future loses the confirmation only.
+    /// Once the future has been polled, dropping it loses only the confirmation.
     pub async fn close(&self) -> Result<()> {
         self.closing.send_replace(true);
-        // Not when the task gets to it.
+        // End the leaderships now, not when the task next runs.
         if let Phase::Open(session) = &*self.phase.borrow() {
             state::<S>(session).end(Loss::Closed);
         }
@@ -215,13 +219,15 @@ impl<S: SessionService> Sessions<S> {
         }
     }
 
+    /// Checks that the coordinator is not closed.
+    ///
     /// # Errors
     /// [`Kind::Closed`] if [`close`](Self::close) was called.
     pub fn check_open(&self, operation: Operation) -> Result<()> {
         if *self.closing.borrow() { Err(closed().backend(S::BACKEND).during(operation)) } else { Ok(()) }
     }
 
-    /// Ends the task and nothing else, as a crash of the process would.
+    /// Aborts the task without any cleanup, to simulate a process crash.
     pub(crate) fn crash(&self) {
         self.task.abort();
     }
@@ -270,11 +276,11 @@ impl<S: SessionService> SessionTask<S> {
                 self.phase.send_replace(Phase::Opening(None));
             }
             state.end(Loss::SessionExpired);
-            // An act that was checked right before the deadline may still be under way.
+            // Wait for the margin: an action checked just before the deadline may still be in progress.
             self.close(session, state.timing().margin);
         }
         self.phase.send_replace(Phase::Closed(None));
-        // The requests have bounds of their own, and know better why they failed.
+        // Longer than the requests' own timeouts, whose errors are more specific.
         let outcome = self.cleanup.finish(self.patience * 2).await;
         self.phase.send_replace(Phase::Closed(Some(outcome)));
     }
@@ -283,7 +289,7 @@ impl<S: SessionService> SessionTask<S> {
         *self.closing.borrow() || self.closing.has_changed().is_err()
     }
 
-    /// Opens a session, however long that takes; `None` if there will be none.
+    /// Opens a session, retrying indefinitely. Returns `None` if the coordinator is closed.
     async fn open(&mut self) -> Option<Arc<S::Session>> {
         let mut closing = self.closing.clone();
         let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
@@ -293,7 +299,7 @@ impl<S: SessionService> SessionTask<S> {
                 if matches!(*self.phase.borrow(), Phase::Idle(_)) {
                     self.wanted.notified().await;
                     self.phase.send_replace(Phase::Opening(None));
-                    // Of several who wanted one.
+                    // Discard the permit left by concurrent campaigns.
                     self.wanted.notified().now_or_never();
                 }
                 let error = match self.service.open().await {
@@ -331,7 +337,7 @@ impl<S: SessionService> SessionTask<S> {
             }
         };
         tokio::select! {
-            // No request is made in the arm that watches the deadline.
+            // The branch that watches the deadline does no I/O.
             biased;
             _ = state::<S>(session).ended() => Ended::Lost,
             _ = closing.wait_for(|closing| *closing) => Ended::Lost,
@@ -339,14 +345,14 @@ impl<S: SessionService> SessionTask<S> {
         }
     }
 
-    /// Renews the session until it is unused, if unused sessions end.
+    /// Renews the session periodically. Returns only if it is unused and [`SessionService::ENDS_UNUSED`] is set.
     async fn renew(&self, session: &Arc<S::Session>) {
         let state = state::<S>(session);
         let (clock, timing) = (state.clock(), state.timing());
         let longest = timing.attempt_timeout.min(Duration::from_millis(500));
         let mut backoff = Backoff::new(longest / 64, longest);
         let mut sent = state.opened();
-        // It may have been opened so late that its first renewal is due before those who wait for it have taken it.
+        // Skip the first check: after a slow open, the renewal can be due before the waiting campaigns take the session.
         let mut may_end = false;
         loop {
             let due = sent + timing.renew_every;
@@ -375,9 +381,9 @@ impl<S: SessionService> SessionTask<S> {
     }
 
     fn end_if_unused(&self, session: &Arc<S::Session>) -> bool {
-        // No clone can be taken meanwhile: that needs the lock of the phase.
+        // Cloning the session needs the lock on the phase, so the count cannot grow here.
         self.phase.send_if_modified(|phase| {
-            // One is in the phase, and one belongs to this task.
+            // One reference is in the phase, and one belongs to this task.
             let unused = Arc::strong_count(session) == 2;
             if unused {
                 *phase = Phase::Idle(None);
@@ -386,32 +392,32 @@ impl<S: SessionService> SessionTask<S> {
         })
     }
 
-    /// Removes an ended session from the service after a while.
+    /// Removes an ended session from the service after the delay `after`.
     fn close(&mut self, session: Arc<S::Session>, after: Duration) {
         let (service, patience, state) = (self.service.clone(), self.patience, state::<S>(&session).clone());
         self.cleanup.begin(after, async move {
-            // So that resignations are confirmed, and not overtaken by the end of the session.
+            // Let pending resignations be confirmed before the session is closed.
             let _ = timeout(patience, state.removed()).await;
             service.close(session).await
         });
     }
 }
 
-/// Why a session is not renewed any more.
+/// The reason a session is no longer renewed.
 enum Ended {
     Lost,
     Unused,
 }
 
-/// Ended sessions that are being removed from the service, so that those who wait behind their records need not wait for the
-/// TTL. Dropped, it lets the removals go on.
+/// The tasks that remove ended sessions from the service, so that waiting candidates need not wait for the TTL. They
+/// keep running when this is dropped.
 #[derive(Debug, Default)]
 struct SessionCleanup(JoinSet<Result<()>>);
 
 impl SessionCleanup {
-    /// Starts `removal` after a while.
+    /// Starts `removal` after the delay `after`.
     fn begin(&mut self, after: Duration, removal: impl Future<Output = Result<()>> + Send + 'static) {
-        // There has been another session since: what those left has gone with their TTL.
+        // Discard the outcomes of earlier sessions: whatever they left behind expires with their TTL.
         while self.0.try_join_next().is_some() {}
         self.0.spawn(async move {
             sleep(after).await;
@@ -419,7 +425,7 @@ impl SessionCleanup {
         });
     }
 
-    /// Waits for the removals, but no longer than `within`: a process may exit as soon as it has closed.
+    /// Waits for the removals, for at most `within`, because the process may exit right after `close`.
     async fn finish(&mut self, within: Duration) -> Result<()> {
         let ended = async {
             let mut outcome = Ok(());
@@ -458,13 +464,13 @@ mod tests {
     const MARGIN: Duration = Duration::from_millis(250);
     const PATIENCE: Duration = Duration::from_secs(5);
 
-    /// A service that answers as the test says, and a diary of the requests.
+    /// A fake service that records its requests.
     #[derive(Clone)]
     struct Service {
         clock: Arc<TokioClock>,
         refuses: Arc<Mutex<Option<Kind>>>,
         renews: bool,
-        /// How long an opening takes.
+        /// How long `open` takes.
         slow: Duration,
         requests: Arc<Mutex<Vec<&'static str>>>,
     }

@@ -1,7 +1,7 @@
-//! The parts of a backend's URL: `scheme://user:password@host,host?name=value&…`.
+//! Helpers for parsing a backend's URL: `scheme://user:password@host,host?name=value&…`.
 //!
-//! The usual grammar of URLs knows one host only, so backends take the text apart themselves. What stands between the
-//! parts means the same to all of them: it is percent-encoded, and a `+` is a plus sign.
+//! Standard URL parsers accept only one host, so backends split the URL themselves. In all of them, values are
+//! percent-encoded and `+` is a literal plus sign.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 use crate::{Error, Result};
 
-/// What means something to a URL: all but the unreserved characters of RFC 3986, and the slashes of paths.
+/// The characters to escape: all except `/` and the unreserved characters of RFC 3986.
 const RESERVED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-/// What stands before the question mark, and the parameters after it.
+/// Splits a URL into the part before the `?` and the query.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig) if there is an `@` after it. The question mark is a password's then,
-/// and a part of that would be taken for a host, and be shown.
+/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig) if the query contains an `@`. The `?` is then probably part of a
+/// password, which would be mistaken for a host name and logged.
 pub fn split_query(text: &str) -> Result<(&str, &str)> {
     let (authority, query) = text.split_once('?').unwrap_or((text, ""));
     if query.contains('@') {
@@ -28,7 +28,7 @@ pub fn split_query(text: &str) -> Result<(&str, &str)> {
     Ok((authority, query))
 }
 
-/// The parameters, in their order: the names as they stand, the values decoded.
+/// Iterates over the parameters of a query, in order. Values are decoded, names are not.
 ///
 /// # Errors
 /// As [`decode`].
@@ -39,10 +39,10 @@ pub fn parameters(query: &str) -> impl Iterator<Item = Result<(&str, String)>> {
     })
 }
 
-/// What a percent-encoded text means.
+/// Decodes the percent-encoded value of the parameter `name`.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), with the name only: the text may be a password.
+/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig). The message omits `text`, which may be a password.
 pub fn decode(name: &str, text: &str) -> Result<String> {
     let two_digits = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     let decoded = percent_decode_str(text).decode_utf8().ok();
@@ -53,16 +53,16 @@ pub fn decode(name: &str, text: &str) -> Result<String> {
     })
 }
 
-/// The same text as a value of a URL: nothing in it means anything to the URL.
+/// Percent-encodes a value for use in a URL.
 #[must_use]
 pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// A duration with its unit: `200ms`, `6s`, `1m 30s`.
+/// Parses a duration with a unit: `200ms`, `6s`, `1m 30s`.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), with the name and the text.
+/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), quoting `name` and `text`.
 pub fn duration(name: &str, text: &str) -> Result<Duration> {
     humantime::parse_duration(text).map_err(|_| {
         Error::invalid_config(format!(
@@ -71,15 +71,15 @@ pub fn duration(name: &str, text: &str) -> Result<Duration> {
     })
 }
 
-/// A number of that type; `hint` says what to give instead of what is none.
+/// Parses a number. `hint` describes the expected input in the error message.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), with the name, the text and the hint.
+/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), quoting `name`, `text` and `hint`.
 pub fn number<T: FromStr>(name: &str, text: &str, hint: &str) -> Result<T> {
     text.parse().map_err(|_| Error::invalid_config(format!("{name} is {text:?}: {hint}")))
 }
 
-/// A part of one, such as a drift: any floating-point number.
+/// Parses a fraction, such as a drift. The range is not checked.
 ///
 /// # Errors
 /// As [`number`].

@@ -1,4 +1,4 @@
-//! Being elected: alone, one after the other, in the order of arrival.
+//! Campaigns: candidates are elected one at a time, in order of arrival.
 
 use super::fixture::Fixture;
 use super::helpers::{
@@ -7,7 +7,7 @@ use super::helpers::{
 use crate::clock::Instant;
 use crate::{Kind, Loss};
 
-/// A sole candidate is elected, and its leadership is what it says it is.
+/// A sole candidate is elected, and its leadership has the right election, candidate and deadline.
 pub async fn a_sole_candidate_is_elected(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let entrant = candidate("alone").with_value("10.0.0.7:8080").unwrap();
@@ -23,13 +23,13 @@ pub async fn a_sole_candidate_is_elected(fixture: &dyn Fixture) {
     assert_eq!(fixture.records(&election).await, 1);
 }
 
-/// A leadership lasts as long as its session is renewed: many TTLs.
+/// Renewals keep a leadership valid for many TTLs.
 pub async fn a_leadership_outlives_many_ttls(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leadership = lead(&*process, &election).await;
     let end = Instant::now() + fixture.ttl() * 4;
     while Instant::now() < end {
-        // Until the renewals carry it past the deadline that stands now.
+        // Sleep until the current deadline, which renewals must have extended by then.
         let until = leadership.valid_until().expect("a renewed leadership is valid");
         let rest = until.saturating_duration_since(leadership.now());
         tokio::time::sleep(rest).await;
@@ -73,7 +73,7 @@ pub async fn candidates_lead_in_the_order_of_arrival(fixture: &dyn Fixture) {
         assert!(Some(leader.token()) > last, "SAFETY BROKEN: {} after {last:?}", leader.token());
         last = Some(leader.token());
         assert!(queue.iter().all(|(_, waiting)| !waiting.is_over()), "another campaign is over, too");
-        // Back to the end of the queue, behind all the others and its own leadership.
+        // Rejoin at the end of the queue, before the current leadership ends.
         let process = &*processes[place - 1];
         queue.push_back((place, Campaign::queued(fixture, process, &election, CANDIDATES + 1).await));
         if turn % 2 == 0 {
@@ -87,7 +87,7 @@ pub async fn candidates_lead_in_the_order_of_arrival(fixture: &dyn Fixture) {
     }
 }
 
-/// Many candidacies of one process, on one session, queue up like those of many processes.
+/// Many campaigns on one session queue up like those of separate processes.
 pub async fn one_process_may_run_many_campaigns(fixture: &dyn Fixture) {
     const TIMES: usize = 20;
     let ([process], election) = setup(fixture).await;
@@ -110,7 +110,7 @@ pub async fn one_process_may_run_many_campaigns(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// What a process shares lives on the runtime on which it connected, and not on that of whoever asks first.
+/// A coordinator's tasks do not depend on the runtime of the first campaign.
 pub async fn a_leadership_outlives_the_runtime_that_it_was_won_on(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let elector = elector(&*first, &election);
@@ -122,7 +122,7 @@ pub async fn a_leadership_outlives_the_runtime_that_it_was_won_on(fixture: &dyn 
     assert!(next.wins(fixture.prompt()).await.check().is_ok());
 }
 
-/// Names out of bounds are refused before anything is sent.
+/// Invalid names are rejected before any request is sent, and all valid ones work.
 pub async fn an_invalid_name_is_rejected(fixture: &dyn Fixture) {
     let process = fixture.process().await;
     for bad in ["", "a/b", ".hidden", "a b", "ä", &"x".repeat(129)] {

@@ -1,14 +1,14 @@
-//! A dropped campaign leaves nothing behind, wherever it was dropped.
+//! Cancel safety: a campaign dropped at any await point leaves no record behind.
 
 use super::fixture::Fixture;
 use super::helpers::{
     Campaign, MANY, PATIENCE, QUIET, Stage, candidate, cycle, drop_at_poll, elector, lead, records, setup,
 };
 
-/// Dropped at every await point of a campaign that would be won, on a session that is open.
+/// Drops an uncontested campaign at every await point, on an open session.
 pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
-    // Opens both sessions, so that the campaigns below have only themselves to wait for.
+    // Open both sessions first, so that the campaigns below do not wait for that.
     cycle(&*process, &election).await;
     cycle(&*other, &election).await;
     let elector = elector(&*process, &election);
@@ -19,7 +19,7 @@ pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
             drop(won.expect("elected"));
         }
         records(fixture, &election, 0, fixture.prompt()).await;
-        // What was still on its way, and was not taken back, would stand before this one.
+        // A record created by a request that was still in flight would block this campaign.
         let after = Campaign::start(&*other, &election).wins(fixture.prompt()).await;
         after.resign().await.expect("confirmed");
         if done {
@@ -30,7 +30,7 @@ pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// Dropped at every await point of a process's first campaign, which opens the session.
+/// Drops a process's first campaign, which opens the session, at every await point.
 pub async fn a_first_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     let election = fixture.election("e");
     for polls in 0..MANY {
@@ -40,7 +40,7 @@ pub async fn a_first_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixt
         let done = matches!(stage, Stage::Done(Ok(_)));
         drop(stage);
         records(fixture, &election, 0, fixture.prompt()).await;
-        // The process is none the worse for it.
+        // The process can still campaign.
         cycle(&*process, &election).await;
         if done {
             break;
@@ -49,13 +49,13 @@ pub async fn a_first_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixt
     }
 }
 
-/// Dropped at every await point on the way into the queue, and there.
+/// Drops a campaign at every await point while it joins the queue and waits behind a leader.
 pub async fn a_waiting_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     cycle(&*second, &election).await;
     let leader = lead(&*first, &election).await;
     let elector = elector(&*second, &election);
-    // One slow answer looks like rest, too.
+    // One slow response also looks idle, so require several idle results in a row.
     let mut rested = 0;
     for polls in 0..MANY {
         let stage = drop_at_poll(elector.campaign(candidate("dropped")), polls, QUIET).await;
@@ -79,7 +79,7 @@ pub async fn a_waiting_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fi
     assert!(lead(&*first, &election).await.check().is_ok());
 }
 
-/// Dropped at every await point between the leader's resign and its own election.
+/// Drops a campaign at every await point between the leader's resignation and its own election.
 pub async fn a_campaign_dropped_while_it_wins_leaves_nothing(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let elector = elector(&*second, &election);
@@ -94,7 +94,7 @@ pub async fn a_campaign_dropped_while_it_wins_leaves_nothing(fixture: &dyn Fixtu
             }
             () = records(fixture, &election, 2, PATIENCE) => {}
         }
-        // Until it rests: what is polled from now on is the handover.
+        // Poll until it is idle, so that the polls counted below belong to the handover.
         assert!(tokio::time::timeout(QUIET, &mut waiting).await.is_err());
         leader.resign().await.expect("confirmed");
         let stage = drop_at_poll(waiting, polls, PATIENCE).await;
@@ -109,7 +109,7 @@ pub async fn a_campaign_dropped_while_it_wins_leaves_nothing(fixture: &dyn Fixtu
     assert!(lead(&*first, &election).await.check().is_ok());
 }
 
-/// A waiter that goes from the middle of the queue takes neither its neighbours' turn nor their wake-up.
+/// When a candidate leaves the middle of the queue, the others keep their order and are still woken.
 pub async fn a_waiter_that_leaves_does_not_disturb_the_queue(fixture: &dyn Fixture) {
     let election = fixture.election("e");
     let (first, second) = (fixture.process().await, fixture.process().await);
@@ -129,7 +129,7 @@ pub async fn a_waiter_that_leaves_does_not_disturb_the_queue(fixture: &dyn Fixtu
     assert!(last.wins(fixture.prompt()).await.check().is_ok());
 }
 
-/// Dropped while the link is severed, a candidacy goes with the TTL, and nobody waits for longer.
+/// The record of a campaign dropped during a partition is removed within the TTL, so the next candidate can lead.
 pub async fn a_campaign_dropped_in_a_partition_is_removed_within_the_ttl(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;

@@ -1,4 +1,4 @@
-//! The list of candidates: who leads and who waits.
+//! Listing the candidates of an election.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(super) async fn list(process: &dyn Process, election: &ElectionName) -> Vec<
 pub async fn candidates_are_listed_in_the_order_of_the_queue(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     assert_eq!(list(&*watching, &election).await, []);
-    // An election of a similar name is another one.
+    // An election with a similar name must not appear in the list.
     let _other = lead(&*first, &fixture.election("e.e")).await;
     let mut campaigns = Vec::new();
     for (place, (id, process)) in [("c", &first), ("a", &second), ("b", &first)].into_iter().enumerate() {
@@ -56,7 +56,7 @@ pub async fn candidates_are_listed_in_the_order_of_the_queue(fixture: &dyn Fixtu
     assert_eq!(list(&*watching, &election).await, expected[..1]);
 }
 
-/// A list shows each claim that was made before it, and no older one.
+/// A list shows the leader elected before the call, never an earlier one.
 pub async fn a_list_is_never_older_than_a_claim_before_it(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     for _ in 0..10 {
@@ -72,7 +72,7 @@ pub async fn a_list_is_never_older_than_a_claim_before_it(fixture: &dyn Fixture)
     }
 }
 
-/// More than a service tells in one answer.
+/// A list is complete even if it is larger than one response of the service.
 pub async fn many_large_values_are_listed(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let value = |number: u8| vec![number; MAX_VALUE_BYTES];
@@ -90,7 +90,7 @@ pub async fn many_large_values_are_listed(fixture: &dyn Fixture) {
     }
 }
 
-/// A list that is dropped, at every await point, changes nothing and harms no later one.
+/// Dropping the future of a list at any await point affects neither the election nor later lists.
 pub async fn a_list_dropped_anywhere_changes_nothing(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -107,7 +107,7 @@ pub async fn a_list_dropped_anywhere_changes_nothing(fixture: &dyn Fixture) {
     assert_eq!(fixture.records(&election).await, 1);
 }
 
-/// What keeps a list from being read is told in time.
+/// Listing fails in bounded time for an invalid name, in a partition, and after `close`.
 pub async fn listing_fails_in_bounded_time(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let coordinator = process.coordinator();

@@ -1,11 +1,12 @@
-//! Closing a coordinator ends everything of its process.
+//! Closing a coordinator ends its leaderships, campaigns and session.
 
 use super::fixture::Fixture;
 use super::helpers::{Campaign, LastClaim, PATIENCE, candidate, elector, lead, records, setup, within};
 use crate::clock::Instant;
 use crate::{Kind, Loss};
 
-/// Claims, waiting campaigns and records end; later campaigns are `Closed`; a second close is no error.
+/// `close` ends leaderships and waiting campaigns, and removes their records. Later campaigns fail with `Closed`, and a
+/// second `close` succeeds.
 pub async fn close_ends_everything(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let (leader, other) = (lead(&*first, &election).await, lead(&*first, &fixture.election("other")).await);
@@ -25,14 +26,14 @@ pub async fn close_ends_everything(fixture: &dyn Fixture) {
         assert_eq!(campaign.expect_err("closed").kind(), Kind::Closed);
     }
     within(PATIENCE, "a second close", first.coordinator().close()).await.expect("no error");
-    // A resign and a drop afterwards harm nobody.
+    // A later resign or drop does not affect the successor.
     assert_eq!(leader.resign().await.expect_err("it had ended").kind(), Kind::NotLeader);
     drop(other);
     assert!(next.check().is_ok());
     assert_eq!(fixture.records(&election).await, 1);
 }
 
-/// Close behind a severed link ends the claims at once and itself in a bounded time.
+/// In a partition, `close` ends the leaderships immediately and returns in bounded time.
 pub async fn close_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -43,13 +44,13 @@ pub async fn close_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     let closed = tokio::spawn(async move { coordinator.close().await });
     let lasted = claim.at(fixture.prompt()).await.saturating_duration_since(start);
     assert!(lasted < fixture.prompt(), "it claimed for {lasted:?} after close was called");
-    // Confirmed it cannot be; that it says so, and when, is what counts.
+    // The service cannot confirm it, so it must fail, and in time.
     let closed = within(fixture.unreachable_bound(), "close behind a severed link", closed).await;
     assert!(closed.expect("no panic").is_err());
     assert!(waiting.wins(fixture.takeover_bound()).await.check().is_ok());
 }
 
-/// A close whose future is dropped closes all the same.
+/// `close` completes in the background if its future is dropped after the first poll.
 pub async fn a_dropped_close_still_closes(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -60,7 +61,7 @@ pub async fn a_dropped_close_still_closes(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// Whoever shuts down in another arm of a `select!` holds his campaign, and polls it no more: it keeps nothing alive.
+/// A campaign that is held but no longer polled, as after a `select!` on shutdown, does not keep its record alive.
 pub async fn an_unpolled_campaign_ends_with_its_coordinator(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*second, &election).await;

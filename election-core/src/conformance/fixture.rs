@@ -1,4 +1,4 @@
-//! [`Fixture`]: what the laws need from the author of a backend.
+//! [`Fixture`] and [`Process`]: the traits that connect a backend to the conformance suite.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,91 +9,91 @@ use crate::candidate::ElectionName;
 use crate::elector::Coordinator;
 use crate::token::FencingToken;
 
-/// Whether a law may share the coordination service with other laws that run at the same time.
+/// Whether a law can share the coordination service with laws that run concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
-    /// It may: a fixture on a shared service is enough, with a root (a namespace) of its own.
+    /// A shared service is enough, if the fixture has its own root (namespace).
     Shared,
-    /// It may not: it stops and starts the service, or counts what is in all of it.
+    /// The law needs a dedicated service, because it restarts the service or counts service-wide resources.
     Own,
 }
 
-/// A coordination service under test, and what an administrator, or bad luck, can do to it.
+/// A coordination service under test, with inspection and fault injection.
 ///
-/// One fixture serves one law. Elections of two fixtures must not meet: give each a root of its own.
-/// The hooks act on the service itself, past the links of the processes under test, and share as little code
-/// with the backend as possible. They panic when they cannot do what they are for: that is a failed test.
+/// Each law gets its own fixture. The elections of two fixtures must not collide, so give each its own root. The methods
+/// access the service directly, bypassing the links of the processes under test, and should share as little code with
+/// the backend as possible. They panic on failure, which fails the test.
 #[async_trait]
 pub trait Fixture: Send + Sync {
-    /// Starts a "process": a coordinator that shares nothing with the others, behind a link of its own.
+    /// Starts a simulated process: an independent coordinator with its own network link.
     async fn process(&self) -> Box<dyn Process>;
 
-    /// The election that a law calls by this short name. Only a service without roots needs another name than
-    /// that: a common prefix, of at most 64 bytes, that sets this fixture's elections apart.
+    /// Maps a law's short election name to the real one. Override this for a service without roots, to add a prefix of
+    /// at most 64 bytes that is unique to this fixture.
     fn election(&self, name: &str) -> ElectionName {
         ElectionName::new(name).expect("the laws use valid names")
     }
 
-    /// How long the service keeps a session that is not renewed, as it was granted.
+    /// Returns the session TTL that the service granted.
     fn ttl(&self) -> Duration;
 
-    /// How long after the crash of a leader the next candidate may take to lead: the backend's documented
-    /// bound, TTL and expiry scan included, with what a busy machine needs on top.
+    /// Returns the maximum time from a leader's crash to the election of its successor: the backend's documented bound,
+    /// including the TTL and the expiry scan, plus slack for a busy machine.
     fn takeover_bound(&self) -> Duration;
 
-    /// How long something may take that needs round trips but no TTL to pass: below the TTL, or a law that
-    /// tells the two apart could not fail.
+    /// Returns the maximum time for an operation that needs round trips but no session expiry. It must be below the TTL,
+    /// or the laws could not tell the two apart.
     fn prompt(&self) -> Duration {
         self.ttl() / 2
     }
 
-    /// How long a call may take to fail when the service cannot be reached.
+    /// Returns the maximum time that a call may take to fail when the service is unreachable.
     fn unreachable_bound(&self) -> Duration {
         self.takeover_bound() * 2
     }
 
-    /// How many candidates' records an election has, asked of the service itself.
+    /// Returns the number of candidate records in an election, read directly from the service.
     async fn records(&self, election: &ElectionName) -> usize;
 
-    /// How many watches the service keeps at present for all of its clients, asked of the service itself. `None` if
-    /// it does not tell; the law about them then says nothing. Called under [`Needs::Own`] only.
+    /// Returns the number of watches that the service holds for all its clients. `None` means that the service does not
+    /// report it, and skips the law that needs it. Called only with [`Needs::Own`].
     async fn watches(&self) -> Option<usize> {
         None
     }
 
-    /// Deletes the leader's record, which has this token, behind its back.
+    /// Deletes the leader's record, which has this token, as an administrator would.
     async fn delete_record(&self, election: &ElectionName, token: FencingToken);
 
-    /// Deletes the record of the candidate who waits last, behind its back. `false` if the service has no
-    /// such act, not even for an administrator; the law about it then says nothing.
+    /// Deletes the record of the last waiting candidate, as an administrator would. `false` means that the service does
+    /// not support this, and skips the laws that need it.
     async fn delete_last_record(&self, election: &ElectionName) -> bool;
 
-    /// Removes an election with everything that the service keeps for it: its parent path, its entry.
+    /// Removes an election and everything that the service stores for it, such as its parent path.
     async fn remove_election(&self, election: &ElectionName);
 
-    /// Stops the service, all of its servers, without a warning. Called under [`Needs::Own`] only.
+    /// Kills all servers of the service. Called only with [`Needs::Own`].
     async fn stop_service(&self);
 
-    /// Starts the service again, with its data, and waits until it serves.
+    /// Restarts the service with its data, and waits until it serves requests.
     async fn start_service(&self);
 }
 
-/// One process of a [`Fixture`], and what can happen to it.
+/// A simulated process of a [`Fixture`], with fault injection.
 #[async_trait]
 pub trait Process: Send + Sync {
-    /// Its coordinator.
+    /// Returns the process's coordinator.
     fn coordinator(&self) -> &Arc<dyn Coordinator>;
 
-    /// Cuts its link to the service: a black hole, in both directions, for open and for new connections.
+    /// Partitions the process from the service: blackholes open and new connections in both directions.
     fn sever(&self);
 
-    /// Mends the link; what was held back may arrive.
+    /// Heals the partition. Data that was held back may still arrive.
     async fn heal(&self);
 
-    /// Ends it as a power cut would: nothing of it reaches the service any more, and there is no goodbye.
-    /// (What the law holds of it, a leadership for example, goes on as if in a process that was cut off.)
+    /// Simulates a power loss: nothing more reaches the service, not even a connection close. Values that the law still
+    /// holds, such as a leadership, behave as in a partitioned process.
     fn crash(&self);
 
-    /// Ends its session at the service, and its records with it. Done when this returns.
+    /// Expires the process's session in the service, which removes its records. Returns when that is done.
     async fn expire(&self);
 }

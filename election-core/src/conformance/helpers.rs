@@ -1,4 +1,4 @@
-//! What the laws are written with: waiting for events with a bound, and never for a time.
+//! Helpers for the laws: setup, waiting with timeouts, background campaigns, and dropping futures at each await point.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -16,16 +16,16 @@ use tokio::time::{sleep, timeout};
 use super::fixture::{Fixture, Process};
 use crate::{Candidate, ElectionName, Elector, Error, Leadership, LeadershipHandle, Result, clock::Instant};
 
-/// For what no law bounds: only a hang takes longer.
+/// The timeout for operations that no law bounds. Only a hang exceeds it.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long a future that waits for somebody else's act is watched for not moving on.
+/// A future that is not woken for this long is considered idle.
 pub(super) const QUIET: Duration = Duration::from_millis(60);
 
-/// No future is polled this often before it is ready or waits for another's act.
+/// An upper bound on the polls that any future needs to complete or become idle.
 pub(super) const MANY: usize = 10_000;
 
-/// As many processes as the pattern on the left names, and an election.
+/// Starts `N` processes, and returns them with an election name.
 pub(super) async fn setup<const N: usize>(fixture: &dyn Fixture) -> ([Box<dyn Process>; N], ElectionName) {
     let processes = join_all((0..N).map(|_| fixture.process())).await;
     (processes.try_into().ok().expect("one for each"), fixture.election("e"))
@@ -43,7 +43,7 @@ pub(super) fn elector(process: &dyn Process, election: &ElectionName) -> Arc<dyn
     process.coordinator().elector(election.as_str()).expect("a valid name")
 }
 
-/// The future's output, or a panic that says what was waited for.
+/// Awaits `future`, and panics with `what` if it takes longer than `bound`.
 pub(super) async fn within<T>(bound: Duration, what: &str, future: impl Future<Output = T>) -> T {
     match timeout(bound, future).await {
         Ok(output) => output,
@@ -51,7 +51,7 @@ pub(super) async fn within<T>(bound: Duration, what: &str, future: impl Future<O
     }
 }
 
-/// Asks until the answer is yes.
+/// Polls `condition` until it holds, and panics with `what` if that takes longer than `bound`.
 pub(super) async fn eventually<F: Future<Output = bool>>(
     bound: Duration,
     what: &str,
@@ -66,7 +66,7 @@ async fn yes<F: Future<Output = bool>>(mut question: impl FnMut() -> F) {
     }
 }
 
-/// Waits until the service itself shows this number of records.
+/// Waits until the service holds `count` records for the election.
 pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, count: usize, bound: Duration) {
     let reached = || async { fixture.records(election).await == count };
     if timeout(bound, yes(reached)).await.is_ok() {
@@ -74,14 +74,14 @@ pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, coun
     }
     let late = timeout(PATIENCE, yes(reached)).await.is_ok();
     let found = fixture.records(election).await;
-    // A busy machine can be late. `cargo xtask test` never takes back what is left for good.
+    // `cargo xtask test` retries a late result, which a busy machine can cause, but never a leak.
     let verdict = if !late && found > count { "LEFT BEHIND" } else { "too late" };
     panic!(
         "{verdict}: waited {bound:?} for {count} records in election {election}, and later there are {found}"
     );
 }
 
-/// Campaigns and wins: for laws in which nobody stands in the way and nothing went wrong before.
+/// Campaigns and expects to win. For uncontested elections without earlier faults.
 pub(super) async fn lead(process: &dyn Process, election: &ElectionName) -> Leadership {
     Campaign::start(process, election).wins(PATIENCE).await
 }
@@ -91,19 +91,19 @@ pub(super) async fn cycle(process: &dyn Process, election: &ElectionName) {
     lead(process, election).await.resign().await.expect("confirmed");
 }
 
-/// The same as [`lead`] after a fault: a campaign may still be told of it, by a retryable error, and is then repeated.
+/// Like [`lead`], but retries the retryable errors that an earlier fault can cause.
 pub(super) async fn lead_again(process: &dyn Process, election: &ElectionName) -> Leadership {
     Campaign::start_again(process, election).wins(PATIENCE).await
 }
 
-/// Waits until a renewal has moved the deadline: it then rests on renewals, and not on the opening of the session.
+/// Waits until a renewal has extended the deadline.
 pub(super) async fn renewed(leadership: &Leadership) {
     let until = leadership.valid_until().expect("valid");
     let moved = || async { leadership.valid_until().expect("a renewed leadership is valid") > until };
     eventually(PATIENCE, "a renewal", moved).await;
 }
 
-/// A campaign that runs by itself. Dropping it drops the campaign.
+/// A campaign on its own task. Dropping this aborts it.
 pub(super) struct Campaign(JoinHandle<Result<Leadership>>);
 
 impl Campaign {
@@ -116,7 +116,7 @@ impl Campaign {
         Self(tokio::spawn(async move { elector.campaign(candidate).await }))
     }
 
-    /// Starts it after a fault: retryable errors are not its end.
+    /// Like `start`, but retries the retryable errors that an earlier fault can cause.
     pub(super) fn start_again(process: &dyn Process, election: &ElectionName) -> Self {
         let elector = elector(process, election);
         Self(tokio::spawn(async move {
@@ -129,7 +129,7 @@ impl Campaign {
         }))
     }
 
-    /// Starts it after a fault and waits until its record is the `place`-th of the election.
+    /// Like `queued`, but retries the retryable errors that an earlier fault can cause.
     pub(super) async fn queued_again(
         fixture: &dyn Fixture,
         process: &dyn Process,
@@ -139,7 +139,7 @@ impl Campaign {
         Self::start_again(process, election).takes_place(fixture, election, place).await
     }
 
-    /// Starts it and waits until its record is the `place`-th of the election.
+    /// Starts a campaign, and waits until its record is number `place` in the queue.
     pub(super) async fn queued(
         fixture: &dyn Fixture,
         process: &dyn Process,
@@ -149,7 +149,7 @@ impl Campaign {
         Self::start(process, election).takes_place(fixture, election, place).await
     }
 
-    /// Waits until its record is the `place`-th of the election.
+    /// Waits until the campaign's record is number `place` in the queue.
     pub(super) async fn takes_place(
         mut self,
         fixture: &dyn Fixture,
@@ -162,7 +162,7 @@ impl Campaign {
             result = &mut self.0 => {
                 let result = result.expect("a campaign does not panic");
                 let leadership = result.expect("a campaign that takes its place in the queue");
-                // Elected: it was the first. The record is there, or the next question panics.
+                // Already elected. The check below still verifies the record.
                 self.0 = tokio::spawn(async move { Ok(leadership) });
             }
         }
@@ -186,7 +186,7 @@ impl Campaign {
         self.result(bound, "the failure of a campaign").await.expect_err("a campaign that cannot be won")
     }
 
-    /// Panics if it moves on by itself.
+    /// Panics if the campaign completes within [`QUIET`].
     pub(super) async fn keeps_waiting(&mut self) {
         if let Ok(result) = timeout(QUIET, &mut self.0).await {
             panic!(
@@ -203,7 +203,7 @@ impl Drop for Campaign {
     }
 }
 
-/// Runs a future on a runtime that ends with it, as code does that is not async itself.
+/// Runs a future on a temporary runtime that is dropped afterwards, as synchronous code would.
 pub(super) async fn on_a_passing_runtime<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> T {
@@ -213,18 +213,20 @@ pub(super) async fn on_a_passing_runtime<T: Send + 'static>(
         .expect("no panic")
 }
 
-/// How far a future came before it was dropped.
+/// How far a future got before [`drop_at_poll`] dropped it.
 pub(super) enum Stage<T> {
-    /// To its end.
+    /// It completed.
     Done(T),
-    /// Pending after the last poll that it was granted.
+    /// It was pending after its last allowed poll.
     Dropped,
-    /// Fewer polls than it was granted: it waits for somebody else's act.
+    /// It became idle before using all its polls.
     Waiting,
 }
 
-/// Drops a future after `polls` polls: with growing numbers, at every await point that it has. One that is not
-/// polled again for as long as `rest` is taken to wait for somebody: [`QUIET`] if it may, [`PATIENCE`] if it need not.
+/// Drops a future after `polls` polls. Called with increasing counts, this drops it at each of its await points.
+///
+/// A future that has not finished after `rest` is considered idle. Pass [`QUIET`] if it is expected to block, otherwise
+/// [`HANG_TIMEOUT`].
 pub(super) async fn drop_at_poll<F: Future>(future: F, polls: usize, rest: Duration) -> Stage<F::Output> {
     let mut granted = polls;
     let mut future = pin!(future);
@@ -242,17 +244,17 @@ pub(super) async fn drop_at_poll<F: Future>(future: F, polls: usize, rest: Durat
     timeout(rest, limited).await.unwrap_or(Stage::Waiting)
 }
 
-/// Watches a leadership from a thread of its own, as finely as the machine allows, until its check fails.
+/// Checks a leadership in a tight loop on its own thread, to find the time of its last successful check.
 pub(super) struct LastClaim(oneshot::Receiver<Instant>);
 
 impl LastClaim {
     pub(super) fn watch(handle: LeadershipHandle) -> Self {
         let (tell, told) = oneshot::channel();
-        // Before the check: it held at this moment at the earliest, so a pause accuses nobody.
+        // Read the clock before the check, so that a pause of this thread cannot cause a false overlap.
         let mut last = Instant::now();
         handle.check().expect("valid when the watching begins");
         thread::spawn(move || {
-            // A law that has failed meanwhile is not waited for.
+            // Stop if the law has already failed.
             while !tell.is_closed() {
                 let before = Instant::now();
                 if handle.check().is_err() {
@@ -266,23 +268,23 @@ impl LastClaim {
         Self(told)
     }
 
-    /// When the last check succeeded that is known to have.
+    /// Waits until the leadership ends, and returns a time just before its last successful check.
     pub(super) async fn at(self, bound: Duration) -> Instant {
         within(bound, "the end of a leadership", self.0).await.expect("the thread tells")
     }
 }
 
-/// The first claim of a successor: to be taken right after its election.
+/// Returns the time of a successor's first claim. Call this right after its election.
 pub(super) fn first_claim(successor: &Leadership) -> Instant {
     successor.check().expect("the successor leads");
-    // After the check: it held at this moment at the latest.
+    // Read the clock after the check, so that a pause cannot cause a false overlap.
     Instant::now()
 }
 
-/// Panics unless the old leader's last claim was over when the successor claimed first.
+/// Panics if the old leader's last claim was later than the successor's first.
 pub(super) fn assert_no_overlap(last: Instant, first: Instant) {
     let overlap = last.saturating_duration_since(first);
-    // `cargo xtask test` never takes back what says so.
+    // `cargo xtask test` never retries a failure with this marker.
     assert!(
         overlap.is_zero(),
         "SAFETY BROKEN: the old leader's check still succeeded {overlap:?} after the successor's"

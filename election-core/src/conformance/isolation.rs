@@ -1,14 +1,14 @@
-//! Two elections never interfere.
+//! Elections are isolated from each other.
 
 use super::fixture::Fixture;
 use super::helpers::{Campaign, lead, within};
 use super::observe::Observer;
 use crate::LeaderEvent;
 
-/// Names that are prefixes of each other, or differ in what a path or a range could mistake.
+/// Names that a prefix, range or case-insensitive match could confuse.
 const NAMES: [&str; 8] = ["a", "ab", "a-", "a.", "a_", "A", "a.b", "a-0"];
 
-/// All are led at once, by one process and by several; a resign, a drop, a queue of one is of no other.
+/// Similarly named elections have leaders at the same time, and a resignation in one does not affect another.
 pub async fn elections_never_interfere(fixture: &dyn Fixture) {
     let (first, second) = (fixture.process().await, fixture.process().await);
     let mut led = Vec::new();
@@ -46,7 +46,7 @@ pub async fn observers_see_their_own_election_only(fixture: &dyn Fixture) {
         leader.resign().await.expect("confirmed");
         observers[i].sees_vacancy().await;
     }
-    // Nothing else had come in between: the next item of each is its own next leader.
+    // No foreign event is pending: the next leader that each observer sees is that of its own election.
     for (election, observer) in NAMES.iter().zip(&mut observers) {
         let leader = lead(&*process, &fixture.election(election)).await;
         let event = observer.until("its next leader", |event| event.leader().is_some()).await;
@@ -54,7 +54,7 @@ pub async fn observers_see_their_own_election_only(fixture: &dyn Fixture) {
     }
 }
 
-/// Removing an election, or a leader's record in it, touches no other.
+/// Removing an election, or its leader's record, does not affect other elections.
 pub async fn removals_touch_no_other_election(fixture: &dyn Fixture) {
     let process = fixture.process().await;
     let (short, long) =
@@ -64,7 +64,7 @@ pub async fn removals_touch_no_other_election(fixture: &dyn Fixture) {
     let short = lead(&*process, &fixture.election("a")).await;
     fixture.remove_election(&fixture.election("a")).await;
     within(fixture.prompt(), "the loss of the removed leadership", short.lost()).await;
-    // A round trip on the same session: news about the other would have come by now.
+    // After a round trip on the same session, any notification about the other election would have arrived.
     lead(&*process, &fixture.election("after")).await.resign().await.expect("confirmed");
     assert_eq!(long.check(), Ok(long.token()));
     assert_eq!(fixture.records(&fixture.election("ab")).await, 1);

@@ -1,4 +1,4 @@
-//! `lead`, dropped: the work stops first, and nothing is left behind.
+//! Cancel safety of `lead`: the work stops before the leadership ends, and no record is left behind.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,14 +13,14 @@ use super::helpers::{
 };
 use crate::{ElectorExt, Kind, LeadershipHandle};
 
-/// Sees the work begin and end.
+/// Records the start and the drop of the work.
 #[derive(Clone, Default)]
 struct Witness(Arc<Mutex<Option<Seen>>>);
 
 #[derive(Clone)]
 struct Seen {
     leadership: LeadershipHandle,
-    /// Whether the leadership still held when the work was dropped, once it was.
+    /// Whether the leadership was still valid when the work was dropped; `None` until then.
     led: Option<bool>,
 }
 
@@ -31,7 +31,7 @@ impl Witness {
         Working(self.clone())
     }
 
-    /// Panics unless the claim is over, and the work was over before.
+    /// Panics unless the leadership has ended, and the work ended before it.
     fn work_ended_first(&self, polls: usize) {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(Seen { leadership, led }) = seen {
@@ -41,7 +41,7 @@ impl Witness {
     }
 }
 
-/// Held by the work.
+/// A guard held by the work.
 struct Working(Witness);
 
 impl Drop for Working {
@@ -52,7 +52,7 @@ impl Drop for Working {
     }
 }
 
-/// Dropped at every await point of campaign, work and resign.
+/// Drops `lead` at every await point of its campaign, work and resignation.
 pub async fn a_lead_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
     cycle(&*process, &election).await;
@@ -72,7 +72,7 @@ pub async fn a_lead_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
         let stage = drop_at_poll(elector.lead(candidate("dropped"), work), polls, PATIENCE).await;
         witness.work_ended_first(polls);
         records(fixture, &election, 0, fixture.prompt()).await;
-        // What was still on its way, and was not taken back, would stand before this one.
+        // A record created by a request that was still in flight would block this campaign.
         let after = Campaign::start(&*other, &election).wins(fixture.prompt()).await;
         after.resign().await.expect("confirmed");
         if let Stage::Done(led) = stage {
@@ -84,14 +84,15 @@ pub async fn a_lead_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// The work ends with the leadership, not at the old deadline. Dropped at every await point after the loss.
+/// `lead` drops the work as soon as the leadership is lost, not at the deadline. It is itself dropped at every await point
+/// after the loss.
 pub async fn lead_drops_the_work_on_loss_and_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
     let elector = elector(&*process, &election);
     for polls in 1..MANY {
         let (tell, told) = oneshot::channel();
         let work = |leadership: LeadershipHandle| async move {
-            // Dropped with the work: whoever asks then learns that it is over.
+            // The channel closes when the work is dropped.
             let (working, stopped) = oneshot::channel::<()>();
             let _ = tell.send((leadership, stopped));
             pending::<()>().await;
@@ -102,7 +103,7 @@ pub async fn lead_drops_the_work_on_loss_and_leaves_nothing(fixture: &dyn Fixtur
             end = &mut leading => panic!("{end:?} before the work began"),
             told = told => told.expect("the work begins"),
         };
-        // It rests in its work, with its signal of a loss set up.
+        // Poll until it is idle inside the work, and waiting for a loss.
         assert!(!matches!(drop_at_poll(&mut leading, 2, QUIET).await, Stage::Done(_)));
         fixture.delete_record(&election, leadership.token()).await;
         let deposed = || async { leadership.check().is_err() };

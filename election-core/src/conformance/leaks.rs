@@ -1,19 +1,19 @@
-//! What a service keeps for those who have gone: nothing. These laws count what is in all of it, and have it alone.
+//! Resource leaks in the service. These laws count service-wide resources, so they need a dedicated service.
 
 use futures::StreamExt;
 
 use super::fixture::Fixture;
 use super::helpers::{MANY, PATIENCE, QUIET, Stage, cycle, drop_at_poll, elector, eventually, setup};
 
-/// An observation that is dropped, at every await point up to its first item and while it waits for the second,
-/// leaves no watch at the service.
+/// A dropped observation leaves no watch in the service. It is dropped at every await point up to its first item, and
+/// while it waits for the second.
 pub async fn an_observation_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
-    // Before anybody has stood: the watch on a leader's own record may end after its resign was confirmed.
+    // Count before any campaign: the watch on a leader's own record may outlive the confirmation of its resignation.
     let Some(before) = fixture.watches().await else { return };
     let gone = || async { fixture.watches().await == Some(before) };
     cycle(&*process, &election).await;
-    // With its connections open and its session begun, so that only the observations come and go.
+    // Open the observer's connections and session first, so that only observations change the count.
     cycle(&*watching, &election).await;
     eventually(PATIENCE, "the end of the watches of those who led", gone).await;
     let elector = elector(&*watching, &election);
@@ -24,7 +24,7 @@ pub async fn an_observation_dropped_anywhere_leaves_nothing(fixture: &dyn Fixtur
             item.expect("an item").expect("no error");
             let second = drop_at_poll(events.next(), MANY, QUIET).await;
             assert!(matches!(second, Stage::Waiting), "nothing has changed");
-            // It was there to be left behind.
+            // Make sure that there is a watch that could leak.
             let watched = || async { fixture.watches().await > Some(before) };
             eventually(PATIENCE, "a watch of an observer", watched).await;
             break;

@@ -1,11 +1,11 @@
-//! Losing a seat: how it is told, and that it is final.
+//! Loss of a leadership: how it is reported, and that it is final.
 
 use super::fixture::Fixture;
 use super::helpers::{Campaign, LastClaim, PATIENCE, lead, lead_again, records, renewed, setup, within};
 use crate::Loss;
 use crate::clock::Instant;
 
-/// `lost()` fires when the session expires, answers at once when asked late, and loss is final.
+/// `lost()` completes when the session expires, returns immediately when called later, and the loss is final.
 pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn Fixture) {
     let (process, election, other) =
         (fixture.process().await, fixture.election("e"), fixture.election("other"));
@@ -28,14 +28,14 @@ pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn F
     assert_eq!(leader.valid_until(), Err(told));
 }
 
-/// A process that is cut off is over by its own clock: within the TTL, for no renewal is proven any more.
+/// A partitioned leader stops within the TTL by its own clock, because no renewal can be proven.
 pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     renewed(&leader).await;
     let claim = LastClaim::watch(leader.handle());
     process.sever();
-    // Whatever was proven was sent before this moment.
+    // Every proven renewal was sent before this instant.
     let severed = Instant::now();
     let told = within(fixture.ttl() * 2, "lost() behind a severed link", leader.lost()).await;
     assert_eq!(leader.check(), Err(told));
@@ -47,7 +47,7 @@ pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     assert_eq!(leader.check(), Err(told));
 }
 
-/// Deleting a leader's record behind its back deposes it within a watch round trip, and the next one leads.
+/// Deleting a leader's record deposes it within a watch round trip, and the next candidate leads.
 pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let (leader, elsewhere) =
@@ -59,7 +59,7 @@ pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
     assert_eq!(leader.check(), Err(Loss::Deposed));
     let successor = waiting.wins(fixture.prompt()).await;
     assert!(successor.token() > leader.token());
-    // It was about that record, not about the session.
+    // The session and its other leaderships are unaffected.
     assert!(elsewhere.check().is_ok());
     drop(leader);
     let next = Campaign::queued(fixture, &*first, &election, 2).await;
@@ -71,7 +71,7 @@ pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// A leader whose record is deleted while it is cut off is over by its deadline.
+/// A leader whose record is deleted during a partition stops at its deadline.
 pub async fn a_deposed_leader_in_a_partition_stops_at_its_deadline(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -85,8 +85,8 @@ pub async fn a_deposed_leader_in_a_partition_stops_at_its_deadline(fixture: &dyn
     assert!(lead_again(&*process, &election).await.token() > leader.token());
 }
 
-/// A leader that stops restarting its watchdog is over when that fires, and the next one leads, although the session lives
-/// on and nothing was dropped: the work may hang in a call that never returns.
+/// When the watchdog fires, the leadership ends and the next candidate leads, although the session is alive and nothing
+/// was dropped: the work may be blocked in a call that never returns.
 pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let (leader, elsewhere) =
@@ -102,7 +102,7 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     assert!(claim.at(PATIENCE).await < claimed, "it led beside its successor");
     assert_eq!(leader.check(), Err(Loss::Stalled));
     assert!(successor.token() > leader.token());
-    // It was about this work, not about the session.
+    // The session and its other leaderships are unaffected.
     assert!(elsewhere.check().is_ok());
     leader.restart_watchdog(timeout);
     assert_eq!(leader.check(), Err(Loss::Stalled), "a late restart revives nothing");

@@ -1,10 +1,10 @@
-//! The laws that every backend keeps: one function each, one file per theme.
+//! The conformance suite: the laws that every backend must satisfy, one function per law and one module per topic.
 //!
-//! A law is an `async fn(&dyn Fixture)` that panics when it is broken. It waits for events with a bound and
-//! never for a fixed time, and it asks the service itself, through the [`Fixture`], what is really there.
+//! A law is an `async fn(&dyn Fixture)` that panics if it is violated. It waits for events with a timeout instead of
+//! sleeping, and inspects the service directly through the [`Fixture`].
 //!
-//! # For authors of backends
-//! Implement [`Fixture`] and [`Process`] for your coordination service, then make a test of each law:
+//! # Testing a backend
+//! Implement [`Fixture`] and [`Process`] for your coordination service, then generate one test per law:
 //!
 //! ```
 //! use election_core::conformance::{Needs, conformance_tests};
@@ -27,7 +27,7 @@
 //! # }
 //! # use fixture::MyFixture;
 //!
-//! /// `None` skips the laws, where the service is not installed.
+//! /// Return `None` to skip the laws, for example if the service is not installed.
 //! async fn my_fixture(needs: Needs) -> Option<MyFixture> {
 //!     Some(match needs {
 //!         Needs::Shared => MyFixture, // on a service that other laws use at the same time

@@ -1,4 +1,4 @@
-//! What observers are told.
+//! Observers see the current leader first, then later leaders in order, and learn when the service is unreachable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use super::helpers::{
 };
 use crate::{ElectionName, FencingToken, Kind, Leader, LeaderEvent, LeaderEvents};
 
-/// One observer, which asserts what holds along every stream.
+/// An observer that asserts the invariants of its stream on every item.
 pub(super) struct Observer {
     events: LeaderEvents,
     last: Option<LeaderEvent>,
@@ -24,7 +24,7 @@ impl Observer {
         Self { events: elector(process, election).observe(), last: None, highest: None }
     }
 
-    /// The next state that the service tells: a connection may be lost on a busy machine.
+    /// Returns the next state. Skips `Disconnected`, which a busy machine can cause.
     pub(super) async fn next(&mut self) -> LeaderEvent {
         self.until("a state", |event| !matches!(event, LeaderEvent::Disconnected { .. })).await
     }
@@ -46,7 +46,7 @@ impl Observer {
         event
     }
 
-    /// Skips to the first item that is what was waited for.
+    /// Skips to the first item that matches.
     pub(super) async fn until(&mut self, what: &str, is_it: impl Fn(&LeaderEvent) -> bool) -> LeaderEvent {
         within(PATIENCE, what, async {
             loop {
@@ -78,7 +78,7 @@ impl Observer {
     }
 }
 
-/// The first item is the present state, without waiting for a change.
+/// The first item is the current state, without waiting for a change.
 pub async fn the_current_state_comes_first(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     assert_eq!(Observer::new(&*watching, &election).next().await, LeaderEvent::Vacant);
@@ -86,7 +86,7 @@ pub async fn the_current_state_comes_first(fixture: &dyn Fixture) {
     let first = Observer::new(&*watching, &election).next().await;
     let seen = first.leader().expect("the leader is there");
     assert_eq!((seen.id.as_str(), seen.token), (leader.candidate().id().as_str(), leader.token()));
-    // Also to the process that leads, and behind a queue.
+    // Also in the leader's own process, and while another candidate waits.
     let _waiting = Campaign::queued(fixture, &*watching, &election, 2).await;
     for process in [&process, &watching] {
         let first = Observer::new(&**process, &election).next().await;
@@ -95,14 +95,14 @@ pub async fn the_current_state_comes_first(fixture: &dyn Fixture) {
     leader.resign().await.expect("confirmed");
 }
 
-/// An observation begun after a claim was made never reports an older leader as present.
+/// An observation that starts after a claim never reports an earlier leader as current.
 pub async fn an_observation_is_never_older_than_a_claim_before_it(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     for _ in 0..10 {
         for process in [&first, &second] {
             let leader = lead(&**process, &election).await;
             leader.check().expect("valid");
-            // A fresh observation each time: on a cluster it may begin at any of the servers.
+            // A new observation each time: on a cluster it may connect to any server.
             let event = Observer::new(&*watching, &election).next().await;
             let seen = event.leader().expect("somebody leads").token;
             assert_eq!(seen, leader.token(), "SAFETY BROKEN: the leader before is shown as present");
@@ -112,7 +112,7 @@ pub async fn an_observation_is_never_older_than_a_claim_before_it(fixture: &dyn 
     }
 }
 
-/// A vacancy is seen, and so is the next leader, each without a request of the observer's user.
+/// An observer promptly sees each election and each vacancy.
 pub async fn a_vacancy_is_seen(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let mut observer = Observer::new(&*watching, &election);
@@ -125,7 +125,7 @@ pub async fn a_vacancy_is_seen(fixture: &dyn Fixture) {
     }
 }
 
-/// A leader's crash is seen: the vacancy, or the successor.
+/// After a leader's crash, an observer sees the successor or the vacancy.
 pub async fn a_takeover_is_seen(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -139,7 +139,7 @@ pub async fn a_takeover_is_seen(fixture: &dyn Fixture) {
     within(fixture.takeover_bound(), "the news of a vacancy by crash", observer.sees_vacancy()).await;
 }
 
-/// However fast leaders change, every observer ends at the final state, and never goes back.
+/// However fast leaders change, every observer reaches the final state and never goes backwards.
 pub async fn the_final_state_is_never_lost(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     let mut observers: Vec<_> = (0..5).map(|_| Observer::new(&*watching, &election)).collect();
@@ -160,7 +160,7 @@ pub async fn the_final_state_is_never_lost(fixture: &dyn Fixture) {
     }
 }
 
-/// A hundred observers in one process all see a change; one that is dropped harms no other.
+/// A hundred observers in one process all see a change, and dropping some does not affect the others.
 pub async fn a_hundred_observers_see_a_change(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let mut observers: Vec<_> = (0..100).map(|_| Observer::new(&*watching, &election)).collect();
@@ -176,10 +176,10 @@ pub async fn a_hundred_observers_see_a_change(fixture: &dyn Fixture) {
     within(PATIENCE, "a vacancy, at the fifty that are left", all).await;
 }
 
-/// Observers that begin at the same moment, on two threads, are both told the present state.
+/// Observers that start simultaneously on two threads both get the current state.
 pub async fn concurrent_observers_all_get_the_current_state(fixture: &dyn Fixture) {
     let ([watching], election) = setup(fixture).await;
-    // It stays, so that the others may share what it began.
+    // Keeps the shared watch alive for the others.
     let mut first = Observer::new(&*watching, &election);
     assert_eq!(first.next().await, LeaderEvent::Vacant);
     for _ in 0..200 {
@@ -188,7 +188,7 @@ pub async fn concurrent_observers_all_get_the_current_state(fixture: &dyn Fixtur
             let (elector, here) = (elector(&*watching, &election), here.clone());
             tokio::task::spawn_blocking(move || {
                 let mut events = elector.observe();
-                // Not a barrier: whoever has slept at one wakes too late.
+                // Spin instead of using a barrier: a parked thread would wake too late to race.
                 here.fetch_add(1, Ordering::SeqCst);
                 while here.load(Ordering::SeqCst) < 2 {
                     std::hint::spin_loop();
@@ -208,7 +208,7 @@ pub async fn concurrent_observers_all_get_the_current_state(fixture: &dyn Fixtur
     }
 }
 
-/// An observer that is cut off says so, with what it knew, and goes on by itself with the newest state.
+/// A partitioned observer reports `Disconnected` with the last leader, then recovers with the latest state.
 pub async fn a_partitioned_observer_reports_disconnected_and_recovers(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -221,7 +221,7 @@ pub async fn a_partitioned_observer_reports_disconnected_and_recovers(fixture: &
     let leader = lead(&*process, &election).await;
     watching.heal().await;
     observer.sees(leader.token()).await;
-    // And it follows again, on a watch that works.
+    // The watch works again, too.
     leader.resign().await.expect("confirmed");
     observer.sees_vacancy().await;
 }
@@ -240,7 +240,7 @@ pub async fn an_observer_outlives_its_process_session(fixture: &dyn Fixture) {
     observer.sees_vacancy().await;
 }
 
-/// Whoever gives up waiting for the next item, after whatever number of polls, is given it the next time.
+/// If `next()` is dropped after any number of polls, the next call returns the item.
 pub async fn next_is_cancel_safe(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     for polls in 1..=4 {
@@ -252,14 +252,14 @@ pub async fn next_is_cancel_safe(fixture: &dyn Fixture) {
             Some(leader.token()),
             "after {polls} polls each"
         );
-        // At rest, it is dropped once more, and misses nothing of what comes then.
+        // Dropping it while idle does not lose the following event either.
         assert!(!matches!(drop_at_poll(events.next(), polls, QUIET).await, Stage::Done(_)));
         leader.resign().await.expect("confirmed");
         assert_eq!(persist(&mut events, polls).await, LeaderEvent::Vacant, "after {polls} polls each");
     }
 }
 
-/// The next state, by futures that are dropped after so many polls each.
+/// Returns the next state, using `next()` futures that are each dropped after `polls` polls.
 async fn persist(events: &mut LeaderEvents, polls: usize) -> LeaderEvent {
     within(PATIENCE, "a state for whoever asks again and again", async {
         loop {
@@ -275,7 +275,7 @@ async fn persist(events: &mut LeaderEvents, polls: usize) -> LeaderEvent {
     .await
 }
 
-/// It goes on, and so do those that share what it began.
+/// An observation, and the others that share its watch, survive the runtime on which it was first polled.
 pub async fn an_observation_outlives_the_runtime_that_it_began_on(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let mut first = Observer::new(&*watching, &election);
@@ -291,7 +291,7 @@ pub async fn an_observation_outlives_the_runtime_that_it_began_on(fixture: &dyn 
     second.sees(leader.token()).await;
 }
 
-/// An observation ends only with a final error: here, that its coordinator was closed.
+/// Closing the coordinator ends an observation with `Closed`.
 pub async fn an_observation_ends_with_its_coordinator(fixture: &dyn Fixture) {
     let ([watching], election) = setup(fixture).await;
     let mut observer = Observer::new(&*watching, &election);

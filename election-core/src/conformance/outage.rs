@@ -1,4 +1,4 @@
-//! When the service itself stops and starts again. These laws need a service of their own.
+//! The whole service stops and restarts. These laws need a dedicated service.
 
 use super::fixture::Fixture;
 use super::helpers::{
@@ -8,7 +8,7 @@ use super::observe::Observer;
 use crate::clock::Instant;
 use crate::{ElectorExt, LeaderEvent};
 
-/// An observer says `Disconnected` meanwhile, and goes on by itself, past states that it missed.
+/// An observer reports `Disconnected` during the outage, and recovers afterwards.
 pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -20,7 +20,7 @@ pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
     let known = observer.sees_disconnection().await.expect("it had seen a leader");
     assert_eq!(known.token, leader.token());
     assert_eq!(elsewhere.sees_disconnection().await, None);
-    // Begun in the outage: the first item says what is known, which is nothing.
+    // An observation that starts during the outage reports `Disconnected` without a leader.
     let mut late = Observer::new(&*watching, &election);
     assert_eq!(late.sees_disconnection().await, None);
     fixture.start_service().await;
@@ -36,7 +36,7 @@ pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
     late.sees_vacancy().await;
 }
 
-/// A campaign fails in time while the service is down; `lead` waits for it and goes on by itself.
+/// While the service is down, a campaign fails in bounded time, and `lead` retries until the service is back.
 pub async fn lead_resumes_when_the_service_restarts(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     fixture.stop_service().await;
@@ -70,7 +70,7 @@ pub async fn claims_end_and_tokens_increase_over_a_restart(fixture: &dyn Fixture
     records(fixture, &election, 1, fixture.takeover_bound()).await;
 }
 
-/// After an outage of whatever length the work goes on: everybody who wants to lead gets a turn.
+/// After a restart of the service, every waiting candidate eventually leads.
 pub async fn every_candidate_leads_after_a_restart(fixture: &dyn Fixture) {
     let ([first], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;

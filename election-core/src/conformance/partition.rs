@@ -1,4 +1,4 @@
-//! When one process cannot reach the service.
+//! One process is partitioned from the service.
 
 use super::fixture::Fixture;
 use super::helpers::{Campaign, candidate, cycle, elector, lead, lead_again, records, setup, within};
@@ -8,7 +8,7 @@ use crate::ElectorExt;
 /// nothing behind.
 pub async fn a_campaign_in_a_partition_fails_retryably_in_bounded_time(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
-    // Once with a session that is still proven, once without.
+    // The first campaign starts on a valid session, the second without one.
     cycle(&*process, &election).await;
     process.sever();
     for _ in 0..2 {
@@ -17,13 +17,13 @@ pub async fn a_campaign_in_a_partition_fails_retryably_in_bounded_time(fixture: 
     }
     process.heal().await;
     let after = Campaign::start(&*other, &election).wins(fixture.takeover_bound()).await;
-    // What was held back on the link may arrive now; it is taken back within the TTL.
+    // Delayed requests may arrive now. Their records must be removed within the TTL.
     records(fixture, &election, 1, fixture.takeover_bound()).await;
     after.resign().await.expect("confirmed");
     assert!(lead_again(&*process, &election).await.check().is_ok());
 }
 
-/// `lead` goes on by itself once the service can be reached.
+/// `lead` retries until the partition heals.
 pub async fn lead_resumes_when_the_partition_heals(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     process.sever();
@@ -40,14 +40,14 @@ pub async fn lead_resumes_when_the_partition_heals(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// A waiting candidate keeps its place through an outage shorter than the TTL.
+/// A waiting candidate keeps its position through a partition shorter than the TTL.
 pub async fn a_waiter_keeps_its_place_through_a_short_outage(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     let last = Campaign::queued(fixture, &*third, &election, 3).await;
     second.sever();
-    // The news of its election cannot reach it: nobody may depend on it.
+    // The notification of its election cannot reach it, so the backend must not rely on that.
     leader.resign().await.expect("confirmed");
     second.heal().await;
     let waiting = waiting.wins(fixture.takeover_bound()).await;

@@ -1,4 +1,4 @@
-//! Giving a seat up: by resign, by drop, in vain, too late.
+//! Resigning: explicitly, by drop, during a partition, and after the leadership has ended.
 
 use super::fixture::Fixture;
 use super::helpers::{
@@ -6,12 +6,12 @@ use super::helpers::{
 };
 use crate::{Kind, Loss};
 
-/// A resigned leadership is over from the call on, its record is gone when it is confirmed.
+/// The leadership ends when `resign` is called, and its record is gone when `resign` returns.
 pub async fn resign_ends_the_leadership_and_removes_the_record(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     let handle = leader.handle();
-    // Through the trait, as a wrapper would see it; the check fails before the first answer can have come.
+    // Resign through the trait, as a wrapper would. The check must fail before any response can have arrived.
     let elector = elector(&*process, &election);
     let mut resign = elector.resign(leader);
     if let Stage::Dropped = drop_at_poll(&mut resign, 1, PATIENCE).await {
@@ -23,7 +23,7 @@ pub async fn resign_ends_the_leadership_and_removes_the_record(fixture: &dyn Fix
     assert_eq!(fixture.records(&election).await, 0);
 }
 
-/// A resign whose future is dropped, at any await point, resigns all the same.
+/// A resignation completes even if its future is dropped, at any await point.
 pub async fn a_resign_dropped_anywhere_resigns(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     for polls in 0.. {
@@ -38,7 +38,7 @@ pub async fn a_resign_dropped_anywhere_resigns(fixture: &dyn Fixture) {
     }
 }
 
-/// A dropped leadership frees the seat, also when it is dropped outside of any runtime.
+/// Dropping a leadership resigns it, even outside a runtime.
 pub async fn dropping_a_leadership_resigns(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -51,7 +51,7 @@ pub async fn dropping_a_leadership_resigns(fixture: &dyn Fixture) {
     records(fixture, &election, 1, fixture.prompt()).await;
 }
 
-/// A resign of a leadership that has ended is `NotLeader` and harms nobody.
+/// Resigning a leadership that has ended fails with `NotLeader`, and does not affect the successor.
 pub async fn a_late_resign_does_not_affect_the_successor(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -61,7 +61,7 @@ pub async fn a_late_resign_does_not_affect_the_successor(fixture: &dyn Fixture) 
     within(PATIENCE, "the loss of an expired leadership", leader.lost()).await;
     let error = within(PATIENCE, "a late resign", leader.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), Kind::NotLeader, "{error}");
-    // Also when the same process stands again: the stale resign is not about that candidacy.
+    // Nor does it affect a new candidacy of the same process.
     let next = Campaign::queued_again(fixture, &*first, &election, 2).await;
     assert!(successor.check().is_ok());
     successor.resign().await.expect("confirmed");
@@ -78,13 +78,13 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
     assert!(present.token() > stale.token());
     let error = within(PATIENCE, "a stale resign", stale.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), Kind::NotLeader, "{error}");
-    // A round trip on the same session: the stale release has been carried out, if it ever will be.
+    // After a round trip on the same session, any stale removal would have taken effect.
     lead(&*process, &fixture.election("after")).await.resign().await.expect("confirmed");
     assert_eq!(present.check(), Ok(present.token()));
     assert_eq!(fixture.records(&election).await, 1);
 }
 
-/// A resign that cannot be confirmed ends within the TTL with an error, and the seat is free by then or soon.
+/// A resignation that cannot be confirmed fails within the TTL, and the successor leads within the takeover bound.
 pub async fn resign_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -105,7 +105,7 @@ pub async fn resign_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) 
     assert!(next.wins(fixture.prompt()).await.check().is_ok());
 }
 
-/// A resign that is cut off and then finds its link mended is carried out, once.
+/// A resignation that starts during a partition takes effect, exactly once, when the partition heals.
 pub async fn resign_completes_when_the_partition_heals(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -114,7 +114,7 @@ pub async fn resign_completes_when_the_partition_heals(fixture: &dyn Fixture) {
     drop(leader);
     first.heal().await;
     let successor = waiting.wins(fixture.takeover_bound()).await;
-    // The same process campaigns behind it: no repeated removal hits the new record.
+    // A retried removal must not delete the same process's next record.
     let next = Campaign::queued_again(fixture, &*first, &election, 2).await;
     successor.resign().await.expect("confirmed");
     let next = next.wins(fixture.prompt()).await;

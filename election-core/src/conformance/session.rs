@@ -1,4 +1,4 @@
-//! One session carries many candidacies; when it goes, all of them go, and a new one takes its place.
+//! Sessions: one carries many candidacies, its expiry ends all of them, and a new session replaces it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub async fn an_expired_session_fails_its_waiting_campaign(fixture: &dyn Fixture
     assert!(leader.check().is_ok());
 }
 
-/// It never wins either: the leader's resign right after the expiry elects the next one, not a phantom.
+/// A candidate whose session has expired never wins, even if the leader resigns right after the expiry.
 pub async fn a_candidate_whose_session_has_gone_never_wins(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -41,7 +41,7 @@ pub async fn a_candidate_whose_session_has_gone_never_wins(fixture: &dyn Fixture
     records(fixture, &election, 1, fixture.prompt()).await;
 }
 
-/// A waiting candidate that is cut off for longer than the TTL fails, even though nobody tells it.
+/// A waiting candidate that is partitioned for longer than the TTL fails by its own clock.
 pub async fn a_partitioned_waiter_fails_at_its_deadline(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -67,13 +67,13 @@ pub async fn a_waiter_whose_record_is_deleted_fails(fixture: &dyn Fixture) {
     let error = waiting.fails(fixture.prompt()).await;
     assert_eq!(error.kind(), Kind::SessionLost, "{error}");
     assert_eq!(fixture.records(&election).await, 1);
-    // Its session is none the worse for it.
+    // Its session is unaffected.
     let again = Campaign::queued(fixture, &*second, &election, 2).await;
     leader.resign().await.expect("confirmed");
     assert!(again.wins(fixture.prompt()).await.check().is_ok());
 }
 
-/// A waiter whose record and whose leader's record go at once does not become a phantom.
+/// A waiting candidate does not win if its own record and the leader's are deleted together.
 pub async fn a_waiter_without_a_record_never_wins(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -101,22 +101,22 @@ pub async fn a_new_session_replaces_an_expired_one(fixture: &dyn Fixture) {
     }
 }
 
-/// Sessions that end again and again, whatever is under way: every leadership has a higher token than the one before it in
-/// its process, and when the storm is over everybody leads again and nothing of it is left.
+/// Sessions expire repeatedly, at any stage of a campaign. Tokens increase within each process and are never reused.
+/// Afterwards no record is left, and both processes can lead again.
 pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     const EXPIRIES: usize = 16;
     let ([first, second], election) = setup(fixture).await;
-    // By process: the other one may lead before this one has heard that somebody has ended its session.
+    // Per process, because the other process may lead before this one learns that its session was expired.
     let claimed = Arc::new(Mutex::new([Vec::new(), Vec::new()]));
     let mut storm = JoinSet::new();
-    // Three of each process: one leads, the others wait, and an expiry may come at any point of a campaign.
+    // Three campaigns per process, so that an expiry can hit leaders, waiters and new campaigns.
     for (process, own) in [&first, &second].into_iter().zip(0..).cycle().take(6) {
         let (elector, claimed) = (elector(&**process, &election), claimed.clone());
         storm.spawn(async move {
             loop {
                 match elector.campaign(candidate("in-the-storm")).await {
                     Ok(leadership) => {
-                        // Checked under the lock, and claims of a process do not overlap: so the order is that of the claims.
+                        // Checked under the lock, and a process's claims do not overlap, so this is the order of the claims.
                         if let (mut claimed, Ok(token)) =
                             (claimed.lock().expect("no panic"), leadership.check())
                         {
@@ -133,7 +133,7 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     for expiry in 0..EXPIRIES {
         [&first, &second][expiry % 2].expire().await;
     }
-    // The last expiry may have hit the one who waited: then whoever led before goes on.
+    // An expiry may hit only waiting candidates, so there are fewer leaderships than expiries.
     eventually(fixture.takeover_bound() * 2, "leaderships in the storm", || async {
         claimed.lock().expect("no panic").iter().map(Vec::len).sum::<usize>() >= EXPIRIES / 4
     })
@@ -153,7 +153,7 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     }
 }
 
-/// A thousand elections on one session: all are led, on one stream of renewals, and all end with it.
+/// A thousand leaderships share one session: the same renewals extend all of them, and its expiry ends all of them.
 pub async fn a_thousand_elections_share_one_session(fixture: &dyn Fixture) {
     const ELECTIONS: usize = 1000;
     let process = fixture.process().await;
@@ -180,7 +180,7 @@ pub async fn a_thousand_elections_share_one_session(fixture: &dyn Fixture) {
     assert_eq!(fixture.records(&fixture.election("e0")).await, 0);
 }
 
-/// One session is one deadline: all leaderships have the same, at any moment between two renewals.
+/// Asserts that all leaderships have the same deadline. Retries, because a renewal can happen between the reads.
 async fn assert_all_share_one_deadline(led: &[Leadership], bound: Duration) {
     eventually(bound, "one deadline of all elections of a session", || async {
         let deadlines = led.iter().map(|one| one.valid_until().expect("valid"));

@@ -1,17 +1,17 @@
-//! The list of the laws, and how one is run.
+//! The list of all laws, and the macro that generates their tests.
 
 use std::future::Future;
 use std::pin::Pin;
 
 use super::fixture::Fixture;
 
-/// A law, ready to be run: what the functions of the themes are.
+/// A law as a function pointer.
 type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// Makes a `#[test]` of every law, in a module per theme.
+/// Generates a `#[test]` for every law, in one module per topic.
 ///
-/// The argument is an `async fn(`[`Needs`](crate::conformance::Needs)`) -> Option<impl Fixture>`; `None`
-/// skips the law. This is the one place where the laws are listed.
+/// The argument is an `async fn(`[`Needs`](crate::conformance::Needs)`) -> Option<impl Fixture>`. If it returns `None`,
+/// the law is skipped.
 #[macro_export]
 macro_rules! conformance_tests {
     ($fixture:expr) => {
@@ -153,12 +153,12 @@ macro_rules! conformance_tests {
     };
 }
 
-/// Runs one law on a runtime of its own: what [`conformance_tests!`](crate::conformance_tests) makes of it.
+/// Runs one law on a new runtime. Called by the tests that [`conformance_tests!`](crate::conformance_tests) generates.
 ///
 /// # Panics
-/// When the law is broken.
+/// If the law is violated.
 pub fn run<F: Fixture>(fixture: impl Future<Output = Option<F>>, law: Law) {
-    // Two threads, as in production: tasks of a backend run beside the law, not only when it waits.
+    // Two threads, so that the backend's tasks run in parallel with the law, as in production.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     runtime.block_on(async {
@@ -175,7 +175,7 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
-    /// A law that is written and not listed would never run.
+    /// A law that is missing from the list would never run.
     #[test]
     fn every_law_is_listed() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/conformance");

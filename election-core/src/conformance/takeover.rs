@@ -1,4 +1,4 @@
-//! When the leader goes without a word.
+//! Takeover after a leader crashes or is partitioned.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::helpers::{
 use crate::Loss;
 use crate::clock::Instant;
 
-/// After a crash the next candidate leads within the bound, and not before the crashed one's deadline.
+/// After a crash, the next candidate leads within the takeover bound, but not before the crashed leader's deadline.
 pub async fn a_successor_leads_in_time_after_a_crash(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -23,13 +23,13 @@ pub async fn a_successor_leads_in_time_after_a_crash(fixture: &dyn Fixture) {
     assert!(successor.token() > leader.token());
 }
 
-/// A leader that is cut off is over no later than its successor's first claim.
+/// A partitioned leader's last claim precedes its successor's first.
 pub async fn a_partitioned_leader_stops_before_its_successor_starts(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     for round in 0..3 {
         let leader = lead_again(&*first, &election).await;
         let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
-        // Once on the session as it was opened, then on a deadline that renewals have moved.
+        // First with the initial deadline, then with one that renewals have extended.
         if round > 0 {
             renewed(&leader).await;
         }
@@ -40,7 +40,7 @@ pub async fn a_partitioned_leader_stops_before_its_successor_starts(fixture: &dy
         assert_no_overlap(claim.at(fixture.ttl()).await, claimed);
         assert!(matches!(leader.check(), Err(Loss::Unproven | Loss::SessionExpired)), "{leader:?}");
         first.heal().await;
-        // The old leader hears of the service again, and its resign harms nobody.
+        // The old leader is reconnected, and its resignation must not affect the successor.
         drop(leader);
         assert!(successor.check().is_ok());
         successor.resign().await.expect("confirmed");
@@ -48,14 +48,14 @@ pub async fn a_partitioned_leader_stops_before_its_successor_starts(fixture: &dy
     }
 }
 
-/// An outage of a small part of the TTL costs nobody the seat.
+/// A partition much shorter than the TTL changes neither the leader nor the queue.
 pub async fn a_leadership_survives_a_short_partition(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let mut waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     first.sever();
     second.sever();
-    // No event marks the middle of an outage: this is its length.
+    // The length of the partition; there is no event to wait for.
     tokio::time::sleep(fixture.ttl() / 8).await;
     first.heal().await;
     second.heal().await;
@@ -66,7 +66,7 @@ pub async fn a_leadership_survives_a_short_partition(fixture: &dyn Fixture) {
     assert!(waiting.wins(fixture.prompt()).await.check().is_ok());
 }
 
-/// A graceful handover is far faster than a takeover: no TTL passes.
+/// A graceful handover does not wait for the TTL.
 pub async fn a_handover_is_far_faster_than_a_takeover(fixture: &dyn Fixture) {
     const HANDOVERS: usize = 7;
     let ([first, second], election) = setup(fixture).await;
@@ -81,12 +81,12 @@ pub async fn a_handover_is_far_faster_than_a_takeover(fixture: &dyn Fixture) {
         successor.resign().await.expect("confirmed");
     }
     times.sort();
-    // The median: a machine that is busy for a moment breaks no law.
+    // Use the median, to tolerate a briefly busy machine.
     let (median, bound) = (times[HANDOVERS / 2], fixture.ttl() / 5);
     assert!(median < bound, "handovers took {times:?}, the bound is {bound:?}");
 }
 
-/// A crashed waiter keeps the queue up for no longer than a takeover takes.
+/// A crashed waiting candidate blocks the queue for no longer than the takeover bound.
 pub async fn a_crashed_waiter_is_skipped(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;

@@ -4,7 +4,7 @@ use super::fixture::{Fixture, Process};
 use super::helpers::{Campaign, PATIENCE, lead, lead_again, records, setup, within};
 use crate::{ElectionName, FencingToken};
 
-/// Wins, notes the token, resigns.
+/// Wins, asserts that the token has increased, and resigns.
 async fn draw(process: &dyn Process, election: &ElectionName, last: &mut Option<FencingToken>, when: &str) {
     let leader = lead(process, election).await;
     assert!(Some(leader.token()) > *last, "SAFETY BROKEN: {when}: {} after {last:?}", leader.token());
@@ -23,7 +23,7 @@ pub async fn tokens_increase_from_leadership_to_leadership(fixture: &dyn Fixture
     }
 }
 
-/// Tokens increase over a crash and over an expiry.
+/// Tokens increase across a crash and across a session expiry.
 pub async fn tokens_increase_over_a_loss(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let crashed = lead(&*first, &election).await;
@@ -36,12 +36,12 @@ pub async fn tokens_increase_over_a_loss(fixture: &dyn Fixture) {
     assert!(lead_again(&*second, &election).await.token() > successor.token());
 }
 
-/// Tokens increase when the election was removed with all that the service kept for it.
+/// Tokens increase even if the election is completely removed from the service.
 pub async fn tokens_increase_over_the_removal_of_an_election(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let mut last = None;
     for _ in 0..3 {
-        // Several, so that a counter that begins anew would fall behind.
+        // Several wins, so that a counter that restarts would be detected.
         for _ in 0..3 {
             draw(&*first, &election, &mut last, "before the removal").await;
         }
@@ -52,7 +52,7 @@ pub async fn tokens_increase_over_the_removal_of_an_election(fixture: &dyn Fixtu
     }
 }
 
-/// Removing an election deposes who leads it, and campaigns go on in it.
+/// Removing an election deposes its leader, and later campaigns in it work.
 pub async fn a_removed_election_can_be_used_again(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -66,7 +66,7 @@ pub async fn a_removed_election_can_be_used_again(fixture: &dyn Fixture) {
     assert!(next.wins(fixture.prompt()).await.check().is_ok());
 }
 
-/// Many candidates with a changing order: no token is given twice, and each is above the one before.
+/// Under contention, tokens strictly increase in the order of the leaderships.
 pub async fn tokens_are_unique_under_contention(fixture: &dyn Fixture) {
     const WINS: usize = 8;
     let election = fixture.election("e");
@@ -78,7 +78,7 @@ pub async fn tokens_are_unique_under_contention(fixture: &dyn Fixture) {
         workers.push(tokio::spawn(async move {
             for _ in 0..WINS {
                 let leader = lead(&*process, &election).await;
-                // Noted while it leads, so the notes are in the order of the leaderships.
+                // Recorded while leading, so the list is in the order of the leaderships.
                 tokens.lock().expect("no panic").push(leader.token());
                 leader.resign().await.expect("confirmed");
             }

@@ -1,4 +1,4 @@
-//! Ids and values reach the observers byte for byte.
+//! Candidate ids and values reach observers unchanged, and a leader can change its value.
 
 use tokio::time::timeout;
 
@@ -10,7 +10,7 @@ use super::helpers::{
 use super::observe::Observer;
 use crate::{Candidate, ElectionName, Kind, Leadership, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 
-/// Empty, text, every byte, what looks like a separator, the largest: each comes back as it was.
+/// Empty, text, binary, separator-like and maximum-size values all round-trip.
 pub async fn values_round_trip(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let every_byte: Vec<u8> = (0..=255).collect();
@@ -30,7 +30,7 @@ pub async fn values_round_trip(fixture: &dyn Fixture) {
     }
 }
 
-/// The longest id, and ids made of all that is allowed, reach the observers.
+/// The longest id, and ids with every kind of allowed character, round-trip.
 pub async fn ids_round_trip(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let mut observer = Observer::new(&*watching, &election);
@@ -43,14 +43,14 @@ pub async fn ids_round_trip(fixture: &dyn Fixture) {
     }
 }
 
-/// One byte more than the largest value is refused before anything is sent.
+/// A value above the limit is rejected before any request is sent.
 pub async fn an_oversized_value_is_rejected(fixture: &dyn Fixture) {
     let largest = Candidate::new("c").unwrap().with_value(vec![7; MAX_VALUE_BYTES]);
     let error = Candidate::new("c").unwrap().with_value(vec![7; MAX_VALUE_BYTES + 1]).unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig);
     assert!(error.to_string().contains(&MAX_VALUE_BYTES.to_string()), "{error}");
     assert_eq!(Candidate::new("x".repeat(MAX_NAME_BYTES + 1)).unwrap_err().kind(), Kind::InvalidConfig);
-    // Two with the largest value fit into one election.
+    // Two candidates with maximum-size values fit into one election.
     let ([first, second], election) = setup(fixture).await;
     let (one, two) = (elector(&*first, &election), elector(&*second, &election));
     let candidate = largest.expect("within the limit");
@@ -77,8 +77,7 @@ async fn assert_value(process: &dyn Process, election: &ElectionName, leader: &L
     assert_eq!((listed[0].token, &*listed[0].value), (Some(leader.token()), value));
 }
 
-/// A leader's new value reaches those who observe already and those who begin to, with the same token. It stays through
-/// renewals and a broken connection.
+/// A changed value reaches existing and new observers, with the same token. It survives renewals and a short partition.
 pub async fn a_changed_value_is_seen_under_the_same_token(fixture: &dyn Fixture) {
     let ([process, other, watching], election) = setup(fixture).await;
     let mut observer = Observer::new(&*watching, &election);
@@ -109,7 +108,7 @@ pub async fn a_changed_value_is_seen_under_the_same_token(fixture: &dyn Fixture)
     assert_value(&*watching, &election, &next, b"").await;
 }
 
-/// A change that is dropped, at every await point or while it is held back on a severed link, never undoes a later one.
+/// A `set_value` that is dropped, at any await point or during a partition, never overwrites a later one.
 pub async fn a_dropped_change_never_undoes_a_later_one(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -129,18 +128,18 @@ pub async fn a_dropped_change_never_undoes_a_later_one(fixture: &dyn Fixture) {
     assert!(severed.is_err(), "the link is severed, and yet it was told: {severed:?}");
     process.heal().await;
     change(&leader, "last").await;
-    // What was held back may come now.
+    // The delayed request may arrive now.
     renewed(&leader).await;
     assert_value(&*watching, &election, &leader, b"last").await;
 }
 
-/// A leader whose record has gone changes no successor's value, and does not bring its own record back.
+/// After a leader's record is deleted, `set_value` neither changes the successor's value nor recreates the record.
 pub async fn a_deposed_leader_changes_no_value(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     fixture.delete_record(&election, leader.token()).await;
-    // It may not have heard of it.
+    // The leader may not have noticed the deletion yet.
     let changed = within(PATIENCE, "a change without a record", leader.set_value("deposed")).await;
     assert_eq!(changed.expect_err("deposed").kind(), Kind::SessionLost);
     assert!(leader.check().is_err(), "it was told that it does not lead, and leads");
@@ -153,7 +152,7 @@ pub async fn a_deposed_leader_changes_no_value(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// Whoever cannot reach the service is told by the end of the leadership.
+/// In a partition, `set_value` fails when the leadership ends.
 pub async fn set_value_in_a_partition_fails_with_the_leadership(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;

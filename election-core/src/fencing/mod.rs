@@ -1,36 +1,34 @@
-//! Fencing: the resource's half of leader election.
+//! Fencing: protecting a resource from former leaders.
 //!
-//! A [`check`](crate::LeadershipHandle::check) holds only for the moment of the call. A process can be paused
-//! right after it and wake an hour later, in the middle of its write; a killed process can still have bytes
-//! in flight. Only a resource that compares tokens is safe from former leaders: it remembers the highest
-//! [`FencingToken`] it has seen and refuses every lower one. That is a [`Fence`].
+//! A [`check`](crate::LeadershipHandle::check) holds only for the moment of the call. A process can be paused right
+//! after it and resume its write an hour later, and a killed process can still have packets in flight. To be safe from
+//! former leaders, a resource must remember the highest [`FencingToken`] it has seen and reject every lower one. That is
+//! what a [`Fence`] does.
 //!
-//! | fence | the check and the write are one step because … |
+//! | fence | the check and the write are atomic because |
 //! | --- | --- |
-//! | [`MemoryFence`] | it is kept with the data, behind the same `&mut` |
+//! | [`MemoryFence`] | it is stored with the data, behind the same `&mut` |
 //! | `SqlFence` (features `sqlite`, `sqlx`, `tokio-postgres`) | both are statements of one SQL transaction |
 //!
 //! # Two rules for the leader
-//! 1. **Write through the fence**: in one critical section, check the token, then write.
-//! 2. **Check before the first read, too.** Until the fence has seen the new token, it still lets the old
-//!    leader write, even *after* the new one has read what there is to do. If you check your token and read
-//!    in one critical section, no older leader can change what you have read. In a database that section is a
-//!    transaction, and it must be **committed** even if it wrote nothing else: a rollback forgets the token.
+//! 1. **Check the token and write in one critical section.**
+//! 2. **Check the token before the first read, too.** Until the fence has seen the new token, it accepts writes from the
+//!    old leader, which could change what the new leader has already read. In a database, the transaction that checks
+//!    the token must be **committed** even if it wrote nothing else: a rollback discards the token.
 //!
-//! # Third parties
-//! A payment service does not know our tokens, so it cannot refuse a late request. Give it an *idempotency
-//! key that is derived from the unit of work* (the invoice's number), the same for every attempt of every
-//! leader: a request that arrives twice is then carried out once. A key that contains the token would change
-//! with each takeover, and the customer would pay twice.
+//! # Third-party services
+//! A payment service does not know the tokens, so it cannot reject a late request. Give it an *idempotency key derived
+//! from the unit of work* (the invoice number), the same for every attempt of every leader, so that a duplicate request
+//! is executed only once. A key that contains the token would change with each takeover, and the customer would pay twice.
 //!
-//! If no answer comes, the outcome is unknown: send exactly the same request again, with the same key.
-//! Services forget keys, some after a day: look up an older request there before you repeat it.
+//! If no response arrives, the outcome is unknown: repeat exactly the same request with the same key. Services expire
+//! keys, some after a day, so look up an older request before you repeat it.
 //!
-//! # The limits
-//! Tokens of one election can be compared as long as the coordination service loses no data. etcd or
-//! ZooKeeper restored from a backup, or a Raft group that is set up anew, can issue lower ones. Then every
-//! write is [`Fenced`] until the tokens have caught up, or until an operator has stopped all leaders and made
-//! the fence forget what it has seen. (A Raft group that is formed anew with a higher `epoch` issues higher ones.)
+//! # Limits
+//! The tokens of an election increase only as long as the coordination service loses no data. etcd or ZooKeeper restored
+//! from a backup, or a re-created Raft group, can issue lower ones. Every write is then [`Fenced`] until the tokens catch
+//! up, or until an operator stops all leaders and resets the fence. A Raft group that is re-created with a higher `epoch`
+//! issues higher tokens.
 
 #[cfg(any(feature = "sqlite", feature = "sqlx", feature = "tokio-postgres"))]
 mod sql;
@@ -46,39 +44,38 @@ use crate::candidate::ElectionName;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::token::FencingToken;
 
-/// Refuses every token below the highest it has seen in the same election.
+/// Rejects every token below the highest it has seen in the same election.
 ///
-/// `&mut self` stands for the critical section: borrow the fence from the lock or the transaction that makes
-/// the check and the following write one atomic step. If they are in separate sections, the successor can
-/// come in between, and the fence protects nothing.
+/// `&mut self` represents the critical section: borrow the fence from the lock or transaction that makes the check and
+/// the following write atomic. Otherwise the successor can write between the two, and the fence protects nothing.
 pub trait Fence {
-    /// Accepts a write under `token` and stores it as the highest of `election`. An equal token is accepted, too: it
-    /// is the same leader again.
+    /// Checks `token` and stores it as the highest of `election`. An equal token is accepted, because it comes from the
+    /// same leader.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: write nothing, roll
-    /// back, stop. Any other kind means that the fence gave no answer: write nothing then, either.
+    /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: roll back and stop. Any other
+    /// kind means that the check could not be made: do not write in that case either.
     fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()>;
 
-    /// The highest token that was accepted in `election`.
+    /// Returns the highest token accepted in `election`.
     ///
     /// # Errors
-    /// If the fence cannot be asked.
+    /// If the fence's storage cannot be read.
     fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>>;
 }
 
-/// A fence refused the token of a former leader.
+/// The error of a fence that rejected a former leader's token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("token {token} is below {highest}, the highest seen")]
 pub struct Fenced {
-    /// The token that was refused.
+    /// The rejected token.
     pub token: FencingToken,
     /// The highest token that the fence has seen.
     pub highest: FencingToken,
 }
 
 impl Fenced {
-    /// Why a fence refused the write, if that is what caused `error`.
+    /// Returns the `Fenced` that caused `error`, if any.
     #[must_use]
     pub fn cause_of(error: &Error) -> Option<Self> {
         std::error::Error::source(error)?.downcast_ref().copied()
@@ -93,10 +90,9 @@ impl From<Fenced> for Error {
     }
 }
 
-/// A fence beside data in memory: keep it behind the same lock as the data.
+/// A fence for data in memory. Keep it behind the same lock as the data.
 ///
-/// It is lost when the process ends. That is right for data that is lost, too, and wrong for anything that
-/// outlives the process.
+/// Its state is lost when the process exits, so do not use it for data that outlives the process.
 ///
 /// ```
 /// use std::sync::Mutex;
@@ -140,7 +136,7 @@ impl Fence for MemoryFence {
             };
         }
         match self.highest.get_mut(election) {
-            // Below, not unequal: after a takeover the successor's token is unequal as well.
+            // `<`, not `!=`: a successor's token also differs from the stored one.
             Some(highest) if token < *highest => Err(Fenced { token, highest: *highest }.into()),
             Some(highest) => {
                 *highest = token;

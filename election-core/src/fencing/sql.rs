@@ -1,4 +1,4 @@
-//! [`SqlFence`]: a fence in the database that is written to.
+//! [`SqlFence`]: a fence stored in the SQL database that it protects.
 
 use std::fmt;
 
@@ -15,31 +15,34 @@ use crate::token::FencingToken;
 /// | `tokio-postgres` | `tokio-postgres` 0.7 | `SqlFence::new(&tx)` | Postgres |
 /// | `sqlx` | `sqlx` 0.9 (Rust 1.94) | `SqlFence::new(&mut tx)` | Postgres, SQLite |
 ///
-/// Create the table once, with [`CREATE_TABLE`](Self::CREATE_TABLE). Then begin every transaction in which a leader writes with
-/// `check_token`. If that fails, roll back.
+/// Create the table once, with [`CREATE_TABLE`](Self::CREATE_TABLE). Then begin every transaction of a leader with
+/// `check_token`, and roll back if that fails.
 ///
-/// # In Postgres
-/// It works at any isolation level (`verification/testkit/tests/servers/postgres.rs`). The fence's row stays locked until the transaction ends, so a
-/// successor waits for a write that is under way. A leader that is paused or cut off within its transaction keeps that lock, by
-/// default for hours: on the leaders' connections, set `idle_in_transaction_session_timeout` to about a session's lifetime.
-/// Above READ COMMITTED the successor may get a serialization failure ([`Kind::Timeout`]), and has to repeat its transaction.
+/// # Postgres
+/// The fence works at every isolation level. Its row stays locked until the transaction ends, so a successor waits for a
+/// write in progress. A leader that is paused or partitioned inside its transaction keeps that lock, by default for
+/// hours: set `idle_in_transaction_session_timeout` to about the session TTL on the leaders' connections. Above READ
+/// COMMITTED, the successor may get a serialization failure ([`Kind::Timeout`]) and must retry its transaction.
 ///
-/// # Other databases
-/// **MySQL** (not tried) takes `a` and `A` for the same name: declare the column
-/// `VARCHAR(128) COLLATE utf8mb4_bin`. Its upsert has no `WHERE`, and a row that is set to the value it had
-/// does not count as affected. So make sure that the row exists (`INSERT IGNORE … VALUES (?, 0)`); then, in
-/// the transaction of the write, `SELECT token … FOR UPDATE`, refuse a token that is below it, and `UPDATE`. Set `wait_timeout`
-/// for leaders that are cut off.
+/// # MySQL
+/// MySQL is not supported or tested, but a fence can be written by hand:
+///
+/// - Declare the election column `VARCHAR(128) COLLATE utf8mb4_bin`, because the default collation ignores case.
+/// - Its upsert has no `WHERE`, and an unchanged row does not count as affected. So create the row first
+///   (`INSERT IGNORE … VALUES (?, 0)`). In the write transaction, run `SELECT token … FOR UPDATE`, reject a lower token,
+///   and `UPDATE`.
+/// - Set `wait_timeout`, to release the lock of a partitioned leader.
 pub struct SqlFence<T> {
     tx: T,
 }
 
 impl SqlFence<()> {
-    /// The table: one row per election.
+    /// The statement that creates the fence's table, which has one row per election.
     pub const CREATE_TABLE: &'static str = "CREATE TABLE IF NOT EXISTS election_fence (\
          election VARCHAR(128) NOT NULL PRIMARY KEY, token BIGINT NOT NULL CHECK (token >= 0))";
 
-    /// The statement that checks and stores a token (`$2`) of an election (`$1`): it affects one row, or none if the token is too low.
+    /// The statement that checks and stores a token (`$2`) of an election (`$1`). It affects one row, or none if the token
+    /// is too low.
     pub const CHECK_TOKEN: &'static str = "INSERT INTO election_fence (election, token) VALUES ($1, $2) \
          ON CONFLICT (election) DO UPDATE SET token = excluded.token \
          WHERE excluded.token >= election_fence.token";
@@ -48,7 +51,7 @@ impl SqlFence<()> {
 const HIGHEST: &str = "SELECT token FROM election_fence WHERE election = $1";
 
 impl<T> SqlFence<T> {
-    /// The fence of one transaction.
+    /// Creates a fence on a transaction.
     #[must_use]
     pub fn new(tx: T) -> Self {
         Self { tx }
@@ -75,7 +78,7 @@ mod sqlite {
     /// # ledger.execute_batch("CREATE TABLE invoices (id TEXT, paid INTEGER); INSERT INTO invoices VALUES ('7', 0)")?;
     /// SqlFence::create_table(&ledger)?;
     ///
-    /// // What a leader writes, it writes like this:
+    /// // Every write of a leader looks like this:
     /// # let token = FencingToken::new(41);
     /// let tx = ledger.transaction()?;
     /// SqlFence::new(&tx).check_token(&ElectionName::new("billing")?, token)?; // on Err, `tx` is rolled back
@@ -84,10 +87,10 @@ mod sqlite {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     impl SqlFence<&Transaction<'_>> {
-        /// Creates the table if there is none.
+        /// Creates the fence's table if it does not exist.
         ///
         /// # Errors
-        /// If the database refuses.
+        /// If the statement fails.
         pub fn create_table(connection: &Connection) -> Result<()> {
             connection.execute_batch(SqlFence::CREATE_TABLE).map_err(failed)
         }
@@ -96,7 +99,7 @@ mod sqlite {
     impl Fence for SqlFence<&Transaction<'_>> {
         fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
-            // It takes the database's write lock, and keeps it until the commit.
+            // Takes the database's write lock and holds it until the commit.
             let mut upsert = self.tx.prepare_cached(SqlFence::CHECK_TOKEN).map_err(failed)?;
             if upsert.execute((election.as_str(), column)).map_err(failed)? > 0 {
                 return Ok(());
@@ -152,11 +155,11 @@ mod tokio_postgres {
     /// }
     /// ```
     impl SqlFence<&Transaction<'_>> {
-        /// As [`Fence::check_token`](crate::fencing::Fence::check_token). The first statement of the transaction.
+        /// Like [`Fence::check_token`](crate::fencing::Fence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: roll back and stop. After any other
-        /// error roll back, too; retry if it [is retryable](Error::is_retryable).
+        /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: roll back and stop. After
+        /// any other error roll back too, and retry if it [is retryable](Error::is_retryable).
         ///
         /// # Cancel safety
         /// Roll back if you drop the future.
@@ -195,17 +198,17 @@ mod sqlx {
         for<'q> i64: Encode<'q, DB> + Decode<'q, DB> + Type<DB>,
         usize: ColumnIndex<DB::Row>,
     {
-        /// As [`Fence::check_token`](crate::fencing::Fence::check_token). The first statement of the transaction.
+        /// Like [`Fence::check_token`](crate::fencing::Fence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: roll back and stop. After any other
-        /// error roll back, too; retry if it [is retryable](Error::is_retryable).
+        /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: roll back and stop. After
+        /// any other error roll back too, and retry if it [is retryable](Error::is_retryable).
         ///
         /// # Cancel safety
         /// Roll back if you drop the future.
         pub async fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
-            // How many rows a statement has affected is told by each database in its own way.
+            // `RETURNING`, because sqlx has no database-independent count of affected rows.
             let admit = AssertSqlSafe(format!("{} RETURNING token", SqlFence::CHECK_TOKEN));
             let admit = query_scalar::<_, i64>(admit).bind(election.as_str()).bind(column);
             if admit.fetch_optional(&mut **self.tx).await.map_err(failed)?.is_some() {
@@ -227,14 +230,13 @@ mod sqlx {
     }
 }
 
-/// A refusal means that there is a row, and the transaction's lock on it keeps it as it was.
+/// `highest` is always `Some`: a rejection implies a row, and the transaction holds the lock on it.
 fn fenced(election: &ElectionName, token: FencingToken, highest: Option<FencingToken>) -> Error {
     Error::from(Fenced { token, highest: highest.unwrap_or(token) }).election(election)
 }
 
-/// SQL's largest integer is 2^63 − 1. Nothing issues larger tokens (etcd and ZooKeeper count in signed 64
-/// bits, a log index never gets there), unless an epoch was put into the topmost bit: refused, because a
-/// number that wraps around would open the fence for ever.
+/// Rejects tokens above 2^63 − 1, SQL's largest integer, because a wrapped number would disable the fence. Only an epoch
+/// that reaches the top bit produces one: etcd and ZooKeeper count in signed 64 bits, and no log index gets that high.
 fn to_column(token: FencingToken) -> Result<i64> {
     i64::try_from(token.get()).map_err(|_| {
         Error::new(Kind::InvalidConfig, Operation::Fence).message(format!(
@@ -251,15 +253,15 @@ fn from_column(column: i64) -> Result<FencingToken> {
     })
 }
 
-/// By SQLSTATE, which Postgres has, or by the code of SQLite.
+/// Classifies a Postgres SQLSTATE or an SQLite result code.
 #[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
 fn by_state(code: &str) -> Kind {
     match code {
-        // Serialization failure, deadlock, a lock or a statement that took too long; SQLITE_BUSY, SQLITE_BUSY_SNAPSHOT.
+        // Serialization failure, deadlock, lock or statement timeout; SQLITE_BUSY, SQLITE_BUSY_SNAPSHOT.
         "40001" | "40P01" | "55P03" | "57014" | "5" | "517" => Kind::Timeout,
         // Insufficient privilege, read-only transaction.
         "42501" | "25006" => Kind::PermissionDenied,
-        // The transaction was idle for too long, and its connection closed.
+        // Idle-in-transaction timeout: the server closed the connection.
         "25P03" => Kind::Unavailable,
         // Connection exceptions, insufficient resources, shutdown, system errors.
         _ if ["08", "53", "57P", "58"].iter().any(|class| code.starts_with(class)) => Kind::Unavailable,

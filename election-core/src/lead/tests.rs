@@ -17,7 +17,7 @@ async fn work_is_dropped_at_once_when_the_coordinator_is_closed() {
     is_dropped(pending()).await;
 }
 
-/// It empties a queue that is never empty, say.
+/// Work that is always ready, such as draining a queue that never empties.
 async fn always_more_to_do() {
     loop {
         consume_budget().await;
@@ -42,7 +42,7 @@ async fn a_loss_is_heard_of_beside_work_that_always_has_more_to_do() {
     }
 }
 
-/// It is ready to go on at any moment, as all work is after a pause of its process.
+/// The work is always ready, as any work may be after a pause of its process.
 #[tokio::test]
 async fn work_does_not_go_on_after_the_end() {
     let coordinator = Service::default().connect();
@@ -83,7 +83,7 @@ async fn is_dropped(work: impl Future<Output = ()> + Send + 'static) {
     assert!(closed.elapsed() < ttl / 60, "it went on for {:?}", closed.elapsed());
 }
 
-/// A service on the test's clock, and two processes.
+/// Two processes of one service that runs on tokio's clock.
 fn two_processes() -> (Arc<MemoryCoordinator>, Arc<MemoryCoordinator>) {
     let service = Service::builder().clock(TokioClock::default()).build().unwrap();
     (service.connect(), service.connect())
@@ -93,7 +93,7 @@ fn candidate(id: &str) -> Candidate {
     Candidate::new(id).unwrap()
 }
 
-/// Works in units of a second, and says when it begins and ends.
+/// Works in one-second units, and logs its start and end.
 async fn units(leadership: LeadershipHandle, log: Arc<Mutex<Vec<&'static str>>>) -> Result<()> {
     log.lock().unwrap().push("begins");
     while leadership.check().is_ok() {

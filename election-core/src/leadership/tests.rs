@@ -8,7 +8,7 @@ use crate::timing::Timing;
 const START: Instant = Instant::from_nanos(1_000_000_000);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Does this when it is removed.
+/// A record that calls a closure when it is removed.
 struct Record(Box<dyn FnOnce() + Send + Sync>);
 
 impl Record {
@@ -108,7 +108,7 @@ fn a_process_tells_how_often_it_leads_and_why_it_does_no_more() {
     }
 }
 
-/// An act that was checked right before the deadline may still be under way.
+/// Removal must wait for the margin: an action checked just before the deadline may still be in progress.
 #[tokio::test]
 async fn a_record_goes_with_a_session_that_has_reached_its_deadline() {
     let rig = Rig::new();
@@ -181,7 +181,7 @@ fn a_record_that_went_with_its_session_is_no_deposition() {
     let rig = Rig::new();
     let leadership = rig.win().unwrap();
     rig.session.end(Loss::Closed);
-    // The news about the record comes before anybody has asked.
+    // The watch reports the deletion before any check has noticed the end of the session.
     leadership.end(Loss::Deposed);
     assert_eq!(leadership.check(), Err(Loss::Closed));
 }

@@ -1,4 +1,4 @@
-//! [`MemoryCoordinator`]: one process that uses a [`Service`](super::Service), and the smallest backend.
+//! [`MemoryCoordinator`]: a simulated client process of a [`Service`], and the smallest example of a backend.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -29,24 +29,24 @@ use crate::token::FencingToken;
 
 const BACKEND: &str = "memory";
 
-/// A simulated process that uses a [`Service`](super::Service): its link, its session, and the task that renews it.
+/// A simulated client process of a [`Service`], with its own connection and session.
 ///
-/// Besides the methods of [`Coordinator`] it has some that cause faults: they cut and mend its link, expire
-/// its session, or crash it. Dropping it with all its electors and leaderships closes its session.
+/// Besides implementing [`Coordinator`], it can inject faults: cut and restore its connection, expire its session, or
+/// crash. Its session is closed when it is dropped together with all its electors and leaderships.
 pub struct MemoryCoordinator {
     link: Arc<Link>,
     sessions: Sessions<Requests>,
     observers: Observers,
     tickets: AtomicU64,
-    /// For the electors, which keep it alive.
+    /// Lets `elector` hand out strong references.
     this: Weak<Self>,
 }
 
 impl Service {
-    /// Connects a new simulated process: a coordinator with a link and a session of its own.
+    /// Connects a new simulated process, with its own connection and session.
     ///
     /// # Panics
-    /// Outside a tokio runtime: the coordinator's task needs one.
+    /// If called outside a tokio runtime.
     #[must_use]
     pub fn connect(&self) -> Arc<MemoryCoordinator> {
         self.inner.start_reaper();
@@ -67,12 +67,12 @@ impl MemoryCoordinator {
         })
     }
 
-    /// Cuts the link without telling either side: requests and answers get stuck on it.
+    /// Cuts the connection without notifying either side: requests and responses are held back.
     pub fn sever(&self) {
         self.link.sever();
     }
 
-    /// Mends the link, unless the process has crashed.
+    /// Restores the connection, unless the process has crashed.
     pub fn heal(&self) {
         self.link.heal();
     }
@@ -83,7 +83,7 @@ impl MemoryCoordinator {
         self.sessions.crash();
     }
 
-    /// Ends this process's session at the service, as an administrator would; `false` if it has none.
+    /// Expires this process's session in the service, as an administrator could. Returns `false` if it has none.
     pub fn expire(&self) -> bool {
         let session = self.sessions.get();
         session.is_some_and(|session| self.link.service().look(|state| state.close(session.id)))
@@ -125,7 +125,6 @@ impl Coordinator for MemoryCoordinator {
     }
 }
 
-/// A session, as its process knows it.
 struct Session {
     id: SessionId,
     state: Arc<SessionState>,
@@ -137,7 +136,6 @@ impl AsRef<Arc<SessionState>> for Session {
     }
 }
 
-/// The requests for a session.
 struct Requests(Arc<Link>);
 
 impl SessionService for Requests {
@@ -155,7 +153,7 @@ impl SessionService for Requests {
     async fn renew(&self, session: &Session) -> Result<()> {
         let (id, sent) = (session.id, self.0.service().clock().now());
         if self.0.call(Operation::Renew, |state, now| state.renew(now, id)).await? {
-            // An end that came first stays.
+            // Fails only if the session has already ended, which the session task handles.
             let _ = session.state.prove(sent);
         } else {
             session.state.end(Loss::SessionExpired);
@@ -199,7 +197,7 @@ impl MemoryElector {
         let (id, state) = (session.id, session.state.clone());
         let ticket = coordinator.tickets.fetch_add(1, Ordering::Relaxed);
         let record = Record { coordinator: coordinator.clone(), session: id, ticket };
-        // Armed before the first request: from here on every way out removes the record.
+        // Armed before the first request, so that every exit path removes the record.
         let candidacy = Candidacy::new(state.clone(), link.service().timing().validity(), record);
         let watch = Arc::new(Notify::new());
         let (entrant, own_watch) = (candidate.clone(), watch.clone());
@@ -222,20 +220,20 @@ impl MemoryElector {
     }
 }
 
-/// A candidate's place in a queue.
+/// A candidate's entry in a queue.
 struct Place {
     link: Arc<Link>,
     session: Arc<Session>,
     election: ElectionName,
-    /// Notified when the record becomes the first one, and when it goes.
+    /// Notified when the record becomes the first, and when it is removed.
     watch: Arc<Notify>,
 }
 
 impl Place {
-    /// Waits until the record is the first of the queue.
+    /// Waits until the record is first in the queue.
     ///
-    /// The watch is only a reason to ask: one answer shows both that nobody is ahead and that our own record is still there, so
-    /// a candidate whose record has gone cannot win.
+    /// A notification only triggers a read. One response shows both that the record exists and that it is first, so a
+    /// candidate whose record is gone cannot win.
     async fn wait(&self, token: FencingToken) -> Result<()> {
         loop {
             match self.next_standing(token).await {
@@ -247,7 +245,7 @@ impl Place {
         }
     }
 
-    /// Ends a leadership when its record has gone. Ends with it.
+    /// Ends the leadership if its record is removed. Returns when the leadership ends.
     async fn watch_leader(self, leader: LeadershipHandle) {
         loop {
             let standing = tokio::select! {
@@ -263,7 +261,7 @@ impl Place {
         }
     }
 
-    /// Waits for a reason to ask, and then for an answer.
+    /// Waits for a notification, then reads the status, retrying until the service answers.
     async fn next_standing(&self, token: FencingToken) -> Standing {
         self.watch.notified().await;
         let attempt = self.link.attempt_timeout();
@@ -278,7 +276,7 @@ impl Place {
         }
     }
 
-    /// Ends the session.
+    /// Ends the session, and returns the campaign's error.
     fn lost(&self, loss: Loss) -> Error {
         self.session.state.end(loss);
         loss.during(Operation::Campaign)
@@ -286,7 +284,7 @@ impl Place {
 }
 
 struct Record {
-    /// Kept alive by its leaderships.
+    /// Keeps the coordinator alive as long as the leadership.
     coordinator: Arc<MemoryCoordinator>,
     session: SessionId,
     ticket: Ticket,
@@ -329,7 +327,7 @@ impl Observe for MemoryCoordinator {
 
     async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
         let (link, clock) = (&self.link, self.link.service().clock());
-        // Subscribed before the first read, so that no change falls between the two.
+        // Subscribe before the first read, so that no change is missed in between.
         let mut changes = link.service().look(|state| state.subscribe(election));
         loop {
             changes.mark_unchanged();
@@ -337,7 +335,7 @@ impl Observe for MemoryCoordinator {
             if let Ok(leader) = link.call(Operation::Observe, |state, _| state.leader(election)).await {
                 feed.publish_read(question, leader)?;
                 tokio::select! {
-                    // Not an error: the election is not forgotten while it has observers.
+                    // Cannot fail: the service keeps an election while it has observers.
                     _ = changes.changed() => continue,
                     () = feed.read_requested() => continue,
                     () = link.broken() => {}

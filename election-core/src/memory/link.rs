@@ -1,4 +1,4 @@
-//! [`Link`]: the way from one process to the service, which faults cut.
+//! [`Connection`]: a simulated network connection from one process to the service.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,8 +14,7 @@ use super::state::State;
 use crate::clock::Instant;
 use crate::error::{Error, Kind, Operation, Result};
 
-/// A connection that can be severed: requests and answers on it are then held back, as TCP would, and are
-/// given up after the bound of an attempt.
+/// A connection that can be cut. Requests and responses are then held back, as with TCP, until the attempt times out.
 pub(super) struct Link {
     service: Arc<Inner>,
     up: watch::Sender<bool>,
@@ -40,7 +39,7 @@ impl Link {
         self.up.send_replace(false);
     }
 
-    /// Does nothing after a crash: the dead do not come back.
+    /// Does nothing after a crash.
     pub(super) fn heal(&self) {
         if !self.crashed.load(Ordering::SeqCst) {
             self.up.send_replace(true);
@@ -52,10 +51,10 @@ impl Link {
         self.sever();
     }
 
-    /// Sends a request and waits for its answer, for one attempt's time.
+    /// Sends a request and waits for the response, for at most the attempt timeout.
     ///
-    /// A request is pending once before it is served and once before its answer arrives, so that a caller
-    /// can be dropped, and the link can break, on either side of the moment when it takes effect.
+    /// The future yields once before the request is served and once after, so that tests can drop it or cut the
+    /// connection on either side of the moment it takes effect.
     pub(super) async fn call<T>(
         &self,
         operation: Operation,
@@ -75,15 +74,12 @@ impl Link {
     }
 
     async fn passable(&self) {
-        // Not an error: `self` owns the sender.
+        // Cannot fail: `self` owns the sender.
         let _ = self.up.subscribe().wait_for(|up| *up).await;
     }
 
-    /// Waits until the connection is known to be broken: at once if the service is stopped, after an
-    /// attempt's time if the link is severed (a black hole says nothing).
-    ///
-    /// # Cancel safety
-    /// Cancel safe: it holds no state.
+    /// Waits until the connection is known to be broken: immediately if the service is stopped, and after the attempt
+    /// timeout if the connection is cut. Cancel safe.
     pub(super) async fn broken(&self) {
         let mut up = self.up.subscribe();
         let mut running = self.service.running();
@@ -98,10 +94,7 @@ impl Link {
         }
     }
 
-    /// Waits until requests can pass.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: it holds no state.
+    /// Waits until the connection is up and the service is running. Cancel safe.
     pub(super) async fn restored(&self) {
         self.passable().await;
         let _ = self.service.running().wait_for(|running| *running).await;

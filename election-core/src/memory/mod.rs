@@ -1,18 +1,18 @@
-//! The reference model: a coordination service in memory, and a backend for it.
+//! An in-memory coordination service and its backend, for tests.
 //!
-//! It is for tests: doc tests and unit tests run on it, the conformance laws run on it first, and the other
-//! backends are compared with it. It keeps the whole contract, in real time (the default) and in tokio's
-//! paused time ([`TokioClock`](crate::clock::TokioClock)), and it can simulate the faults that a test needs:
-//! see [`Service`] and [`MemoryCoordinator`]. The service asserts its own invariants at every step.
+//! Use it to test your application without a server. It is also the reference model that the other backends are compared
+//! with. It implements the whole contract, in real time (the default) or in tokio's paused time
+//! ([`TokioClock`](crate::clock::TokioClock)). [`Service`] and [`MemoryCoordinator`] have methods that inject faults, and
+//! the service asserts its invariants after every change.
 //!
-//! | our word | here |
+//! | term | in this backend |
 //! | --- | --- |
-//! | coordination service | [`Service`]: one value, shared by its clones |
-//! | coordinator | [`MemoryCoordinator`]: a "process", with a link that can be severed |
-//! | session | an entry with an expiry, which renewals move |
-//! | candidacy | a record in the election's queue, ordered by its token |
-//! | fencing token | a number from one counter of the service, drawn when a candidate joins |
-//! | proof of renewal | the answer to a renewal: this service has no second member that could be stale |
+//! | coordination service | [`Service`], shared by its clones |
+//! | coordinator | [`MemoryCoordinator`]: a simulated process, with a connection that can be cut |
+//! | session | an entry with an expiry time, which renewals extend |
+//! | candidacy | a record in the election's queue, ordered by token |
+//! | fencing token | the value of a service-wide counter when the candidate joined |
+//! | proof of renewal | the response to a renewal, because there is no replica that could be stale |
 //!
 //! ```
 //! use election_core::{Candidate, Coordinator, memory};

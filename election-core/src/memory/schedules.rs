@@ -1,4 +1,4 @@
-//! Random schedules: whatever happens in whatever order, the contract holds at every step.
+//! A property test: the contract holds after every step of a random sequence of campaigns and faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,19 +17,19 @@ const PROCESSES: usize = 3;
 #[derive(Debug, Clone)]
 enum Step {
     Campaign(usize),
-    /// Drops a campaign that may be anywhere on its way, or have been won.
+    /// Drops the process's campaigns, at whatever stage they are.
     Abandon(usize),
     Resign(usize),
     Sever(usize),
     Heal(usize),
     Expire(usize),
-    /// A new process takes the place of the old one.
+    /// Replaces the process with a new one.
     Crash(usize),
     Stop,
     Start,
-    /// Milliseconds: from less than an await point to several TTLs.
+    /// Advances time by this many milliseconds, up to several TTLs.
     Pass(u64),
-    /// Polls of other tasks: from one to all that are ready.
+    /// Yields to other tasks this many times.
     Yield(usize),
 }
 
@@ -50,11 +50,11 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A campaign on its way or a leadership.
+/// A campaign in progress or a leadership, with the process that owns it.
 struct Entrant<T> {
     owner: usize,
-    /// Its session was ended by an administrator: it may claim until it hears of that, or until the deadline.
-    /// (That is what fencing is for; everything else must keep the contract to the letter.)
+    /// An administrator ended its session, so its checks may succeed until it is notified or reaches its deadline. This
+    /// is the only exemption from mutual exclusion; fencing covers it.
     revoked: bool,
     it: T,
 }
@@ -64,7 +64,7 @@ struct World {
     election: ElectionName,
     processes: Vec<Arc<MemoryCoordinator>>,
     campaigns: Vec<Entrant<JoinHandle<Result<Leadership>>>>,
-    /// Also those that were lost, and those of crashed processes: they must stay lost.
+    /// Includes lost leaderships and those of crashed processes, which must stay lost.
     leaderships: Vec<Entrant<Leadership>>,
     ended: BTreeMap<FencingToken, Loss>,
     highest: Option<FencingToken>,
@@ -95,7 +95,7 @@ impl World {
             Step::Abandon(i) => self.abandon(i),
             Step::Resign(i) => {
                 if let Some(at) = self.leaderships.iter().position(|entrant| entrant.owner == i) {
-                    // Confirmed or not, it is over: nobody waits for the answer.
+                    // The leadership ends immediately, so the confirmation is not awaited.
                     drop(tokio::spawn(self.leaderships.swap_remove(at).it.resign()));
                 }
             }
@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    /// Collects the campaigns that were won, then asks everybody who ever led.
+    /// Collects finished campaigns, then checks all leaderships against the contract.
     async fn look(&mut self) -> std::result::Result<(), TestCaseError> {
         for Entrant { owner, revoked, it } in
             self.campaigns.extract_if(.., |campaign| campaign.it.is_finished()).collect::<Vec<_>>()
@@ -158,7 +158,7 @@ impl World {
         Ok(())
     }
 
-    /// After the last fault: somebody leads, and when all have gone, nothing is left.
+    /// Heals all faults, then checks that a campaign wins and that no record or session leaks.
     async fn end(mut self) -> std::result::Result<(), TestCaseError> {
         self.service.start();
         self.processes.iter().for_each(|process| process.heal());

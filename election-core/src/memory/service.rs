@@ -1,4 +1,4 @@
-//! [`Service`]: the coordination service itself, and its faults.
+//! [`Service`]: the in-memory coordination service, with inspection and fault injection.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -14,16 +14,15 @@ use crate::error::Result;
 use crate::timing::Timing;
 use crate::token::FencingToken;
 
-/// A coordination service in memory. Clones are the same service.
+/// An in-memory coordination service. Clones share the same state.
 ///
-/// The methods that inspect or change it bypass every link: they work while it is stopped and while processes
-/// are cut off, and they show its true state.
+/// Its methods access the state directly, so they also work while the service is stopped or its clients are cut off.
 #[derive(Debug, Clone)]
 pub struct Service {
     pub(super) inner: Arc<Inner>,
 }
 
-/// Settings of a [`Service`]: see [`Service::builder`].
+/// A builder for a [`Service`]. Created by [`Service::builder`].
 #[derive(Debug, Clone)]
 pub struct Builder {
     timing: Timing,
@@ -31,33 +30,32 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// How long a session lives without a renewal; the other durations are set in proportion. The default is
-    /// one second.
+    /// Sets the session TTL, from which the other timings are derived. The default is one second.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.timing = Timing::for_ttl(ttl);
         self
     }
 
-    /// The clock of the service and of its coordinators. The default is [`BootClock`]; a test in paused time
-    /// gives a [`TokioClock`](crate::clock::TokioClock).
+    /// Sets the clock of the service and its coordinators. The default is [`BootClock`]; use
+    /// [`TokioClock`](crate::clock::TokioClock) for tests in paused time.
     #[must_use]
     pub fn clock(mut self, clock: impl Clock + 'static) -> Self {
         self.clock = Arc::new(clock);
         self
     }
 
-    /// The service.
+    /// Builds the service.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the TTL is out of bounds: see [`Timing::validate`].
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the TTL is out of range: see [`Timing::validate`].
     pub fn build(self) -> Result<Service> {
         self.timing.validate(0)?;
         Ok(Service::with(self))
     }
 }
 
-/// One second of TTL, on [`BootClock`].
+/// A TTL of one second, on [`BootClock`].
 impl Default for Builder {
     fn default() -> Self {
         Self { timing: Timing::for_ttl(Duration::from_secs(1)), clock: Arc::new(BootClock) }
@@ -71,7 +69,7 @@ impl Default for Service {
 }
 
 impl Service {
-    /// A service with other settings than the default ones.
+    /// Returns a builder, to set the TTL or the clock.
     #[must_use]
     pub fn builder() -> Builder {
         Builder::default()
@@ -88,26 +86,26 @@ impl Service {
         Self { inner: Arc::new(inner) }
     }
 
-    /// The durations that sessions of this service live by.
+    /// Returns the timing of this service's sessions.
     #[must_use]
     pub fn timing(&self) -> Timing {
         self.inner.timing
     }
 
-    /// The clock of the service and of its coordinators.
+    /// Returns the clock of the service and its coordinators.
     #[must_use]
     pub fn clock(&self) -> Arc<dyn Clock> {
         self.inner.clock.clone()
     }
 
-    /// Refuses all requests until [`start`](Self::start). No session expires meanwhile.
+    /// Stops the service: it rejects all requests, and expires no session, until [`start`](Self::start).
     pub fn stop(&self) {
         // Under the state's lock, so that no request is being served when this returns.
         let _state = self.inner.state();
         self.inner.running.send_replace(false);
     }
 
-    /// Serves again. Every session lives one full TTL from now, as on the real services.
+    /// Restarts a stopped service. Every session gets a full TTL, as on the real services.
     pub fn start(&self) {
         let mut state = self.inner.state();
         if !*self.inner.running.borrow() {
@@ -116,7 +114,7 @@ impl Service {
         }
     }
 
-    /// Removes a candidate's record, as an administrator would; `false` if there is none.
+    /// Deletes a candidate's record, as an administrator could. Returns `false` if there is none.
     pub fn delete_record(&self, election: &ElectionName, token: FencingToken) -> bool {
         self.inner.look(|state| state.remove(election, token))
     }
@@ -126,38 +124,38 @@ impl Service {
         self.inner.look(|state| state.remove_election(election));
     }
 
-    /// How many records an election has.
+    /// Returns the number of records in an election.
     #[must_use]
     pub fn records(&self, election: &ElectionName) -> usize {
         self.inner.look(|state| state.records(election))
     }
 
-    /// The tokens of an election's records, in the order of the queue: the first is the leader's.
+    /// Returns the tokens of an election's records in queue order. The first is the leader's.
     #[must_use]
     pub fn tokens(&self, election: &ElectionName) -> Vec<FencingToken> {
         self.inner.look(|state| state.tokens(election))
     }
 
-    /// How many observers there are, in all elections together.
+    /// Returns the number of watches on all elections. The observers of one election in one process share a watch.
     #[must_use]
     pub fn observers(&self) -> usize {
         self.inner.look(|state| state.subscriptions())
     }
 
-    /// How many sessions are open.
+    /// Returns the number of open sessions.
     #[must_use]
     pub fn sessions(&self) -> usize {
         self.inner.look(|state| state.sessions())
     }
 }
 
-/// What the clones of a [`Service`] and the links to it share.
+/// The state shared by the clones of a [`Service`] and the connections to it.
 pub(super) struct Inner {
     timing: Timing,
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
     running: watch::Sender<bool>,
-    /// Ends sessions in time when no request does.
+    /// Expires sessions on time when no request arrives.
     reaper: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -178,8 +176,8 @@ impl Inner {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves a request; `None` if the service is stopped. Sessions whose time has come are ended first, so a
-    /// late timer extends no session.
+    /// Serves a request, or returns `None` if the service is stopped. Overdue sessions are expired first, so that a late
+    /// timer cannot extend one.
     pub(super) fn serve<T>(&self, request: impl FnOnce(&mut State, Instant) -> T) -> Option<T> {
         let mut state = self.state();
         if !*self.running.borrow() {
@@ -190,7 +188,7 @@ impl Inner {
         Some(request(&mut state, now))
     }
 
-    /// Looks at the state, or changes it, from outside: also while the service is stopped.
+    /// Accesses the state directly, even while the service is stopped.
     pub(super) fn look<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         if *self.running.borrow() {
@@ -199,7 +197,7 @@ impl Inner {
         look(&mut state)
     }
 
-    /// Starts the reaper unless it runs: the runtime that it was started on may have ended.
+    /// Starts the reaper unless it is running. The runtime of an earlier one may have shut down.
     pub(super) fn start_reaper(self: &Arc<Self>) {
         let mut reaper = self.reaper.lock().unwrap_or_else(PoisonError::into_inner);
         if reaper.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -214,16 +212,16 @@ impl fmt::Debug for Inner {
     }
 }
 
-/// Ends sessions at their time, until the service is dropped.
+/// Expires sessions on time, until the service is dropped.
 async fn reap(service: Weak<Inner>) {
     loop {
         let Some(inner) = service.upgrade() else { return };
         let next = inner.look(|state| state.next_expiry());
-        // A session that is opened meanwhile expires a whole TTL from then: not before this sleep ends.
+        // A session opened during this sleep lasts a full TTL, so it cannot expire before the sleep ends.
         let ttl = inner.timing.ttl;
         let rest = next.map_or(ttl, |next| next.saturating_duration_since(inner.clock.now()).min(ttl));
         drop(inner);
-        // Not less than the timer's grain: a stopped service keeps sessions whose time has come.
+        // At least one timer tick: a stopped service keeps overdue sessions, which would make this loop spin.
         tokio::time::sleep(rest.max(Duration::from_millis(1))).await;
     }
 }

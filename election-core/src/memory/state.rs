@@ -1,4 +1,4 @@
-//! [`State`]: what the service knows, and the rules by which it changes.
+//! [`State`]: the state machine of the in-memory service.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use crate::token::FencingToken;
 
 pub(super) type SessionId = u64;
 
-/// Chosen by the client, unique in its session: it finds a record whose token the client has not learned.
+/// A client-chosen id, unique within a session. It identifies a record whose token the client has not received.
 pub(super) type Ticket = u64;
 
-/// Where a candidacy stands, as of one revision of the service.
+/// The status of a candidacy at one revision of the service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// Its record is there and nobody is ahead.
+    /// The record is first in the queue.
     Leading,
-    /// Its record is there and another one is ahead.
+    /// The record is behind another one.
     Waiting,
-    /// Its session lives and its record is gone.
+    /// The session is alive, but the record is gone.
     RecordGone,
-    /// Its session is gone, and its record with it.
+    /// The session is gone, and the record with it.
     SessionGone,
 }
 
@@ -39,7 +39,7 @@ struct Record {
     session: SessionId,
     ticket: Ticket,
     candidate: Candidate,
-    /// Notified when this record becomes the first, and when it goes.
+    /// Notified when this record becomes the first, and when it is removed.
     watch: Arc<Notify>,
 }
 
@@ -48,17 +48,16 @@ struct Election {
     queue: BTreeMap<FencingToken, Record>,
     /// The highest token that has led.
     led: Option<FencingToken>,
-    /// What observers wait on: sent whenever the first of the queue is another one, or a value has changed.
+    /// Notifies observers when the leader or a value changes.
     changes: watch::Sender<()>,
 }
 
-/// Sessions, queues, and one counter. Every change asserts the invariants of what it touched.
+/// The sessions and elections. Every change asserts the invariants of the election that it touched.
 pub(super) struct State {
     ttl: Duration,
     sessions: BTreeMap<SessionId, Session>,
     elections: HashMap<ElectionName, Election>,
-    /// Numbers sessions and records of all elections alike, so that no token is issued twice even when an
-    /// election is removed and begins anew.
+    /// One counter for all sessions and records, so that no token is reused when an election is removed and re-created.
     counter: u64,
 }
 
@@ -78,14 +77,14 @@ impl State {
         id
     }
 
-    /// Extends a session; `false` if it is gone, which is final.
+    /// Extends a session. Returns `false` if it is gone.
     pub(super) fn renew(&mut self, now: Instant, id: SessionId) -> bool {
         let Some(session) = self.sessions.get_mut(&id) else { return false };
         session.expires = now + self.ttl;
         true
     }
 
-    /// Ends a session and removes its records; `false` if it is gone already.
+    /// Ends a session and removes its records. Returns `false` if it was already gone.
     pub(super) fn close(&mut self, id: SessionId) -> bool {
         let Some(session) = self.sessions.get(&id) else { return false };
         for (election, token) in session.records.values().cloned().collect::<Vec<_>>() {
@@ -95,7 +94,7 @@ impl State {
         true
     }
 
-    /// Ends the sessions whose time has come.
+    /// Ends the sessions that have expired.
     pub(super) fn expire(&mut self, now: Instant) {
         let expired = self.sessions.iter().filter(|(_, session)| session.expires <= now);
         for id in expired.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -103,12 +102,11 @@ impl State {
         }
     }
 
-    /// When the next session ends without a renewal.
     pub(super) fn next_expiry(&self) -> Option<Instant> {
         self.sessions.values().map(|session| session.expires).min()
     }
 
-    /// Gives every session one full TTL from now, as real services do when they come back.
+    /// Gives every session a full TTL, as real services do after a restart.
     pub(super) fn extend_all(&mut self, now: Instant) {
         for session in self.sessions.values_mut() {
             session.expires = now + self.ttl;
@@ -158,8 +156,8 @@ impl State {
         true
     }
 
-    /// Removes the record of one candidacy, if it is still there. It names the session's own ticket, so it
-    /// cannot hit a successor.
+    /// Removes a candidacy's record if it still exists. The ticket belongs to the session, so this cannot remove a
+    /// successor's record.
     pub(super) fn withdraw(&mut self, session: SessionId, ticket: Ticket) {
         let record = self.sessions.get(&session).and_then(|session| session.records.get(&ticket)).cloned();
         if let Some((election, token)) = record {
@@ -186,7 +184,7 @@ impl State {
 
     /// Removes all records of an election, and its entry.
     pub(super) fn remove_election(&mut self, name: &ElectionName) {
-        // From the back, so that nobody is made leader on the way.
+        // Back to front, so that no waiting candidate is elected on the way.
         while let Some(last) = self.elections.get(name).and_then(|election| election.queue.keys().next_back())
         {
             let last = *last;
@@ -200,7 +198,6 @@ impl State {
         Some(Leader { id, value, token: *token })
     }
 
-    /// The queue of an election.
     pub(super) fn candidates(&self, name: &ElectionName) -> Vec<CandidateStatus> {
         let queue = self.elections.get(name).into_iter().flat_map(|election| &election.queue);
         let status = |(place, (token, record)): (usize, (&FencingToken, &Record))| CandidateStatus {
@@ -211,12 +208,11 @@ impl State {
         queue.enumerate().map(status).collect()
     }
 
-    /// Changes of the leader of an election or of its value, from now on.
+    /// Subscribes to changes of an election's leader or its value.
     pub(super) fn subscribe(&mut self, name: &ElectionName) -> watch::Receiver<()> {
         self.election(name).changes.subscribe()
     }
 
-    /// How many subscriptions there are, of all elections.
     pub(super) fn subscriptions(&self) -> usize {
         self.elections.values().map(|election| election.changes.receiver_count()).sum()
     }
@@ -241,7 +237,7 @@ impl State {
         })
     }
 
-    /// The first of the queue is another one: it is told, and so are the observers.
+    /// Records a change at the head of the queue, and notifies the new leader and the observers.
     fn crown(&mut self, name: &ElectionName) {
         let election = self.election(name);
         if let Some((token, record)) = election.queue.first_key_value() {
@@ -252,8 +248,8 @@ impl State {
         election.changes.send_replace(());
     }
 
-    /// An election without candidates and observers has no entry: names come and go. (One in
-    /// which there never was a candidate stays: only the removal of a record checks that.)
+    /// Frees an election that has no candidates and no observers. This runs only when a record is removed, so an election
+    /// that never had a candidate stays.
     fn forget_if_unused(&mut self, name: &ElectionName) {
         let unused =
             |election: &Election| election.queue.is_empty() && election.changes.receiver_count() == 0;
@@ -262,7 +258,7 @@ impl State {
         }
     }
 
-    /// What holds between any two steps. It walks the queue, so only where assertions are on.
+    /// Checks the invariants of an election. It walks the queue, so it runs only with debug assertions.
     fn assert_election(&self, name: &ElectionName) {
         let Some(election) = self.elections.get(name).filter(|_| cfg!(debug_assertions)) else { return };
         if let Some(first) = election.queue.keys().next() {

@@ -1,4 +1,4 @@
-//! What the model promises, shown in paused time: an hour of TTLs costs nothing.
+//! Tests of the in-memory backend, in paused time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ async fn campaign(process: &MemoryCoordinator, election: &str) -> Result<Leaders
     process.elector(election)?.campaign(candidate()).await
 }
 
-/// A campaign that runs by itself, already in the queue.
+/// Spawns a campaign, and waits until it has joined the queue.
 async fn queued(
     process: &Arc<MemoryCoordinator>,
     election: &str,
@@ -40,7 +40,7 @@ async fn queued(
     task
 }
 
-/// Lets everything happen that needs no passing of time.
+/// Runs all tasks until they are idle.
 async fn settle() {
     sleep(Duration::from_millis(1)).await;
 }
@@ -52,7 +52,7 @@ async fn a_severed_leader_is_over_before_the_service_gives_the_seat_away() {
     let leader = campaign(&first, "e").await.unwrap();
     let successor = queued(&second, "e").await;
     first.sever();
-    // Every claim of the first is recorded at the finest grain of the timer.
+    // Sample the first leader's check at the timer's resolution.
     let mut last_claim = Instant::from_nanos(0);
     while !successor.is_finished() {
         if leader.check().is_ok() {
@@ -64,7 +64,7 @@ async fn a_severed_leader_is_over_before_the_service_gives_the_seat_away() {
     assert!(last_claim < successor.now());
     assert_eq!(leader.check(), Err(Loss::Unproven));
     assert!(successor.token() > leader.token());
-    // It was renewed once at least, and held for the better part of the TTL.
+    // The leadership lasted more than half of the TTL.
     assert!(last_claim.saturating_duration_since(Instant::from_nanos(0)) > TTL / 2);
 }
 

@@ -1,9 +1,9 @@
-//! Routes to the present leader: forwards TCP connections to the address in the leader's value.
+//! A TCP proxy to the current leader: forwards connections to the address in the leader's value.
 //!
 //!     cargo run -p examples --features etcd --bin observer -- etcd://127.0.0.1:2379 copied-worker 127.0.0.1:9000
 //!
-//! The leader must listen at the address that it announces. For an embedded Raft group give the members without
-//! `node`: the observer is a client then.
+//! The leader must listen on the address that it announces. For an embedded Raft group, list the members and omit `node`,
+//! so that the observer connects as a client.
 
 use std::io::{IsTerminal, stdout};
 use std::net::SocketAddr;
@@ -25,13 +25,13 @@ use tracing_subscriber::util::SubscriberInitExt;
 /// How long a connection waits for a leader.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long after a failure the same is tried again.
+/// The delay before a retry.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// How long a leader's last answers may be under way when another one leads.
+/// How long connections to a former leader stay open, so that its last responses arrive.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// How many connections there are at once: each takes two of the 1,024 files that a process may usually open.
+/// Each connection takes two file descriptors, and the usual limit is 1,024.
 const AT_ONCE: usize = 400;
 
 const USAGE: &str = "usage: observer URL ELECTION [LISTEN]  (without LISTEN it only says who leads)";
@@ -40,7 +40,7 @@ const USAGE: &str = "usage: observer URL ELECTION [LISTEN]  (without LISTEN it o
 async fn main() -> anyhow::Result<()> {
     let usual = concat!("error,election=info,", env!("CARGO_CRATE_NAME"), "=info");
     let filter: Targets = std::env::var("RUST_LOG").as_deref().unwrap_or(usual).parse()?;
-    // A line that cannot be written is lost, on a full disk say: to report that would panic.
+    // Drop log lines that cannot be written (on a full disk, say), because reporting the error would panic.
     let log = tracing_subscriber::fmt::layer().with_ansi(stdout().is_terminal()).log_internal_errors(false);
     tracing_subscriber::registry().with(log.with_filter(filter)).init();
     let mut args = std::env::args().skip(1);
@@ -57,12 +57,12 @@ async fn main() -> anyhow::Result<()> {
         pressed = tokio::signal::ctrl_c() => pressed?,
         _ = terminate.recv() => {}
     }
-    // Not confirmed is no failure: it goes with the session's TTL.
+    // An unconfirmed close is harmless: the session expires with its TTL.
     coordinator.close().await.unwrap_or_else(|error| tracing::warn!("{error}"));
     Ok(())
 }
 
-/// Keeps the route up to date until observing fails for good.
+/// Keeps the route up to date until observing fails with a non-retryable error.
 async fn follow(elector: &dyn Elector, route: watch::Sender<Option<Leader>>) -> anyhow::Result<()> {
     loop {
         let mut events = elector.observe();
@@ -77,11 +77,11 @@ async fn follow(elector: &dyn Elector, route: watch::Sender<Option<Leader>>) -> 
                     route.send_replace(None);
                     tracing::info!("nobody leads: connections wait");
                 }
-                // The leader may still lead, and it alone knows: its own checks and fences protect what it does.
+                // Keep the route: the leader may still lead, and its own checks and fences keep that safe.
                 Ok(LeaderEvent::Disconnected { .. }) => {
                     tracing::warn!("the coordination service is out of reach: the route stays as it is")
                 }
-                // This observation is over. The next one begins with the present state.
+                // This stream has ended. The next one starts with the current state.
                 Err(error) if error.is_retryable() => {
                     tracing::warn!("{error}");
                     sleep(RETRY).await;
@@ -92,18 +92,18 @@ async fn follow(elector: &dyn Elector, route: watch::Sender<Option<Leader>>) -> 
     }
 }
 
-/// Forwards each connection to whoever leads, and waits for a leader if nobody does.
+/// Forwards each connection to the leader, waiting for one if necessary.
 async fn serve(listen: Option<SocketAddr>, routes: watch::Receiver<Option<Leader>>) -> anyhow::Result<()> {
     let Some(listen) = listen else { return std::future::pending().await };
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     tracing::info!("forwarding {} to the leader", listener.local_addr()?);
     let room = Arc::new(Semaphore::new(AT_ONCE));
     loop {
-        // Those that come meanwhile wait in the listener's queue.
+        // Further connections wait in the listener's backlog.
         let place = room.clone().acquire_owned().await?;
         let client = match listener.accept().await {
             Ok((client, _)) => client,
-            // Too many open files, most likely. Those that are forwarded go on.
+            // Most likely too many open files. Existing connections are unaffected.
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
                 sleep(RETRY).await;
@@ -136,14 +136,14 @@ async fn forward(mut client: TcpStream, mut routes: watch::Receiver<Option<Leade
     };
     tokio::select! {
         done = copy_bidirectional(&mut client, &mut upstream) => done.map(drop)?,
-        // Another leads now: the connection is closed, so that the client comes back to the right one.
+        // The leader has changed: close the connection, so that the client reconnects to the new one.
         () = moved => {}
     }
     Ok(())
 }
 
-/// Connects to whoever leads. A leader that has just ended is still the route until that is known, so it is
-/// tried again until there is another one.
+/// Connects to the leader. A leader that has just died remains the route until its session expires, so this retries until
+/// it succeeds or the route changes.
 async fn reach(routes: &mut watch::Receiver<Option<Leader>>) -> anyhow::Result<(Leader, TcpStream)> {
     let mut told = false;
     loop {
@@ -158,7 +158,7 @@ async fn reach(routes: &mut watch::Receiver<Option<Leader>>) -> anyhow::Result<(
                 }
                 Err(_) => {}
             },
-            // A machine that is gone does not even refuse.
+            // Connecting to a host that is down can hang.
             _ = routes.changed() => continue,
         }
         sleep(RETRY).await;

@@ -2,7 +2,7 @@
 //!
 //!     cargo run -p examples --features opentelemetry --bin opentelemetry -- 'raft://127.0.0.1:7001?node=1&data=/tmp/election'
 //!
-//! They go to a collector at http://localhost:4318. The usual variables say otherwise: `OTEL_EXPORTER_OTLP_ENDPOINT`,
+//! They go to a collector at http://localhost:4318. The standard variables apply: `OTEL_EXPORTER_OTLP_ENDPOINT`,
 //! `OTEL_SERVICE_NAME`, `OTEL_METRIC_EXPORT_INTERVAL` (in milliseconds).
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tracing_subscriber::{filter::Targets, layer::SubscriberExt, util::Subscriber
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    // Before you connect: metrics that are registered earlier go nowhere.
+    // Install the recorder before connecting: metrics registered earlier are lost.
     let meters = SdkMeterProvider::builder()
         .with_periodic_exporter(MetricExporter::builder().with_http().build()?)
         .build();
@@ -39,13 +39,13 @@ async fn main() -> anyhow::Result<()> {
     elector.lead_until(shutdown_signal(), me, work).await?;
     coordinator.close().await?;
 
-    // What was not sent yet.
+    // Flush pending telemetry.
     tracers.shutdown()?;
     meters.shutdown()?;
     Ok(())
 }
 
-/// Each unit of work is a span within that of the leadership, which is sent when the leadership ends.
+/// Each unit of work is a child of the leadership's span, which is exported when the leadership ends.
 async fn work(leadership: LeadershipHandle) -> anyhow::Result<()> {
     while let Ok(token) = leadership.check() {
         let unit = tokio::time::sleep(Duration::from_millis(200));

@@ -1,9 +1,9 @@
-//! A scheduler: on however many machines it runs, one of them runs the job, once in each period.
+//! A distributed scheduler: the leader runs a job once per period, however many machines run this program.
 //!
 //!     cargo run -p examples --features postgres,etcd --bin scheduler -- etcd://127.0.0.1:2379 postgres://user@host/database 60
 //!
-//! The database remembers the last period, so no period has two runs, even if a machine crashes or is paused. A job that was
-//! interrupted is not repeated: if yours must be, let it write its results in the transaction that claims the period.
+//! The database stores the last period, so no period runs twice, even if a machine crashes or is paused. An interrupted
+//! job is not repeated. If yours must be, write its results in the transaction that claims the period.
 
 use std::io::Write;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use election::fencing::SqlFence;
 use election::{Candidate, ElectorExt, LeadershipHandle, shutdown_signal};
 use tokio_postgres::{Client, NoTls};
 
-/// The timeout is for a leader that is cut off within a transaction: it would keep its successor waiting for hours.
+/// Without the timeout, a leader that is partitioned inside a transaction would block its successor for hours.
 const SET_UP: &str =
     "CREATE TABLE IF NOT EXISTS schedule (job VARCHAR(128) PRIMARY KEY, period BIGINT NOT NULL);
     SET idle_in_transaction_session_timeout = '10s'";
@@ -30,12 +30,12 @@ async fn main() -> anyhow::Result<()> {
     let elector = coordinator.elector("scheduler")?;
     let me = Candidate::new(format!("scheduler-{}", std::process::id()))?;
     elector.lead_until(shutdown_signal(), me, |leadership| schedule(leadership, database, seconds)).await?;
-    // Not confirmed is no failure: what is left in the service goes with the TTL.
+    // An unconfirmed close is harmless: the session expires with its TTL.
     coordinator.close().await.unwrap_or_else(|error| tracing::warn!("{error}"));
     Ok(())
 }
 
-/// What the leader does: works through one period after the other.
+/// The leader's work: runs the job in each period.
 async fn schedule(leadership: LeadershipHandle, database: &str, seconds: u32) -> anyhow::Result<()> {
     let (mut database, connection) = tokio_postgres::connect(database, NoTls).await?;
     tokio::spawn(connection);
@@ -59,7 +59,7 @@ async fn schedule(leadership: LeadershipHandle, database: &str, seconds: u32) ->
     Ok(())
 }
 
-/// Whether this is the first run in the period.
+/// Claims a period. Returns `false` if it was already claimed.
 async fn claim(database: &mut Client, leadership: &LeadershipHandle, period: i64) -> anyhow::Result<bool> {
     let tx = database.transaction().await?;
     SqlFence::new(&tx).check_token(leadership.election(), leadership.check()?).await?;
@@ -70,7 +70,7 @@ async fn claim(database: &mut Client, leadership: &LeadershipHandle, period: i64
     Ok(claimed)
 }
 
-/// The job. The period can serve as an idempotency key for what it asks of other services.
+/// The job. The period can serve as an idempotency key for requests to other services.
 async fn run(period: i64) -> anyhow::Result<()> {
     writeln!(std::io::stdout(), "the report of period {period}")?;
     Ok(())

@@ -1,4 +1,4 @@
-//! A web service whose leader answers: requests that reach another process are forwarded to it.
+//! A web service in which only the leader handles requests. The other processes forward them to it.
 //!
 //!     cargo run -p examples --features web --bin web -- 'raft://127.0.0.1:7001?node=1&data=/tmp/election' 127.0.0.1:8081
 //!     cargo run -p examples --features web --bin web -- raft://127.0.0.1:7001 127.0.0.1:8082
@@ -30,7 +30,7 @@ async fn main() -> anyhow::Result<()> {
     });
     let app = Router::new()
         .route("/charge", post(charge))
-        // For the routes above it. Those below are answered by every process.
+        // Applies to the routes above. Every process serves the routes below.
         .layer(LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Forward))
         .route("/health", get(async || "well\n"))
         .with_state(address);
@@ -39,12 +39,12 @@ async fn main() -> anyhow::Result<()> {
 
     worker.await?;
     server.await??;
-    // Not confirmed is no failure: what is left in the service goes with the TTL.
+    // An unconfirmed close is harmless: the session expires with its TTL.
     coordinator.close().await.unwrap_or_else(|error| tracing::warn!("{error}"));
     Ok(())
 }
 
-/// Sends the token along with what it writes: see `election::fencing`.
+/// Send the token with every write: see `election::fencing`.
 async fn charge(State(address): State<String>, Extension(leadership): Extension<LeadershipGuard>) -> String {
     format!("charged at {address} under token {}\n", leadership.token())
 }

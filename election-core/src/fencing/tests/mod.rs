@@ -1,4 +1,4 @@
-//! The laws of a fence, over every fence; and planted defects, to show that the laws can fail.
+//! Tests of the fences: a fixed scenario, defective fences that must fail it, and a model-based property test.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -18,7 +18,7 @@ const fn token(value: u64) -> FencingToken {
     FencingToken::new(value)
 }
 
-/// One law, in the order of its story: what is offered, and whether it must be admitted.
+/// The scenario: election, token, and whether the token must be accepted.
 const STORY: &[(&str, u64, bool)] = &[
     ("billing", 7, true),    // the first token seen, whatever it is
     ("billing", 7, true),    // the same leader again
@@ -31,7 +31,7 @@ const STORY: &[(&str, u64, bool)] = &[
     ("billing-2", 2, false), //
 ];
 
-/// Where a fence deviates from the story.
+/// Returns the index of the first step of the scenario at which the fence misbehaves.
 fn deviation(fence: &mut dyn Fence) -> Option<usize> {
     let mut highest = HashMap::<&str, u64>::new();
     STORY.iter().position(|&(election, value, admitted)| {
@@ -64,7 +64,7 @@ fn a_refusal_is_not_leader_not_retryable_and_says_both_tokens() {
     assert_eq!(Fenced::cause_of(&Error::new(Kind::NotLeader, Operation::Fence)), None);
 }
 
-/// Planted: "not the one I know" instead of "below the highest I know".
+/// Defect: rejects every different token, not only lower ones.
 #[derive(Default)]
 struct UnequalGate(MemoryFence);
 
@@ -81,7 +81,7 @@ impl Fence for UnequalGate {
     }
 }
 
-/// Planted: one mark for all elections.
+/// Defect: one highest token for all elections.
 #[derive(Default)]
 struct SharedGate(MemoryFence);
 
@@ -95,7 +95,7 @@ impl Fence for SharedGate {
     }
 }
 
-/// Planted: remembers the last token, not the highest.
+/// Defect: remembers the last token, not the highest.
 #[derive(Default)]
 struct ForgetfulGate(HashMap<ElectionName, FencingToken>);
 
@@ -114,13 +114,13 @@ impl Fence for ForgetfulGate {
 
 #[test]
 fn the_laws_find_planted_defects() {
-    // The place in the story where each is found out.
+    // The step at which each defect is detected.
     assert_eq!(deviation(&mut UnequalGate::default()), Some(3));
     assert_eq!(deviation(&mut SharedGate::default()), Some(6));
     assert_eq!(deviation(&mut ForgetfulGate::default()), Some(2));
 }
 
-/// What was written: by which token, in the order of the writes.
+/// Returns the first pair of consecutive writes whose tokens decrease.
 fn out_of_order(writes: &[u64]) -> Option<(u64, u64)> {
     writes.windows(2).find(|pair| pair[0] > pair[1]).map(|pair| (pair[0], pair[1]))
 }

@@ -1,4 +1,4 @@
-//! The laws over [`SqlFence`], and the one schedule that a check outside the transaction does not survive.
+//! Tests of [`SqlFence`] on SQLite, including the race that defeats a check outside the transaction.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -32,7 +32,7 @@ fn insert(connection: &Connection, value: u64) {
     connection.execute("INSERT INTO writes (token) VALUES (?1)", [i64::try_from(value).unwrap()]).unwrap();
 }
 
-/// As every leader should: the check and the write in one transaction.
+/// The correct pattern: check and write in one transaction.
 fn write(connection: &mut Connection, value: u64) -> Result<()> {
     let tx = connection.transaction().unwrap();
     SqlFence::new(&tx).check_token(&name("billing"), token(value))?;
@@ -105,9 +105,9 @@ fn a_fence_without_its_table_or_with_a_locked_database_is_an_error_and_admits_no
     write(&mut other, 1).unwrap();
 }
 
-/// Runs `stale`, a write under token 1, in such a way that the successor writes under token 2 as soon as
-/// the stale leader's check has passed; what is in the table afterwards, in order. The stale write waits for it, for `patience` at
-/// most: with the fence in the transaction the successor is held back.
+/// Races `stale`, a write with token 1, against a successor that writes with token 2 as soon as the stale check has
+/// passed. Returns the tokens in write order. The stale write waits for the successor for at most `timeout`, because a
+/// fence inside the transaction blocks the successor.
 fn overtaken(patience: Duration, stale: impl FnOnce(&mut Connection, &dyn Fn()) + Send) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ledger.db");

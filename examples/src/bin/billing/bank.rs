@@ -1,7 +1,7 @@
-//! The bank: charges customers, and refuses leaders of the past.
+//! The bank: charges invoices, and rejects requests from former leaders.
 //!
-//! Workers send it lines over TCP: who asks, the fencing token, and the number of the invoice to charge, or `?` for one
-//! that is unpaid. It answers each with a line.
+//! The protocol is line-based, over TCP. A request has the worker's name, its fencing token, and the number of the invoice
+//! to charge, or `?` to ask for an unpaid one. Each response is one line.
 
 use std::time::Duration;
 
@@ -15,14 +15,13 @@ use tokio::sync::{mpsc, oneshot};
 /// How long a charge takes.
 const CHARGE: Duration = Duration::from_millis(8);
 
-/// What was charged.
 pub(crate) struct Bank {
-    /// How often, for each invoice. Only the fence keeps it from being twice.
+    /// How often each invoice was charged. Only the fence prevents a second charge.
     charges: Vec<u32>,
     fence: Option<MemoryFence>,
 }
 
-/// A worker waits for the answer to this.
+/// A worker's request, with the channel for its response.
 pub(crate) struct Request {
     pub(crate) worker: String,
     pub(crate) token: FencingToken,
@@ -32,18 +31,18 @@ pub(crate) struct Request {
 }
 
 impl Bank {
-    /// With invoices from 0 on. Without a fence it ignores tokens.
+    /// Creates invoices `0..invoices`. Without a fence, the bank ignores tokens.
     pub(crate) fn new(invoices: usize, fence: bool) -> Self {
         Self { charges: vec![0; invoices], fence: fence.then(MemoryFence::default) }
     }
 
-    /// Does what is asked for, and answers.
+    /// Executes a request and sends the response.
     ///
     /// # Errors
-    /// If a higher token was seen before. The worker is told so as well.
+    /// If a higher token has been seen. The worker receives the error too.
     pub(crate) fn serve(&mut self, request: Request) -> election::Result<()> {
         let admitted = match &mut self.fence {
-            // Also when a worker only asks: from then on no older leader can charge the invoice that it is told.
+            // Check reads too, so that no former leader can charge the invoice that this read returns.
             Some(fence) => fence.check_token(&ElectionName::new("billing")?, request.token),
             None => Ok(()),
         };
@@ -68,20 +67,20 @@ impl Bank {
         self.charges[invoice]
     }
 
-    /// How many invoices were charged more often than that.
+    /// How many invoices were charged more than `times` times.
     pub(crate) fn charged_over(&self, times: u32) -> usize {
         self.charges.iter().filter(|charges| **charges > times).count()
     }
 }
 
-/// Listens at an address of its own, and passes on what workers ask for.
+/// Listens on a free port. Returns the address and the incoming requests.
 pub(crate) async fn listen() -> anyhow::Result<(String, mpsc::UnboundedReceiver<Request>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     let (sender, requests) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Ok((connection, _)) = listener.accept().await {
-            // It ends with an error when the worker does.
+            // The task fails when the worker exits, which is expected.
             tokio::spawn(receive(BufReader::new(connection), sender.clone()));
         }
     });
@@ -123,7 +122,7 @@ impl Client {
         Ok(Self { worker, connection: BufReader::new(TcpStream::connect(address).await?) })
     }
 
-    /// An invoice that is unpaid, if there is any.
+    /// Returns an unpaid invoice, if there is one.
     pub(crate) async fn unpaid(&mut self, token: FencingToken) -> anyhow::Result<Option<usize>> {
         let answer = self.ask(token, "?").await?;
         Ok(if answer == "none" { None } else { Some(answer.parse()?) })

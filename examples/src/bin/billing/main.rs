@@ -1,7 +1,7 @@
-//! Three workers elect a leader, which charges 300 invoices. Meanwhile leaders are killed, paused and stopped. In the end
-//! every invoice must have been charged once.
+//! Three workers elect a leader, which charges 300 invoices while leaders are killed, paused and stopped. At the end,
+//! every invoice must have been charged exactly once.
 //!
-//! `worker.rs` is what you would write. This file starts the workers, makes them fail, and shows what happens.
+//! `worker.rs` is the code that you would write. This file starts the workers, injects the faults and prints what happens.
 
 mod bank;
 mod worker;
@@ -35,7 +35,7 @@ const FAULTS: [Fault; 9] = {
     [Kill, Pause, Stop, Kill, Pause, Stop, Kill, Pause, Stop]
 };
 
-/// The longest takeover takes some seconds.
+/// Far longer than the slowest takeover, which takes a few seconds.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const USAGE: &str = "\
@@ -49,7 +49,7 @@ Three workers elect a leader, which charges 300 invoices. Meanwhile leaders are 
 
 The exit code is 0 if every invoice was charged once.";
 
-// On one thread, because Linux ends the workers with the thread that started them.
+// Single-threaded, because Linux sends the parent-death signal when the thread that spawned a worker exits.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -82,7 +82,7 @@ async fn play_worker(name: &str, url: &str, bank: &str) -> anyhow::Result<bool> 
     worker::run(name, url, bank).await.map(|()| true)
 }
 
-/// True if every invoice was charged once.
+/// Returns `true` if every invoice was charged exactly once.
 async fn run(url: Option<&str>, fence: bool) -> anyhow::Result<bool> {
     let data = tempfile::tempdir()?;
     let (address, requests) = bank::listen().await?;
@@ -105,7 +105,7 @@ async fn run(url: Option<&str>, fence: bool) -> anyhow::Result<bool> {
     Ok(demo.account())
 }
 
-/// A process of the service.
+/// A worker process.
 struct Worker {
     name: String,
     url: String,
@@ -114,9 +114,9 @@ struct Worker {
     process: Option<Child>,
 }
 
-/// All of them, none started.
+/// Configures the workers without starting them.
 fn workers(url: Option<&str>, bank: &str, data: &Path) -> anyhow::Result<Vec<Worker>> {
-    // Held until all are known, so that they differ.
+    // Keep all listeners open at once, so that the ports differ.
     let ports = (0..WORKERS).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
     let members = ports.iter().map(|port| Ok(port.local_addr()?.to_string()));
     let members = members.collect::<std::io::Result<Vec<_>>>()?.join(",");
@@ -162,11 +162,11 @@ struct Demo {
     workers: Vec<Worker>,
     bank: Bank,
     requests: UnboundedReceiver<Request>,
-    /// Of the newest leader.
+    /// The highest token seen.
     token: u64,
-    /// The fault that the newest leader's successor will follow.
+    /// The last fault and its time, until the next leader appears.
     struck: Option<(Fault, Instant)>,
-    /// From each fault to the next leader's first request.
+    /// The time from each fault to the next leader's first request.
     takeovers: Vec<(Fault, Duration)>,
 }
 
@@ -214,7 +214,7 @@ impl Demo {
         Ok(request)
     }
 
-    /// A fault strikes the leader while its charge is on the way to the bank.
+    /// Injects a fault into the leader while its charge is in flight.
     async fn strike(&mut self, fault: Fault, charge: Request, invoice: usize) -> anyhow::Result<()> {
         let (name, token) = (charge.worker.clone(), charge.token);
         let struck =
@@ -229,7 +229,7 @@ impl Demo {
         self.struck = Some((fault, Instant::now()));
         let mut late = Some(charge);
         if fault == Fault::Stop {
-            // It finishes what it has begun.
+            // A graceful shutdown finishes the current charge.
             late.take().map(|charge| self.bank.serve(charge)).transpose()?;
         }
         while self.token == token.get() || self.bank.charges(invoice) == 0 {
@@ -255,7 +255,7 @@ impl Demo {
         println!("{:6.3}  {what}", time.as_secs_f64());
     }
 
-    /// True if every invoice was charged once.
+    /// Prints the summary. Returns `true` if every invoice was charged exactly once.
     fn account(&self) -> bool {
         let (paid, twice) = (self.bank.charged_over(0), self.bank.charged_over(1));
         println!("\n  {:27}{paid} of {INVOICES}\n  {:27}{twice}", "invoices charged", "charged twice");

@@ -1,4 +1,4 @@
-//! The service: of all its processes only the leader charges invoices.
+//! The billing service. Only the leader among its processes charges invoices.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ pub(crate) async fn run(name: &str, url: &str, bank: &str) -> anyhow::Result<()>
     let elector = coordinator.elector("billing")?;
     let work = |leadership| charge_invoices(leadership, name.to_owned(), bank);
     elector.lead_until(election::shutdown_signal(), Candidate::new(name)?, work).await?;
-    // Not confirmed is no failure: what is left in the service goes with the session's TTL.
+    // An unconfirmed close is harmless: the session expires with its TTL.
     coordinator.close().await.unwrap_or_else(|error| tracing::warn!("{error}"));
     Ok(())
 }
 
 async fn charge_invoices(leadership: LeadershipHandle, name: String, bank: &str) -> anyhow::Result<()> {
     let mut bank = Client::connect(name, bank).await?;
-    // When the check passes, we lead. A moment later we may have stood still for an hour, so the bank gets the token, too.
+    // The process can be paused right after a successful check, so the bank checks the token too.
     while let Ok(token) = leadership.check() {
         match bank.unpaid(token).await? {
             Some(invoice) => bank.charge(token, invoice).await?,
