@@ -26,7 +26,7 @@
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
 //! let server = axum::serve(listener, app).with_graceful_shutdown(shutdown_signal());
 //! let server = tokio::spawn(server.into_future());
-//! worker.await?; // after a SIGTERM, and after the last response of this leader
+//! worker.await?; // returns after SIGTERM, once the last response is sent
 //! server.await??;
 //! coordinator.close().await?;
 //! # Ok(()) }
@@ -56,7 +56,7 @@ use crate::{Backoff, ElectionName, Elector, FencingToken, Leader, LeaderEvent, L
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long to wait for a former leader's response after a new leader is elected.
-const LATE_ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 
 /// How a process that is not the leader handles a request.
 ///
@@ -117,7 +117,7 @@ impl LeaderLayer {
         if let Some(leadership) = self.status.leadership() {
             request.extensions_mut().insert(leadership.clone());
             return leadership.run_until_lost(next.run(request)).await.unwrap_or_else(|error| {
-                let body = format!("{error}; the request may have been carried out in part\n");
+                let body = format!("{error}; the request may have been partly processed\n");
                 (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
             });
         }
@@ -128,7 +128,7 @@ impl LeaderLayer {
         let route = self.route.borrow().clone();
         match (self.not_leader, route) {
             (NotLeader::Pass, _) => next.run(request).await,
-            (NotLeader::Redirect, Some(route)) if !route.leads_to_host_of(&request) => {
+            (NotLeader::Redirect, Some(route)) if !route.points_to_host_of(&request) => {
                 let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
                 Redirect::temporary(&format!("{}{path}", route.url)).into_response()
             }
@@ -144,9 +144,9 @@ impl LeaderLayer {
             () = async {
                 let newer = |now: &Option<Arc<Route>>| now.as_ref().is_some_and(|now| now.token > route.token);
                 drop(self.route.wait_for(newer).await);
-                tokio::time::sleep(LATE_ANSWER).await;
+                tokio::time::sleep(RESPONSE_GRACE).await;
             } => {
-                let body = "another process leads now; the request may have been carried out\n";
+                let body = "the leader has changed; the request may have been processed\n";
                 return (StatusCode::BAD_GATEWAY, body).into_response();
             }
         };
@@ -202,7 +202,7 @@ impl Route {
 
     /// Whether the request was already sent to the leader's address, so that a redirect would loop. This happens when
     /// this process's record is first but its leadership has ended or not yet begun.
-    fn leads_to_host_of(&self, request: &Request) -> bool {
+    fn points_to_host_of(&self, request: &Request) -> bool {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         let host = host.or_else(|| request.uri().authority().map(|host| host.as_str()));
         host.is_some_and(|host| self.url.ends_with(&format!("://{host}")))
@@ -227,7 +227,7 @@ async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>
                     if to_leader.is_none() {
                         tracing::warn!(
                             %election, leader = leader.id, value = %leader.value.escape_ascii(),
-                            "the leader's value is no address: give its candidate one such as 10.0.0.7:8080"
+                            "the leader's value is not an address: set it to one such as 10.0.0.7:8080"
                         );
                     }
                     route.send_replace(to_leader.map(Arc::new));
@@ -237,7 +237,7 @@ async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>
                 Ok(LeaderEvent::Disconnected { .. }) => {}
                 Err(error) if error.is_retryable() => break,
                 Err(error) => {
-                    tracing::warn!(%election, %error, "the leader is not observed any more");
+                    tracing::warn!(%election, %error, "stopped observing the leader");
                     route.send_replace(None);
                     return;
                 }
@@ -251,11 +251,10 @@ fn refuse(route: Option<&Route>) -> Response {
     let (status, retry) = (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")]);
     match route {
         Some(Route { url, .. }) => {
-            let body = format!("this process does not lead, the leader is at {url}\n");
+            let body = format!("this process is not the leader; the leader is at {url}\n");
             (status, retry, [("election-leader", url.as_str())], body).into_response()
         }
-        None => {
-            (status, retry, "this process does not lead, and knows no leader's address\n").into_response()
-        }
+        None => (status, retry, "this process is not the leader, and the leader's address is unknown\n")
+            .into_response(),
     }
 }

@@ -94,7 +94,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         #[cfg(not(feature = "zk"))]
         "zk" => Err(feature_off(scheme, "zk")),
         _ => Err(Error::invalid_config(format!(
-            "unknown scheme {scheme:?} in the URL: give rafts://, raft://, etcd://, etcds:// or zk://"
+            "unknown scheme {scheme:?} in the URL: expected rafts://, raft://, etcd://, etcds:// or zk://"
         ))),
     }
 }
@@ -110,21 +110,21 @@ pub async fn shutdown_signal() {
     #[cfg(unix)]
     {
         use tokio::signal::unix::{SignalKind, signal};
-        let mut terminate = signal(SignalKind::terminate()).expect("a handler for SIGTERM");
-        let mut interrupt = signal(SignalKind::interrupt()).expect("a handler for SIGINT");
+        let mut terminate = signal(SignalKind::terminate()).expect("failed to install the SIGTERM handler");
+        let mut interrupt = signal(SignalKind::interrupt()).expect("failed to install the SIGINT handler");
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
     }
     #[cfg(not(unix))]
-    tokio::signal::ctrl_c().await.expect("a handler for Ctrl-C");
+    tokio::signal::ctrl_c().await.expect("failed to install the Ctrl-C handler");
 }
 
 #[cfg(not(all(feature = "raft", feature = "etcd", feature = "zk")))]
 fn feature_off(scheme: &str, feature: &str) -> Error {
     Error::invalid_config(format!(
-        "{scheme}:// needs the feature {feature:?} of the crate `election`, which is off: \
+        "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: \
          build with `--features {feature}`"
     ))
 }
@@ -137,34 +137,4 @@ fn feature_off(scheme: &str, feature: &str) -> Error {
 struct Documents;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn an_unknown_scheme_is_named_and_so_are_the_known_ones() {
-        for url in ["consul://h", "billing", "", "://", "http://user:secret@h"] {
-            let error = connect(url).await.unwrap_err();
-            assert_eq!(error.kind(), Kind::InvalidConfig);
-            let text = error.to_string();
-            assert!(text.contains("rafts://, raft://, etcd://, etcds:// or zk://"), "{text}");
-            assert!(!text.contains("secret"), "{text}");
-        }
-    }
-
-    #[cfg(feature = "raft")]
-    #[tokio::test]
-    async fn an_embedded_raft_protects_what_it_sends_or_is_told_not_to() {
-        for (url, says) in [("rafts://h1:1", "ca is missing"), ("raft://h1:1", "plaintext=yes")] {
-            let error = connect(url).await.unwrap_err();
-            assert_eq!(error.kind(), Kind::InvalidConfig);
-            assert!(error.to_string().contains(says), "{error}");
-        }
-    }
-
-    #[cfg(not(feature = "etcd"))]
-    #[tokio::test]
-    async fn a_scheme_whose_feature_is_off_names_the_feature() {
-        let error = connect("etcd://h:2379").await.unwrap_err();
-        assert!(error.to_string().contains("--features etcd"), "{error}");
-    }
-}
+mod tests;

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A web service that campaigns for leadership.
 struct Process {
@@ -75,13 +75,13 @@ async fn serve(listener: TcpListener, service: &Service, id: &'static str, not_l
     let coordinator = service.connect();
     let address = listener.local_addr().unwrap();
     let elector = coordinator.elector("e").unwrap();
-    let (shutdown, told) = oneshot::channel::<()>();
+    let (shutdown, on_shutdown) = oneshot::channel::<()>();
     let (status, worker) = {
         let (sender, status) = oneshot::channel();
         let elector = elector.clone();
         let me = Candidate::new(id).unwrap().with_value(address.to_string()).unwrap();
         let worker = tokio::spawn(async move {
-            let worker = elector.lead_until(told, me, async |leadership: LeadershipHandle| {
+            let worker = elector.lead_until(on_shutdown, me, async |leadership: LeadershipHandle| {
                 leadership.lost().await;
                 Ok::<_, election::Error>(())
             });
@@ -117,7 +117,7 @@ async fn until_it_leads(process: &Process) {
 
 /// Follows no redirect.
 fn client() -> Client {
-    Client::builder().redirect(redirect::Policy::none()).timeout(SOON).build().unwrap()
+    Client::builder().redirect(redirect::Policy::none()).timeout(TIMEOUT).build().unwrap()
 }
 
 async fn whoami_at(process: &Process, query: &str) -> Response {
@@ -181,7 +181,7 @@ async fn behind(value: String, listener: TcpListener, not_leader: NotLeader) -> 
 
 /// The leader's record points to a process whose leadership has ended or not yet begun.
 #[tokio::test]
-async fn a_process_sends_no_request_in_circles() {
+async fn requests_are_not_forwarded_or_redirected_in_a_loop() {
     for not_leader in [NotLeader::Forward, NotLeader::Redirect] {
         let listener = loopback().await;
         let own = listener.local_addr().unwrap().to_string();
@@ -193,7 +193,7 @@ async fn a_process_sends_no_request_in_circles() {
 }
 
 #[tokio::test]
-async fn without_a_leader_that_can_be_reached_the_client_is_told_to_retry() {
+async fn an_unreachable_leader_yields_503_with_retry_after() {
     let unused = loopback().await.local_addr().unwrap().to_string();
     for (value, known) in [(unused, true), ("no address".to_owned(), false), (String::new(), false)] {
         let (process, _leadership) = behind(value, loopback().await, NotLeader::Forward).await;
@@ -219,7 +219,7 @@ async fn a_request_to_a_leader_that_hangs_ends_when_another_one_leads() {
 }
 
 /// Sends a request, and waits until it is blocked in the leader's handler.
-async fn request_under_way(leader: &Process) -> JoinHandle<Response> {
+async fn request_in_flight(leader: &Process) -> JoinHandle<Response> {
     let request = client().get(format!("http://{}/slow", leader.address)).send();
     let request = tokio::spawn(async { request.await.unwrap() });
     leader.requests.begun.notified().await;
@@ -229,23 +229,23 @@ async fn request_under_way(leader: &Process) -> JoinHandle<Response> {
 #[tokio::test]
 async fn the_handler_is_dropped_when_the_leadership_is_lost() {
     let (leader, _other) = leader_and(NotLeader::Refuse).await;
-    let request = request_under_way(&leader).await;
+    let request = request_in_flight(&leader).await;
     assert!(leader.coordinator.expire());
     let response = request.await.unwrap();
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
-    assert!(!response.headers().contains_key("retry-after"), "it may have been carried out in part");
+    assert!(!response.headers().contains_key("retry-after"), "it may have been partly processed");
     assert!(leader.requests.dropped.load(Ordering::SeqCst));
 }
 
 #[tokio::test]
 async fn the_leader_resigns_after_its_last_response() {
     let (leader, other) = leader_and(NotLeader::Refuse).await;
-    let request = request_under_way(&leader).await;
+    let request = request_in_flight(&leader).await;
     leader.shutdown.send(()).unwrap();
     sleep(Duration::from_millis(200)).await;
     assert!(!leader.worker.is_finished(), "it has resigned in the middle of a request");
     leader.requests.may_end.notify_one();
     assert_eq!(request.await.unwrap().text().await.unwrap(), "done");
     leader.worker.await.unwrap().unwrap();
-    timeout(SOON, until_it_leads(&other)).await.unwrap();
+    timeout(TIMEOUT, until_it_leads(&other)).await.unwrap();
 }

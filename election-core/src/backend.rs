@@ -20,6 +20,8 @@ mod limiter;
 mod observe;
 mod record_name;
 mod session;
+#[cfg(test)]
+mod tests;
 pub mod url;
 
 pub use crate::deadline::SessionState;

@@ -41,19 +41,3 @@ impl Default for Backoff {
         Self::new(Duration::from_millis(20), Duration::from_secs(1))
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn delays_grow_to_the_bound_and_start_anew() {
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(80));
-        for ceiling in [10, 20, 40, 80, 80] {
-            let delay = backoff.next_delay();
-            assert!(delay <= Duration::from_millis(ceiling) && delay >= Duration::from_millis(ceiling) / 2);
-        }
-        backoff.reset();
-        assert!(backoff.next_delay() <= Duration::from_millis(10));
-    }
-}

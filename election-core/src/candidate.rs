@@ -16,7 +16,7 @@ pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 fn check_name(field: &str, name: &str) -> Result<(), Error> {
     let invalid = |why: String| Error::new(Kind::InvalidConfig, Operation::Configure).message(why);
     if name.is_empty() {
-        return Err(invalid(format!("{field} is empty: give 1 to {MAX_NAME_BYTES} bytes of [A-Za-z0-9._-]")));
+        return Err(invalid(format!("{field} is empty: use 1 to {MAX_NAME_BYTES} bytes of [A-Za-z0-9._-]")));
     }
     if name.len() > MAX_NAME_BYTES {
         return Err(invalid(format!(
@@ -29,7 +29,7 @@ fn check_name(field: &str, name: &str) -> Result<(), Error> {
         return Err(invalid(format!("{field} {name:?} contains {bad:?}: only [A-Za-z0-9._-] is allowed")));
     }
     if name.starts_with('.') {
-        return Err(invalid(format!("{field} {name:?} starts with '.': begin it with a letter or a digit")));
+        return Err(invalid(format!("{field} {name:?} starts with '.': start it with a letter or a digit")));
     }
     Ok(())
 }
@@ -152,36 +152,5 @@ impl Candidate {
     #[must_use]
     pub fn value(&self) -> &Bytes {
         &self.value
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_keep_their_bounds_and_say_which_one_was_broken() {
-        assert!(ElectionName::new("a").is_ok());
-        assert!(ElectionName::new("x".repeat(128)).is_ok());
-        for (bad, says) in [
-            (String::new(), "empty"),
-            ("x".repeat(129), "129 bytes, the limit is 128"),
-            ("a/b".into(), "contains '/'"),
-            ("ä".into(), "contains 'ä'"),
-            ("a b".into(), "contains ' '"),
-            (".hidden".into(), "starts with '.'"),
-        ] {
-            let error = ElectionName::new(&bad).unwrap_err();
-            assert_eq!(error.kind(), Kind::InvalidConfig);
-            assert!(error.to_string().contains(says), "{error}");
-        }
-    }
-
-    #[test]
-    fn a_value_may_have_64_kib_and_not_one_byte_more() {
-        let candidate = Candidate::new("c").unwrap();
-        assert!(candidate.clone().with_value(vec![0; MAX_VALUE_BYTES]).is_ok());
-        let error = candidate.with_value(vec![0; MAX_VALUE_BYTES + 1]).unwrap_err();
-        assert!(error.to_string().contains("65537 bytes, the limit is 65536"), "{error}");
     }
 }

@@ -29,7 +29,7 @@ pub enum Loss {
     #[error("the deadline passed without a proven renewal")]
     Unproven,
     /// The leadership was resigned or dropped, or its coordinator was closed.
-    #[error("it was resigned or its coordinator was closed")]
+    #[error("the leadership was resigned or its coordinator was closed")]
     Closed,
     /// The watchdog fired: see [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
     #[error("the work did not restart its watchdog in time")]
@@ -54,7 +54,7 @@ impl Loss {
     }
 
     /// The label value in metrics.
-    pub(crate) const fn word(self) -> &'static str {
+    pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::SessionExpired => "expired",
             Self::Deposed => "deposed",
@@ -255,9 +255,9 @@ impl SessionState {
     }
 
     /// Registers a record removal. [`removed`](Self::removed) waits until the returned guard is dropped.
-    pub(crate) fn removing(self: &Arc<Self>) -> Removing {
+    pub(crate) fn removing(self: &Arc<Self>) -> RemovalGuard {
         self.removals.send_modify(|removals| *removals += 1);
-        Removing(self.clone())
+        RemovalGuard(self.clone())
     }
 
     /// Waits until no record removal is in progress.
@@ -278,9 +278,9 @@ impl SessionState {
 }
 
 /// Counts a record removal as in progress until dropped.
-pub(crate) struct Removing(Arc<SessionState>);
+pub(crate) struct RemovalGuard(Arc<SessionState>);
 
-impl Drop for Removing {
+impl Drop for RemovalGuard {
     fn drop(&mut self) {
         self.0.removals.send_modify(|removals| *removals -= 1);
     }
@@ -293,84 +293,4 @@ impl fmt::Debug for SessionState {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-    use crate::clock::ManualClock;
-
-    const START: Instant = Instant::from_nanos(1_000_000_000);
-    const SECOND: Duration = Duration::from_secs(1);
-
-    /// A session that is valid for one second.
-    fn session() -> (Arc<ManualClock>, Arc<SessionState>) {
-        let clock = Arc::new(ManualClock::new(START));
-        let timing = Timing { drift: 0.0, margin: Duration::ZERO, ..Timing::for_ttl(SECOND) };
-        (clock.clone(), SessionState::new(clock, timing, START))
-    }
-
-    #[test]
-    fn a_closed_coordinator_is_told_from_a_lost_session() {
-        for (loss, kind) in [
-            (Loss::SessionExpired, Kind::SessionLost),
-            (Loss::Deposed, Kind::SessionLost),
-            (Loss::Unproven, Kind::SessionLost),
-            (Loss::Stalled, Kind::SessionLost),
-            (Loss::Closed, Kind::Closed),
-        ] {
-            assert_eq!(Kind::from(loss), kind);
-        }
-    }
-
-    #[test]
-    fn a_proof_extends_and_an_older_one_does_not_shorten() {
-        let (clock, session) = session();
-        clock.advance(SECOND / 2);
-        assert_eq!(session.prove(START + SECOND / 2), Ok(START + SECOND * 3 / 2));
-        assert_eq!(session.prove(START), Ok(START + SECOND * 3 / 2));
-    }
-
-    #[test]
-    fn the_deadline_counts_from_when_the_renewal_was_sent() {
-        let (clock, session) = session();
-        clock.advance(SECOND * 9 / 10);
-        assert_eq!(session.prove(START + SECOND / 10), Ok(START + SECOND * 11 / 10));
-    }
-
-    #[test]
-    fn a_proof_that_comes_after_the_deadline_revives_nothing() {
-        let (clock, session) = session();
-        clock.advance(SECOND);
-        assert_eq!(session.prove(START + SECOND), Err(Loss::Unproven));
-        assert_eq!(session.valid(), Err(Loss::Unproven));
-    }
-
-    #[test]
-    fn a_suspend_of_an_hour_ends_it_at_the_first_look() {
-        let (clock, session) = session();
-        clock.advance(SECOND * 3600);
-        assert_eq!(session.valid(), Err(Loss::Unproven));
-    }
-
-    #[test]
-    fn the_first_reason_stays() {
-        let (_clock, session) = session();
-        session.end(Loss::SessionExpired);
-        session.end(Loss::Closed);
-        assert_eq!(session.valid(), Err(Loss::SessionExpired));
-        assert_eq!(session.prove(START), Err(Loss::SessionExpired));
-    }
-
-    #[tokio::test]
-    async fn ended_wakes_on_an_early_end_and_answers_at_once_afterwards() {
-        let (_clock, session) = session();
-        let waiting = tokio::spawn({
-            let session = session.clone();
-            async move { session.ended().await }
-        });
-        tokio::task::yield_now().await;
-        session.end(Loss::SessionExpired);
-        assert_eq!(waiting.await.unwrap(), Loss::SessionExpired);
-        assert_eq!(session.ended().await, Loss::SessionExpired);
-    }
-}
+mod tests;

@@ -4,10 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
 
 use crate::candidate::{Candidate, ElectionName};
+use crate::clock::Instant;
 use crate::error::Result;
-use crate::event::{CandidateStatus, LeaderEvents};
+use crate::fencing::FencingToken;
 use crate::leadership::Leadership;
 
 /// A process's handle to one election.
@@ -119,8 +122,8 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
 
     /// Immediately ends all leaderships of this coordinator, then removes its records and its session from the service.
     ///
-    /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. Calling `close`
-    /// again returns the same result.
+    /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. `close` may be
+    /// called more than once.
     ///
     /// # Errors
     /// If the service did not confirm the removal. The records are then removed when the session expires.
@@ -129,3 +132,60 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// Once the future has been polled, dropping it loses only the confirmation: the session is closed in the background.
     async fn close(&self) -> Result<()>;
 }
+
+/// The current leader of an election, as seen by observers: the candidate whose record is first in the queue.
+///
+/// That candidate may not know yet that it leads, or may already have stopped because it is partitioned from the
+/// service. Only its own [`check`](crate::LeadershipHandle::check) is authoritative. If you forward requests to the
+/// leader, avoid loops: reject a request that was already forwarded to you.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Leader {
+    /// The candidate's id. For a candidate of another client (`etcdctl elect`, Curator's `LeaderLatch`) it
+    /// is the name of its record.
+    pub id: String,
+    /// The candidate's value.
+    pub value: Bytes,
+    /// The token of this leadership.
+    pub token: FencingToken,
+}
+
+/// An entry of an election's queue, as returned by [`Coordinator::candidates`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CandidateStatus {
+    /// The candidate's id, as in [`Leader`].
+    pub id: String,
+    /// The candidate's value.
+    pub value: Bytes,
+    /// The token of its leadership; `None` while it waits.
+    pub token: Option<FencingToken>,
+}
+
+/// An item of the stream returned by [`Elector::observe`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LeaderEvent {
+    /// This candidate is the current leader. It may have been elected before the observation began.
+    Elected(Leader),
+    /// The election has no leader.
+    Vacant,
+    /// The coordination service is unreachable. The observer keeps trying to reconnect.
+    Disconnected {
+        /// When the disconnection was detected, on the coordinator's clock.
+        since: Instant,
+        /// The last leader seen, if any. It may have been replaced since.
+        last: Option<Leader>,
+    },
+}
+
+impl LeaderEvent {
+    /// Returns the leader if this event is [`Elected`](Self::Elected).
+    #[must_use]
+    pub fn leader(&self) -> Option<&Leader> {
+        match self {
+            Self::Elected(leader) => Some(leader),
+            Self::Vacant | Self::Disconnected { .. } => None,
+        }
+    }
+}
+
+/// The stream returned by [`Elector::observe`].
+pub type LeaderEvents = BoxStream<'static, Result<LeaderEvent>>;

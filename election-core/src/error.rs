@@ -48,14 +48,14 @@ impl Kind {
     /// The default message: a suggested remedy.
     const fn advice(self) -> &'static str {
         match self {
-            Self::Unavailable => "check that the coordination service runs and can be reached, then retry",
-            Self::Timeout => "retry; if it lasts, the service is overloaded or the timeout too short",
+            Self::Unavailable => "check that the coordination service is running and reachable, then retry",
+            Self::Timeout => "retry; if this persists, the service is overloaded or the timeout is too short",
             Self::SessionLost => "campaign again",
             Self::NotLeader => "stop the work; campaign again to lead",
-            Self::PermissionDenied => "check the credentials and the rights on the election's root",
+            Self::PermissionDenied => "check the credentials and the permissions on the election root",
             Self::InvalidConfig => "correct the setting",
             Self::Closed => "connect a new coordinator",
-            Self::Unexpected => "please report it with its source",
+            Self::Unexpected => "please report this error, including its source",
         }
     }
 }
@@ -252,30 +252,5 @@ impl fmt::Debug for Error {
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         self.0.source.as_ref().map(|source| &**source as &(dyn StdError + 'static))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn display_is_one_line_that_names_everything() {
-        let error = Error::new(Kind::Unavailable, Operation::Campaign)
-            .backend("etcd")
-            .election("billing")
-            .message("no endpoint of h1:2379, h2:2379 answered within 3s: is the cluster up?")
-            .source("connection\nrefused");
-        assert_eq!(
-            error.to_string(),
-            "etcd: campaign in election \"billing\": unavailable: no endpoint of h1:2379, h2:2379 answered \
-             within 3s: is the cluster up? (connection refused)"
-        );
-    }
-
-    #[test]
-    fn an_error_without_a_message_gives_the_advice_of_its_kind() {
-        let error = Error::new(Kind::NotLeader, Operation::Resign);
-        assert_eq!(error.to_string(), "resign: not the leader: stop the work; campaign again to lead");
     }
 }

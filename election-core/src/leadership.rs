@@ -20,7 +20,7 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::token::FencingToken;
+use crate::fencing::FencingToken;
 
 /// A type-erased [`Candidacy`](crate::backend::Candidacy): the leader's record in the coordination service.
 pub(crate) trait LeaderRecord: Send + Sync {
@@ -69,7 +69,7 @@ impl Shared {
         let first = self.ended.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lasts).is_ok();
         if first {
             gauge!("election_leading").decrement(1.0);
-            counter!("election_ended_total", "why" => loss.word()).increment(1);
+            counter!("election_ended_total", "why" => loss.label()).increment(1);
             self.changed.notify_waiters();
         }
         first
@@ -205,7 +205,7 @@ impl LeadershipHandle {
     }
 
     /// Like [`lost`](Self::lost), but keeps waiting during a graceful shutdown.
-    pub(crate) async fn really_lost(&self) -> Loss {
+    pub(crate) async fn ended(&self) -> Loss {
         unconstrained(self.until_err(Shared::valid)).await
     }
 
@@ -279,11 +279,11 @@ impl LeadershipHandle {
         if before == NEVER {
             let handle = self.clone();
             self.0.session.spawn(async move {
-                if handle.really_lost().await == Loss::Stalled {
+                if handle.ended().await == Loss::Stalled {
                     let timeout = Duration::from_nanos(handle.0.watchdog_timeout.load(Ordering::SeqCst));
                     tracing::warn!(
                         election = %handle.election(), token = %handle.token(), ?timeout,
-                        "the work hangs: its watchdog was not restarted in time, and another process may lead"
+                        "the watchdog was not restarted in time: giving up the leadership"
                     );
                     tokio::time::sleep(timeout / 100).await;
                     let record = handle.0.record().take();
@@ -479,7 +479,7 @@ impl Leadership {
         match removed {
             Some(outcome) => outcome.await.unwrap_or_else(|_| {
                 Err(Error::new(Kind::Unavailable, Operation::Resign).election(self.election()).message(
-                    "the coordinator stopped before the service confirmed; the record goes with the TTL",
+                    "the coordinator stopped before the service confirmed; the record expires with the TTL",
                 ))
             }),
             None => Ok(()),

@@ -24,10 +24,9 @@ pub mod clock;
 pub mod conformance;
 mod deadline;
 mod elector;
+mod elector_ext;
 mod error;
-mod event;
 pub mod fencing;
-mod lead;
 mod leadership;
 mod logging;
 pub mod memory;
@@ -35,18 +34,18 @@ mod runtime;
 #[cfg(feature = "sim")]
 #[doc(hidden)]
 pub mod sim;
+#[cfg(test)]
+mod tests;
 mod timing;
-mod token;
 #[cfg(zoo)]
 pub mod zoo;
 
 pub use backoff::Backoff;
 pub use candidate::{Candidate, CandidateId, ElectionName, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 pub use deadline::Loss;
-pub use elector::{Coordinator, Elector};
+pub use elector::{CandidateStatus, Coordinator, Elector, Leader, LeaderEvent, LeaderEvents};
+pub use elector_ext::{ElectorExt, LeadUntil, LeaderStatus, LeadershipGuard};
 pub use error::{Error, Kind, Operation, Result};
-pub use event::{CandidateStatus, Leader, LeaderEvent, LeaderEvents};
-pub use lead::{ElectorExt, LeadUntil, LeaderStatus, LeadershipGuard};
+pub use fencing::FencingToken;
 pub use leadership::{Leadership, LeadershipHandle};
 pub use timing::Timing;
-pub use token::FencingToken;

@@ -1,13 +1,13 @@
 //! Rate-limited logging, so that a lasting failure or wait does not flood the log.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::timeout;
 
 use crate::clock::{Instant, rounded};
-use crate::token::FencingToken;
+use crate::fencing::FencingToken;
 
 /// The minimum interval between two log lines about the same failure.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -24,9 +24,12 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// assert!(log_due("the password is wrong"));
 /// ```
 pub fn log_due(reason: &str) -> bool {
-    static LOGGED: Mutex<Option<HashMap<String, Instant>>> = Mutex::new(None);
-    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
-    let (logged, now) = (logged.get_or_insert_default(), Instant::now());
+    static LOGGED: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
+    is_due(&mut LOGGED.lock().unwrap_or_else(PoisonError::into_inner), reason, Instant::now())
+}
+
+/// `logged` maps each reason of the last [`PERIOD`] to the time it was logged.
+fn is_due(logged: &mut BTreeMap<String, Instant>, reason: &str, now: Instant) -> bool {
     logged.retain(|_, at| now.saturating_duration_since(*at) < PERIOD);
     let due = !logged.contains_key(reason);
     if due {
@@ -68,14 +71,4 @@ pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: FencingT
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_wait_goes_on_from_one_line_to_the_next() {
-        let start = tokio::time::Instant::now();
-        let wait = tokio::time::sleep(PERIOD * 5 / 2);
-        log_waiting("e", "c", FencingToken::new(1), wait).await;
-        assert!(start.elapsed() < PERIOD * 3);
-    }
-}
+mod tests;

@@ -28,7 +28,12 @@ pub fn runtime() -> Handle {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         // The multi-threaded scheduler needs a system call to wake its worker only while that is parked.
         let mut builder = Builder::new_multi_thread();
-        builder.worker_threads(1).thread_name("election").enable_all().build().expect("another thread")
+        builder
+            .worker_threads(1)
+            .thread_name("election")
+            .enable_all()
+            .build()
+            .expect("failed to start the election runtime")
     });
     RUNTIME.handle().clone()
 }
@@ -53,7 +58,7 @@ impl BusyWarning {
                 let late = begun.elapsed().saturating_sub(Self::PERIOD);
                 if late > Self::LATE && log_due("busy runtime") {
                     tracing::warn!(
-                        "the runtime was busy for {:?}, or the process was paused: tasks hear of a lost leadership that \
+                        "the runtime was busy for {:?}, or the process was paused: tasks may notice a lost leadership that \
                          late. Move blocking work to tokio::task::spawn_blocking",
                         rounded(late)
                     );

@@ -64,30 +64,30 @@ impl Timing {
 
     /// Returns the minimum [`validity`](Self::validity) that lets a session survive one failed renewal attempt.
     ///
-    /// `behind` is the number of later renewals that it takes to prove a renewal: 1 on ZooKeeper, otherwise 0.
+    /// `proof_lag` is the number of later renewals that it takes to prove a renewal: 1 on ZooKeeper, otherwise 0.
     #[must_use]
-    pub fn needed(&self, behind: u32) -> Duration {
-        let renewals = self.renew_every.saturating_mul(behind.saturating_add(1));
+    pub fn needed(&self, proof_lag: u32) -> Duration {
+        let renewals = self.renew_every.saturating_mul(proof_lag.saturating_add(1));
         renewals.saturating_add(self.attempt_timeout.saturating_mul(2))
     }
 
-    /// Checks that the settings are in range and consistent. For `behind`, see [`needed`](Self::needed).
+    /// Checks that the settings are in range and consistent. For `proof_lag`, see [`needed`](Self::needed).
     ///
     /// # Errors
     /// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig). The message names the value that is out of range, or the
     /// actual and the required validity.
-    pub fn validate(&self, behind: u32) -> Result<()> {
+    pub fn validate(&self, proof_lag: u32) -> Result<()> {
         let Self { ttl, renew_every, attempt_timeout, drift, margin } = *self;
         if ttl < Self::MIN_TTL || ttl > Self::MAX_TTL {
             return Err(Error::invalid_config(format!(
-                "ttl is {ttl:?}: give {:?} to {:?}",
+                "ttl is {ttl:?}: it must be between {:?} and {:?}",
                 Self::MIN_TTL,
                 Self::MAX_TTL
             )));
         }
         if !(0.0..1.0).contains(&drift) {
             return Err(Error::invalid_config(format!(
-                "drift is {drift}: give a part of one, at least 0 and below 1 (0.01 is one percent)"
+                "drift is {drift}: it must be a fraction, at least 0 and below 1 (0.01 is one percent)"
             )));
         }
         if renew_every.is_zero() || attempt_timeout.is_zero() {
@@ -96,77 +96,15 @@ impl Timing {
                  both must be above zero"
             )));
         }
-        let (found, needed) = (self.validity(), self.needed(behind));
+        let (found, needed) = (self.validity(), self.needed(proof_lag));
         if found < needed {
             return Err(Error::invalid_config(format!(
                 "these timings lose leadership when one renewal fails: ttl {ttl:?} × (1 − drift {drift}) − \
                  margin {margin:?} = {found:?}, but {} × renew_every {renew_every:?} + 2 × attempt_timeout \
                  {attempt_timeout:?} = {needed:?} is needed: raise the ttl or lower the others",
-                behind.saturating_add(1)
+                proof_lag.saturating_add(1)
             )));
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Kind;
-
-    #[test]
-    fn the_proportions_hold_for_every_drift_bound_that_leaves_something() {
-        let ttl = Duration::from_secs(2);
-        let timing = Timing::for_ttl(ttl);
-        assert_eq!(timing.with_drift(timing.drift), timing);
-        for drift in [0.0, 0.1, 0.35, 0.9] {
-            let timing = timing.with_drift(drift);
-            timing.validate(0).unwrap();
-            assert!(timing.validity() <= ttl.mul_f64(1.0 - drift));
-        }
-        // The same drift without scaled renewals is rejected.
-        assert!(Timing { drift: 0.35, ..timing }.validate(0).is_err());
-        for nonsense in [1.0, 1.5, -0.1, f64::NAN] {
-            assert!(timing.with_drift(nonsense).validate(0).is_err());
-            assert_eq!(timing.with_drift(nonsense).with_drift(timing.drift), timing);
-        }
-    }
-
-    #[test]
-    fn the_default_proportions_hold_for_every_ttl() {
-        for millis in [20, 100, 1_000, 10_000, 86_400_000] {
-            Timing::for_ttl(Duration::from_millis(millis)).validate(0).unwrap();
-        }
-    }
-
-    #[test]
-    fn unsafe_timing_is_refused_with_both_sums() {
-        let mut timing = Timing::for_ttl(Duration::from_secs(3));
-        timing.renew_every = Duration::from_secs(2);
-        let error = timing.validate(0).unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig);
-        let text = error.to_string();
-        assert!(text.contains("= 2.94s") && text.contains("= 3.5s is needed"), "{text}");
-    }
-
-    #[test]
-    fn nonsense_is_refused() {
-        let good = Timing::for_ttl(Duration::from_secs(3));
-        for bad in [
-            Timing { drift: 1.0, ..good },
-            Timing { drift: -0.1, ..good },
-            Timing { drift: f64::NAN, ..good },
-            Timing { ttl: Duration::ZERO, ..good },
-            Timing { ttl: Duration::MAX, ..good },
-            Timing { renew_every: Duration::ZERO, ..good },
-            Timing { attempt_timeout: Duration::ZERO, ..good },
-            Timing { margin: Duration::from_secs(5), ..good },
-            // The sum overflows a `Duration`.
-            Timing { renew_every: Duration::MAX, ..good },
-            Timing { attempt_timeout: Duration::MAX, ..good },
-        ] {
-            assert!(bad.validate(0).is_err(), "{bad:?}");
-            let _ = bad.validity();
-        }
     }
 }

@@ -59,11 +59,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(8_000))]
 
     #[test]
-    fn a_timing_is_refused_with_a_reason_or_safe(timing in timing(), behind in prop_oneof![0u32..3, any::<u32>()]) {
+    fn a_timing_is_refused_with_a_reason_or_safe(timing in timing(), proof_lag in prop_oneof![0u32..3, any::<u32>()]) {
         // Neither may panic on any input.
-        let (validity, needed) = (timing.validity(), timing.needed(behind));
+        let (validity, needed) = (timing.validity(), timing.needed(proof_lag));
         let Timing { ttl, renew_every, attempt_timeout, drift, margin } = timing;
-        match timing.validate(behind) {
+        match timing.validate(proof_lag) {
             Ok(()) => {
                 // Even on the slowest clock that the drift allows, validity plus margin must not exceed the TTL.
                 let real = (nanos(validity) + nanos(margin)) / (1.0 - drift);
@@ -71,8 +71,8 @@ proptest! {
                 let rounded = 1.0 / (1.0 - drift);
                 prop_assert!(real <= nanos(ttl) * (1.0 + 1e-9) + rounded, "{real} ns of {ttl:?}");
                 prop_assert!(validity <= ttl);
-                // The age of the last proof (`behind` renewals back) after one renewal has failed and been retried.
-                let repeated = nanos(renew_every) * (f64::from(behind) + 1.0) + 2.0 * nanos(attempt_timeout);
+                // The age of the last proof (`proof_lag` renewals back) after one renewal has failed and been retried.
+                let repeated = nanos(renew_every) * (f64::from(proof_lag) + 1.0) + 2.0 * nanos(attempt_timeout);
                 prop_assert!(repeated <= nanos(validity) * (1.0 + 1e-9), "{repeated} ns of {validity:?}");
                 prop_assert!(!renew_every.is_zero() && !attempt_timeout.is_zero());
             }

@@ -50,7 +50,7 @@ impl Fixture for Memory {
     }
 
     async fn delete_last_record(&self, election: &ElectionName) -> bool {
-        let last = self.0.tokens(election).pop().expect("somebody waits");
+        let last = self.0.tokens(election).pop().expect("a candidate waits");
         self.0.delete_record(election, last)
     }
 

@@ -12,19 +12,23 @@ async fn billing(args: &[&str]) -> (Option<i32>, String) {
 
 /// Six leaders are killed or paused with a charge in flight, and all six late charges must be rejected.
 async fn every_invoice_is_charged_once(args: &[&str]) {
-    let (code, said) = billing(args).await;
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("Every invoice was charged exactly once"), "{said}");
-    assert_eq!((said.matches(" arrives late").count(), said.matches("is refused").count()), (6, 6), "{said}");
+    let (code, output) = billing(args).await;
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains("Every invoice was charged exactly once"), "{output}");
+    assert_eq!(
+        (output.matches(" arrives late").count(), output.matches("is refused").count()),
+        (6, 6),
+        "{output}"
+    );
 }
 
 #[cfg(feature = "raft")]
 #[tokio::test]
 async fn the_fence_keeps_late_charges_out() {
     every_invoice_is_charged_once(&[]).await;
-    let (code, said) = billing(&["--no-fence"]).await;
-    assert_eq!(code, Some(1), "{said}");
-    assert_eq!(said.matches("is charged twice").count(), 6, "{said}");
+    let (code, output) = billing(&["--no-fence"]).await;
+    assert_eq!(code, Some(1), "{output}");
+    assert_eq!(output.matches("is charged twice").count(), 6, "{output}");
 }
 
 #[cfg(feature = "etcd")]
@@ -46,7 +50,7 @@ async fn on_zookeeper() {
 }
 
 #[tokio::test]
-async fn what_it_does_not_know_is_answered_with_its_usage() {
-    let (code, said) = billing(&["--workers", "5"]).await;
-    assert!(code == Some(2) && said.contains("usage: billing"), "{said}");
+async fn unknown_arguments_print_the_usage() {
+    let (code, output) = billing(&["--workers", "5"]).await;
+    assert!(code == Some(2) && output.contains("usage: billing"), "{output}");
 }

@@ -15,8 +15,8 @@ use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
+use crate::fencing::FencingToken;
 use crate::leadership::{LeaderRecord, Leadership, Removed};
-use crate::token::FencingToken;
 
 /// The requests that update and remove a candidate's record in the coordination service.
 pub trait CandidateRecord: Send + Sync + 'static {
@@ -53,7 +53,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
 pub struct Candidacy<R: CandidateRecord> {
     session: Arc<SessionState>,
     record: Option<Arc<R>>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl<R: CandidateRecord> Candidacy<R> {
@@ -62,14 +62,14 @@ impl<R: CandidateRecord> Candidacy<R> {
     /// `timeout` bounds how long a resignation waits for confirmation, not counting the wait for the
     /// [limiter](CandidateRecord::limiter).
     #[must_use]
-    pub fn new(session: Arc<SessionState>, patience: Duration, record: R) -> Self {
-        Self { session, record: Some(Arc::new(record)), patience }
+    pub fn new(session: Arc<SessionState>, timeout: Duration, record: R) -> Self {
+        Self { session, record: Some(Arc::new(record)), timeout }
     }
 
     /// Returns the record.
     #[must_use]
     pub fn record(&self) -> &Arc<R> {
-        self.record.as_ref().expect("taken by what ends the candidacy")
+        self.record.as_ref().expect("the record is taken only when the candidacy ends")
     }
 
     /// Converts the candidacy into a leadership. Call this only after one read, at a single revision, has shown that the
@@ -93,9 +93,9 @@ impl<R: CandidateRecord> Candidacy<R> {
         {
             // Registered before the spawn, so that a `close` right after this call waits for the removal.
             let removing = self.session.removing();
-            let (session, patience) = (self.session.clone(), self.patience);
+            let (session, timeout) = (self.session.clone(), self.timeout);
             self.session.spawn(async move {
-                remove(&session, &*record, patience, confirm).await;
+                remove(&session, &*record, timeout, confirm).await;
                 drop((record, removing));
             });
         }
@@ -131,18 +131,18 @@ impl<R: CandidateRecord> fmt::Debug for Candidacy<R> {
 async fn remove(
     session: &SessionState,
     record: &impl CandidateRecord,
-    patience: Duration,
+    timeout: Duration,
     confirm: Option<oneshot::Sender<Result<()>>>,
 ) {
-    let (last, turn) = (Mutex::new(None), Notify::new());
+    let (last, admitted) = (Mutex::new(None), Notify::new());
     let removed = async {
         let mut backoff = Backoff::default();
         loop {
             let permit = match record.limiter() {
-                Some(limiter) => limiter.acquire(patience).await.map(Some),
+                Some(limiter) => limiter.acquire(timeout).await.map(Some),
                 None => Ok(None),
             };
-            turn.notify_one();
+            admitted.notify_one();
             let error = match permit {
                 Ok(permit) => match record.remove().await {
                     ControlFlow::Break(outcome) => {
@@ -171,7 +171,7 @@ async fn remove(
             biased;
             outcome = &mut removed => Some(outcome),
             () = &mut lost => None,
-            () = async { turn.notified().await; sleep(patience).await } => None,
+            () = async { admitted.notified().await; sleep(timeout).await } => None,
         };
         let is_removed = outcome.is_some();
         let last = || last.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -189,83 +189,10 @@ async fn remove(
 }
 
 fn unconfirmed() -> Error {
-    Error::new(Kind::Timeout, Operation::Resign)
-        .message("the removal of the record is not confirmed; it goes with the session at the latest")
+    Error::new(Kind::Timeout, Operation::Resign).message(
+        "the removal of the record is not confirmed; it is removed at the latest when the session expires",
+    )
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use tokio::time::{Instant, timeout};
-
-    use super::*;
-    use crate::clock::{Clock, TokioClock};
-    use crate::timing::Timing;
-
-    const TTL: Duration = Duration::from_secs(10);
-    const PATIENCE: Duration = Duration::from_secs(3);
-
-    /// A record whose removal fails the given number of times.
-    struct Stubborn(Arc<AtomicUsize>);
-
-    impl CandidateRecord for Stubborn {
-        async fn set_value(&self, _: Bytes) -> Result<()> {
-            unreachable!("the tests are about removal")
-        }
-
-        async fn remove(&self) -> ControlFlow<Result<()>, Error> {
-            sleep(Duration::from_secs(1)).await;
-            let left = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
-            match left {
-                Ok(_) => ControlFlow::Continue(Error::new(Kind::Unavailable, Operation::Resign)),
-                Err(_) => ControlFlow::Break(Ok(())),
-            }
-        }
-    }
-
-    fn stand(failures: usize) -> (Arc<SessionState>, Arc<AtomicUsize>, Candidacy<Stubborn>) {
-        let clock = Arc::new(TokioClock::new());
-        let now = clock.now();
-        let session = SessionState::new(clock, Timing::for_ttl(TTL), now);
-        let left = Arc::new(AtomicUsize::new(failures));
-        (session.clone(), left.clone(), Candidacy::new(session, PATIENCE, Stubborn(left)))
-    }
-
-    fn win(candidacy: Candidacy<Stubborn>) -> Leadership {
-        let (election, candidate) = (ElectionName::new("e").unwrap(), Candidate::new("c").unwrap());
-        candidacy.win(election, candidate, FencingToken::new(1)).unwrap()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_dropped_candidacy_is_removed_however_many_attempts_that_takes() {
-        let (session, left, candidacy) = stand(3);
-        drop(candidacy);
-        timeout(TTL, session.removed()).await.unwrap();
-        assert_eq!(left.load(Ordering::SeqCst), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_resignation_is_told_in_time_and_removal_goes_on() {
-        let (session, left, candidacy) = stand(5);
-        let start = Instant::now();
-        let error = win(candidacy).resign().await.unwrap_err();
-        assert_eq!((error.kind(), start.elapsed()), (Kind::Unavailable, PATIENCE));
-        assert_ne!(left.load(Ordering::SeqCst), 0);
-        session.removed().await;
-        assert_eq!(left.load(Ordering::SeqCst), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_end_of_the_session_ends_the_attempts_but_not_those_that_close_waits_for() {
-        let (session, _, candidacy) = stand(usize::MAX);
-        drop(candidacy);
-        session.end(Loss::SessionExpired);
-        session.removed().await;
-
-        let (session, _, candidacy) = stand(0);
-        let resigned = win(candidacy).resign();
-        session.end(Loss::Closed);
-        resigned.await.unwrap();
-    }
-}
+mod tests;

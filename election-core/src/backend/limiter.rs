@@ -38,8 +38,8 @@ impl RequestLimiter {
     ///
     /// # Cancel safety
     /// Cancel safe, except that the position in the queue is lost.
-    pub async fn acquire(&self, patience: Duration) -> Result<RequestPermit<'_>> {
-        self.acquire_many(1, patience).await
+    pub async fn acquire(&self, timeout: Duration) -> Result<RequestPermit<'_>> {
+        self.acquire_many(1, timeout).await
     }
 
     /// Like [`acquire`](Self::acquire), for a large request that counts as `weight` requests. The weight is capped at
@@ -50,23 +50,23 @@ impl RequestLimiter {
     ///
     /// # Cancel safety
     /// As [`acquire`](Self::acquire).
-    pub async fn acquire_many(&self, weight: usize, patience: Duration) -> Result<RequestPermit<'_>> {
+    pub async fn acquire_many(&self, weight: usize, timeout: Duration) -> Result<RequestPermit<'_>> {
         let start = Instant::now();
         let weight = u32::try_from(weight.min(self.limit)).unwrap_or(u32::MAX);
         let permit = self.permits.acquire_many(weight);
         tokio::pin!(permit);
         loop {
-            let until = start.max(self.last_answer()) + patience;
+            let until = start.max(self.last_answer()) + timeout;
             tokio::select! {
                 biased;
                 permit = &mut permit => {
                     let permit = permit.map_err(|_| Error::new(Kind::Closed, Operation::Campaign))?;
                     return Ok(RequestPermit { limiter: self, _permit: permit });
                 }
-                () = sleep_until(until) => if start.max(self.last_answer()) + patience <= until {
+                () = sleep_until(until) => if start.max(self.last_answer()) + timeout <= until {
                     return Err(Error::new(Kind::Unavailable, Operation::Campaign).message(format!(
                         "no request was answered for {:?}: is the service up?",
-                        rounded(patience)
+                        rounded(timeout)
                     )));
                 },
             }
@@ -95,57 +95,5 @@ impl RequestPermit<'_> {
     /// Releases the permit and records that the service answered, which restarts the timeout of waiting requests.
     pub fn answered(self) {
         *self.limiter.answered.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use tokio::task::JoinSet;
-    use tokio::time::sleep;
-
-    use super::*;
-
-    const PATIENCE: Duration = Duration::from_secs(3);
-
-    /// Together the requests take a minute, far longer than the timeout.
-    #[tokio::test(start_paused = true)]
-    async fn requests_wait_as_long_as_others_are_answered() {
-        let limiter = Arc::new(RequestLimiter::new(2));
-        let mut requests = JoinSet::new();
-        for _ in 0..120 {
-            let limiter = limiter.clone();
-            requests.spawn(async move {
-                let permit = limiter.acquire(PATIENCE).await?;
-                sleep(Duration::from_secs(1)).await;
-                permit.answered();
-                Ok::<_, Error>(())
-            });
-        }
-        let start = Instant::now();
-        requests.join_all().await.into_iter().collect::<Result<()>>().unwrap();
-        assert_eq!(start.elapsed(), Duration::from_secs(60));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_request_of_any_weight_gets_its_turn() {
-        let limiter = RequestLimiter::new(4);
-        let light = limiter.acquire(PATIENCE).await.unwrap();
-        assert_eq!(limiter.acquire_many(100, PATIENCE).await.unwrap_err().kind(), Kind::Unavailable);
-        drop(light);
-        let heavy = limiter.acquire_many(100, PATIENCE).await.unwrap();
-        assert_eq!(limiter.acquire(PATIENCE).await.unwrap_err().kind(), Kind::Unavailable);
-        drop(heavy);
-        limiter.acquire(PATIENCE).await.unwrap();
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn requests_fail_when_none_is_answered() {
-        let limiter = RequestLimiter::new(1);
-        let _in_flight = limiter.acquire(PATIENCE).await.unwrap();
-        let start = Instant::now();
-        assert_eq!(limiter.acquire(PATIENCE).await.unwrap_err().kind(), Kind::Unavailable);
-        assert_eq!(start.elapsed(), PATIENCE);
     }
 }

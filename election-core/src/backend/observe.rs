@@ -11,9 +11,9 @@ use tokio::sync::watch;
 
 use crate::candidate::ElectionName;
 use crate::clock::Instant;
+use crate::elector::{Leader, LeaderEvent, LeaderEvents};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::event::{Leader, LeaderEvent, LeaderEvents};
-use crate::token::FencingToken;
+use crate::fencing::FencingToken;
 
 /// The backend's part of observing an election. [`observe`] builds the observers' streams on it.
 pub trait Observe: Send + Sync + 'static {
@@ -47,7 +47,7 @@ pub trait Observe: Send + Sync + 'static {
 
 /// The registry of the elections observed through one coordinator.
 pub struct Observers {
-    followed: Mutex<HashMap<ElectionName, Weak<Followed>>>,
+    watches: Mutex<HashMap<ElectionName, Weak<SharedWatch>>>,
     runtime: Handle,
 }
 
@@ -58,7 +58,7 @@ impl Observers {
     /// If called outside a tokio runtime.
     #[must_use]
     pub fn new() -> Self {
-        Self { followed: Mutex::default(), runtime: Handle::current() }
+        Self { watches: Mutex::default(), runtime: Handle::current() }
     }
 }
 
@@ -77,7 +77,7 @@ impl fmt::Debug for Observers {
 /// Implements [`Elector::observe`](crate::Elector::observe) for a backend. The stream keeps the coordinator alive.
 pub fn observe<O: Observe>(coordinator: Arc<O>, election: ElectionName) -> LeaderEvents {
     let begin = async move {
-        let observer = Observer::new(follow(&coordinator, &election));
+        let observer = Observer::new(shared_watch(&coordinator, &election));
         unfold(Some((coordinator, election, observer)), |observation| async {
             let (coordinator, election, mut observer) = observation?;
             match observer.next().await {
@@ -93,22 +93,23 @@ pub fn observe<O: Observe>(coordinator: Arc<O>, election: ElectionName) -> Leade
 }
 
 /// Returns the shared watch of an election, and starts it if there is none.
-fn follow<O: Observe>(coordinator: &Arc<O>, election: &ElectionName) -> Arc<Followed> {
+fn shared_watch<O: Observe>(coordinator: &Arc<O>, election: &ElectionName) -> Arc<SharedWatch> {
     let observers = coordinator.observers();
-    let mut all = observers.followed.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = observers.watches.lock().unwrap_or_else(PoisonError::into_inner);
     // A watch that has failed is replaced, because a new one may succeed.
-    if let Some(followed) = all.get(election).and_then(Weak::upgrade).filter(|one| !one.questions.is_closed())
+    if let Some(shared) =
+        all.get(election).and_then(Weak::upgrade).filter(|one| !one.read_requests.is_closed())
     {
-        return followed;
+        return shared;
     }
     // Prune only before the map grows, to amortise the cost over thousands of elections.
     if all.len() == all.capacity() {
-        all.retain(|_, followed| followed.strong_count() > 0);
+        all.retain(|_, shared| shared.strong_count() > 0);
     }
-    let (mut feed, followed) = LeaderFeed::new();
-    all.insert(election.clone(), Arc::downgrade(&followed));
+    let (mut feed, shared) = LeaderFeed::new();
+    all.insert(election.clone(), Arc::downgrade(&shared));
     let (coordinator, election, mut observers_left) =
-        (coordinator.clone(), election.clone(), feed.questions.clone());
+        (coordinator.clone(), election.clone(), feed.read_requests.clone());
     observers.runtime.spawn(async move {
         let unobserved = async {
             while observers_left.changed().await.is_ok() {}
@@ -126,33 +127,33 @@ fn follow<O: Observe>(coordinator: &Arc<O>, election: &ElectionName) -> Arc<Foll
                 error
             }
         };
-        feed.seen.send_modify(|seen| seen.ended = Some(error));
+        feed.state.send_modify(|state| state.ended = Some(error));
     });
-    followed
+    shared
 }
 
 /// The watch shared by the observers of one election. Its task ends when the last observer is dropped.
-struct Followed {
+struct SharedWatch {
     /// The number of read requests so far. Each new observer adds one.
-    questions: watch::Sender<u64>,
-    seen: watch::Receiver<Seen>,
+    read_requests: watch::Sender<u64>,
+    state: watch::Receiver<WatchState>,
 }
 
 /// The latest state of an election.
 #[derive(Clone, Default)]
-struct Seen {
+struct WatchState {
     event: Option<LeaderEvent>,
     /// `event` is fresh enough for all read requests up to this number.
-    answers: u64,
+    fresh_for: u64,
     /// The error that ended the watch.
     ended: Option<Error>,
 }
 
 /// The channel through which [`Observe::follow`] publishes an election's state to its observers.
 pub struct LeaderFeed {
-    questions: watch::Receiver<u64>,
-    seen: watch::Sender<Seen>,
-    answered: u64,
+    read_requests: watch::Receiver<u64>,
+    state: watch::Sender<WatchState>,
+    served: u64,
     highest: Option<FencingToken>,
     down_since: Option<Instant>,
 }
@@ -162,18 +163,18 @@ pub struct LeaderFeed {
 pub struct ReadTicket(u64);
 
 impl LeaderFeed {
-    fn new() -> (Self, Arc<Followed>) {
-        let (questions, asked) = watch::channel(0);
-        let (seen, shown) = watch::channel(Seen::default());
-        let feed = Self { questions: asked, seen, answered: 0, highest: None, down_since: None };
-        (feed, Arc::new(Followed { questions, seen: shown }))
+    fn new() -> (Self, Arc<SharedWatch>) {
+        let (read_requests, requests) = watch::channel(0);
+        let (state, receiver) = watch::channel(WatchState::default());
+        let feed = Self { read_requests: requests, state, served: 0, highest: None, down_since: None };
+        (feed, Arc::new(SharedWatch { read_requests, state: receiver }))
     }
 
     /// For backend tests: creates a feed and one observer's stream.
     #[must_use]
     pub fn for_test() -> (Self, LeaderEvents) {
-        let (feed, followed) = Self::new();
-        let events = unfold(Observer::new(followed), |mut observer| async {
+        let (feed, shared) = Self::new();
+        let events = unfold(Observer::new(shared), |mut observer| async {
             let item = observer.next().await;
             Some((item, observer))
         });
@@ -185,9 +186,9 @@ impl LeaderFeed {
     /// # Cancel safety
     /// Cancel safe.
     pub async fn read_requested(&mut self) {
-        let answered = self.answered;
-        let is_asked = self.questions.wait_for(|asked| *asked > answered).await.is_ok();
-        if !is_asked {
+        let served = self.served;
+        let is_requested = self.read_requests.wait_for(|requests| *requests > served).await.is_ok();
+        if !is_requested {
             // The last observer is gone, and the task is about to be dropped.
             std::future::pending().await
         }
@@ -196,15 +197,15 @@ impl LeaderFeed {
     /// Returns the ticket for [`publish_read`](Self::publish_read). Call this before sending the read.
     #[must_use]
     pub fn begin_read(&self) -> ReadTicket {
-        ReadTicket(*self.questions.borrow())
+        ReadTicket(*self.read_requests.borrow())
     }
 
     /// Publishes the result of a linearizable read that was sent after `ticket` was taken.
     ///
     /// # Errors
     /// As [`publish`](Self::publish).
-    pub fn publish_read(&mut self, question: ReadTicket, leader: Option<Leader>) -> Result<()> {
-        self.answered = self.answered.max(question.0);
+    pub fn publish_read(&mut self, ticket: ReadTicket, leader: Option<Leader>) -> Result<()> {
+        self.served = self.served.max(ticket.0);
         self.publish(leader)
     }
 
@@ -217,7 +218,7 @@ impl LeaderFeed {
         if let Some(Leader { token, .. }) = leader {
             if let Some(highest) = self.highest.filter(|highest| token < *highest) {
                 return Err(Error::new(Kind::Unavailable, Operation::Observe).message(format!(
-                    "a leader has token {token}, after one with token {highest}: the service was set up anew or restored from a \
+                    "a leader has token {token}, after one with token {highest}: the service was re-created or restored from a \
                      backup. Observe again, and make sure that resources accept the lower tokens"
                 )));
             }
@@ -231,48 +232,48 @@ impl LeaderFeed {
     /// Reports to all observers that the service is unreachable. Repeated calls keep the first `since` of the outage.
     pub fn disconnected(&mut self, since: Instant) {
         let since = *self.down_since.get_or_insert(since);
-        self.answered = *self.questions.borrow();
+        self.served = *self.read_requests.borrow();
         self.send(LeaderEvent::Disconnected { since, last: None });
     }
 
     fn send(&self, event: LeaderEvent) {
-        self.seen.send_if_modified(|seen| {
-            let news = seen.answers != self.answered || seen.event.as_ref() != Some(&event);
-            *seen = Seen { event: Some(event), answers: self.answered, ended: None };
-            news
+        self.state.send_if_modified(|state| {
+            let changed = state.fresh_for != self.served || state.event.as_ref() != Some(&event);
+            *state = WatchState { event: Some(event), fresh_for: self.served, ended: None };
+            changed
         });
     }
 }
 
 impl fmt::Debug for LeaderFeed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeaderFeed").field("shown", &self.seen.borrow().event).finish_non_exhaustive()
+        f.debug_struct("LeaderFeed").field("event", &self.state.borrow().event).finish_non_exhaustive()
     }
 }
 
 struct Observer {
     /// Keeps the task alive.
-    _followed: Arc<Followed>,
-    seen: watch::Receiver<Seen>,
-    question: u64,
+    _shared: Arc<SharedWatch>,
+    state: watch::Receiver<WatchState>,
+    ticket: u64,
     filter: EventFilter,
 }
 
 impl Observer {
-    fn new(followed: Arc<Followed>) -> Self {
+    fn new(shared: Arc<SharedWatch>) -> Self {
         // Increment and send atomically, so that concurrent requests reach the task in order.
-        let mut question = 0;
-        followed.questions.send_modify(|asked| {
-            *asked += 1;
-            question = *asked;
+        let mut ticket = 0;
+        shared.read_requests.send_modify(|requests| {
+            *requests += 1;
+            ticket = *requests;
         });
-        Self { seen: followed.seen.clone(), _followed: followed, question, filter: EventFilter::default() }
+        Self { state: shared.state.clone(), _shared: shared, ticket, filter: EventFilter::default() }
     }
 
     async fn next(&mut self) -> Result<LeaderEvent> {
         loop {
-            let Seen { event, answers, ended } = self.seen.borrow_and_update().clone();
-            if answers >= self.question
+            let WatchState { event, fresh_for, ended } = self.state.borrow_and_update().clone();
+            if fresh_for >= self.ticket
                 && let Some(event) = event.and_then(|event| self.filter.filter(event))
             {
                 return Ok(event);
@@ -280,7 +281,7 @@ impl Observer {
             if let Some(error) = ended {
                 return Err(error);
             }
-            if self.seen.changed().await.is_err() {
+            if self.state.changed().await.is_err() {
                 // The task has panicked, or its runtime is shutting down.
                 return Err(Error::new(Kind::Closed, Operation::Observe));
             }
@@ -329,56 +330,4 @@ impl EventFilter {
 }
 
 #[cfg(test)]
-mod tests {
-    use futures::FutureExt;
-
-    use super::*;
-
-    fn leader(token: u64) -> Leader {
-        Leader { id: "c".into(), value: bytes::Bytes::new(), token: FencingToken::new(token) }
-    }
-
-    fn elected(token: u64) -> LeaderEvent {
-        LeaderEvent::Elected(leader(token))
-    }
-
-    #[test]
-    fn tokens_never_decrease_and_no_event_repeats() {
-        let mut filter = EventFilter::default();
-        assert!(filter.filter(LeaderEvent::Vacant).is_some());
-        assert!(filter.filter(LeaderEvent::Vacant).is_none());
-        assert!(filter.filter(elected(5)).is_some());
-        assert!(filter.filter(elected(4)).is_none());
-        let gone = |nanos| LeaderEvent::Disconnected { since: Instant::from_nanos(nanos), last: None };
-        let shown = filter.filter(gone(1)).unwrap();
-        assert_eq!(shown, LeaderEvent::Disconnected { since: Instant::from_nanos(1), last: Some(leader(5)) });
-        assert!(filter.filter(gone(2)).is_none());
-        assert!(filter.filter(elected(5)).is_some());
-    }
-
-    #[tokio::test]
-    async fn an_observer_waits_for_a_state_that_was_read_since_it_began() {
-        let (mut feed, mut events) = LeaderFeed::for_test();
-        feed.publish(Some(leader(1))).unwrap();
-        assert!(
-            events.next().now_or_never().is_none(),
-            "it may be older than a claim before the observation"
-        );
-        feed.read_requested().await;
-        feed.publish_read(feed.begin_read(), Some(leader(2))).unwrap();
-        assert_eq!(events.next().await.unwrap().unwrap(), elected(2));
-        assert!(feed.read_requested().now_or_never().is_none());
-        feed.publish(None).unwrap();
-        assert_eq!(events.next().await.unwrap().unwrap(), LeaderEvent::Vacant);
-        let error = feed.publish(Some(leader(1))).unwrap_err();
-        assert!(error.is_retryable() && error.to_string().contains("restored from a backup"), "{error}");
-    }
-
-    #[tokio::test]
-    async fn an_observer_that_begins_in_an_outage_is_told() {
-        let (mut feed, mut events) = LeaderFeed::for_test();
-        feed.disconnected(Instant::from_nanos(7));
-        let event = events.next().await.unwrap().unwrap();
-        assert_eq!(event, LeaderEvent::Disconnected { since: Instant::from_nanos(7), last: None });
-    }
-}
+mod tests;

@@ -22,25 +22,3 @@ pub fn check_record_format(name: &str) -> Result<()> {
          process"
     )))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fields_of_a_later_version_are_ignored_and_a_later_format_is_refused() {
-        for name in ["worker-1", "worker-1,zone=eu", "worker-1!2", "worker-1!2,zone=eu"] {
-            assert_eq!(record_id(name), "worker-1");
-            match check_record_format(name) {
-                Ok(()) => assert!(!name.contains('!'), "{name}"),
-                Err(error) => {
-                    let error = error.to_string();
-                    assert!(
-                        error.contains("has format 2, and this version reads format 1: upgrade"),
-                        "{error}"
-                    );
-                }
-            }
-        }
-    }
-}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{self, Instant, sleep, timeout_at};
 
 use crate::backoff::Backoff;
 use crate::clock::rounded;
@@ -79,7 +79,7 @@ pub struct Sessions<S: SessionService> {
     /// Notified when a campaign needs a session in [`Phase::Idle`].
     wanted: Arc<Notify>,
     closing: watch::Sender<bool>,
-    patience: Duration,
+    timeout: Duration,
     task: AbortHandle,
 }
 
@@ -90,20 +90,20 @@ impl<S: SessionService> Sessions<S> {
     /// # Panics
     /// If called outside a tokio runtime.
     #[must_use]
-    pub fn start(service: S, patience: Duration) -> Self {
+    pub fn start(service: S, timeout: Duration) -> Self {
         let (phase, phases) = watch::channel(Phase::Opening(None));
         let (closing, closed) = watch::channel(false);
         let wanted = Arc::<Notify>::default();
         let task = SessionTask {
             service: Arc::new(service),
-            patience,
+            timeout,
             phase,
             wanted: wanted.clone(),
             closing: closed,
             cleanup: SessionCleanup::default(),
         };
         let task = tokio::spawn(task.run()).abort_handle();
-        Self { phase: phases, wanted, closing, patience, task }
+        Self { phase: phases, wanted, closing, timeout, task }
     }
 
     /// Waits for the first session. Call this before returning a new coordinator.
@@ -115,7 +115,7 @@ impl<S: SessionService> Sessions<S> {
     pub async fn connected(&self) -> Result<()> {
         match self.current(Operation::Connect).await {
             Err(error) if error.is_retryable() => {
-                tracing::warn!(%error, "not connected yet: this goes on in the background");
+                tracing::warn!(%error, "not connected yet: retrying in the background");
                 Ok(())
             }
             connected => connected.map(drop),
@@ -136,9 +136,9 @@ impl<S: SessionService> Sessions<S> {
     }
 
     /// If `accept_error` is false, a stored non-retryable error triggers one new attempt instead of being returned.
-    async fn find(&self, mut news: bool) -> Result<Arc<S::Session>> {
+    async fn find(&self, mut accept_error: bool) -> Result<Arc<S::Session>> {
         let mut phases = self.phase.clone();
-        let (mut until, mut overdue) = (Instant::now() + self.patience, false);
+        let (mut until, mut overdue) = (Instant::now() + self.timeout, false);
         loop {
             // The task has panicked, or its runtime has ended.
             let gone = phases.has_changed().is_err();
@@ -146,22 +146,22 @@ impl<S: SessionService> Sessions<S> {
                 _ if gone || *self.closing.borrow() => return Err(closed()),
                 Phase::Open(session) if state::<S>(session).valid().is_ok() => return Ok(session.clone()),
                 Phase::Closed(_) => return Err(closed()),
-                Phase::Idle(Some(refusal)) if news => return Err(refusal.clone()),
+                Phase::Idle(Some(error)) if accept_error => return Err(error.clone()),
                 Phase::Idle(_) => self.wanted.notify_one(),
                 Phase::Opening(Some(failure)) if overdue => return Err(failure.clone()),
                 Phase::Open(_) | Phase::Opening(_) => {}
             }
-            news = true;
+            accept_error = true;
             match timeout_at(until, phases.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(closed()),
                 Err(_) if overdue => {
-                    let patience = rounded(self.patience);
+                    let timeout = rounded(self.timeout);
                     return Err(Error::new(Kind::Unavailable, Operation::Connect)
-                        .message(format!("no session could be opened within {patience:?}")));
+                        .message(format!("no session could be opened within {timeout:?}")));
                 }
                 // Wait for the attempt in progress, whose error names the cause.
-                Err(_) => (until, overdue) = (until + self.patience * 2 + Duration::from_secs(2), true),
+                Err(_) => (until, overdue) = (until + self.timeout * 2 + Duration::from_secs(2), true),
             }
         }
     }
@@ -192,7 +192,7 @@ impl<S: SessionService> Sessions<S> {
         let phase = phases.wait_for(|phase| matches!(phase, Phase::Closed(Some(_)))).await;
         let outcome = match phase.as_deref() {
             Ok(Phase::Closed(Some(outcome))) => outcome.clone(),
-            _ => Err(Error::new(Kind::Unexpected, Operation::Close).message("the session's task has ended")),
+            _ => Err(Error::new(Kind::Unexpected, Operation::Close).message("the session task has stopped")),
         };
         outcome.map_err(|error| error.backend(S::BACKEND).during(Operation::Close))
     }
@@ -251,7 +251,7 @@ fn closed() -> Error {
 /// The one task that owns a coordinator's session.
 struct SessionTask<S: SessionService> {
     service: Arc<S>,
-    patience: Duration,
+    timeout: Duration,
     phase: watch::Sender<Phase<S::Session>>,
     wanted: Arc<Notify>,
     closing: watch::Receiver<bool>,
@@ -263,7 +263,7 @@ impl<S: SessionService> SessionTask<S> {
         while let Some(session) = self.open().await {
             let state = state::<S>(&session).clone();
             self.phase.send_replace(Phase::Open(session.clone()));
-            let ended = self.keep(&session).await;
+            let ended = self.maintain(&session).await;
             let loss = state.valid().err();
             if self.is_closing() {
                 state.end(Loss::Closed);
@@ -281,7 +281,7 @@ impl<S: SessionService> SessionTask<S> {
         }
         self.phase.send_replace(Phase::Closed(None));
         // Longer than the requests' own timeouts, whose errors are more specific.
-        let outcome = self.cleanup.finish(self.patience * 2).await;
+        let outcome = self.cleanup.finish(self.timeout * 2).await;
         self.phase.send_replace(Phase::Closed(Some(outcome)));
     }
 
@@ -328,7 +328,7 @@ impl<S: SessionService> SessionTask<S> {
     }
 
     /// Renews the session until it ends.
-    async fn keep(&self, session: &Arc<S::Session>) -> Ended {
+    async fn maintain(&self, session: &Arc<S::Session>) -> Ended {
         let mut closing = self.closing.clone();
         let renewals = async {
             tokio::select! {
@@ -394,10 +394,10 @@ impl<S: SessionService> SessionTask<S> {
 
     /// Removes an ended session from the service after the delay `after`.
     fn close(&mut self, session: Arc<S::Session>, after: Duration) {
-        let (service, patience, state) = (self.service.clone(), self.patience, state::<S>(&session).clone());
+        let (service, timeout, state) = (self.service.clone(), self.timeout, state::<S>(&session).clone());
         self.cleanup.begin(after, async move {
             // Let pending resignations be confirmed before the session is closed.
-            let _ = timeout(patience, state.removed()).await;
+            let _ = time::timeout(timeout, state.removed()).await;
             service.close(session).await
         });
     }
@@ -435,9 +435,9 @@ impl SessionCleanup {
             }
             outcome
         };
-        timeout(within, ended).await.unwrap_or_else(|_| {
+        time::timeout(within, ended).await.unwrap_or_else(|_| {
             Err(Error::new(Kind::Timeout, Operation::Close).message(format!(
-                "not confirmed within {within:?}: the session and its records go with the TTL"
+                "not confirmed within {within:?}: the session and its records expire with the TTL"
             )))
         })
     }
@@ -450,212 +450,4 @@ impl Drop for SessionCleanup {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::future::ready;
-    use std::sync::Mutex;
-
-    use tokio::sync::oneshot;
-
-    use super::*;
-    use crate::clock::{Clock, TokioClock};
-    use crate::timing::Timing;
-
-    const TTL: Duration = Duration::from_secs(12);
-    const MARGIN: Duration = Duration::from_millis(250);
-    const PATIENCE: Duration = Duration::from_secs(5);
-
-    /// A fake service that records its requests.
-    #[derive(Clone)]
-    struct Service {
-        clock: Arc<TokioClock>,
-        refuses: Arc<Mutex<Option<Kind>>>,
-        renews: bool,
-        /// How long `open` takes.
-        slow: Duration,
-        requests: Arc<Mutex<Vec<&'static str>>>,
-    }
-
-    impl Service {
-        fn new() -> Self {
-            let (refuses, requests) = (Arc::default(), Arc::default());
-            Self { clock: Arc::new(TokioClock::new()), refuses, renews: true, slow: Duration::ZERO, requests }
-        }
-
-        fn takes(&self, request: &'static str) -> Result<()> {
-            self.requests.lock().unwrap().push(request);
-            self.refuses.lock().unwrap().map_or(Ok(()), |kind| Err(Error::new(kind, Operation::Connect)))
-        }
-
-        fn count(&self, request: &str) -> usize {
-            self.requests.lock().unwrap().iter().filter(|one| **one == request).count()
-        }
-    }
-
-    struct Session(Arc<SessionState>);
-
-    impl AsRef<Arc<SessionState>> for Session {
-        fn as_ref(&self) -> &Arc<SessionState> {
-            &self.0
-        }
-    }
-
-    impl SessionService for Service {
-        const BACKEND: &'static str = "test";
-        const ENDS_UNUSED: bool = true;
-
-        type Session = Session;
-
-        async fn open(&self) -> Result<Session> {
-            let sent = self.clock.now();
-            sleep(self.slow).await;
-            self.takes("open")?;
-            Ok(Session(SessionState::new(self.clock.clone(), Timing::for_ttl(TTL), sent)))
-        }
-
-        async fn renew(&self, session: &Session) -> Result<()> {
-            let sent = self.clock.now();
-            self.takes("renew")?;
-            if !self.renews {
-                return Err(Error::new(Kind::Unavailable, Operation::Renew));
-            }
-            session.0.prove(sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
-        }
-
-        async fn close(&self, _: Arc<Session>) -> Result<()> {
-            self.takes("close")
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_session_that_is_held_is_renewed_and_an_unused_one_ends_until_it_is_wanted() {
-        let service = Service::new();
-        let sessions = Sessions::start(service.clone(), PATIENCE);
-        let held = sessions.current(Operation::Campaign).await.unwrap();
-        sleep(TTL * 10).await;
-        assert!(held.0.valid().is_ok() && service.count("renew") >= 29);
-        drop(held);
-        sleep(TTL * 10).await;
-        assert!(sessions.get().is_none());
-        assert_eq!((service.count("open"), service.count("close")), (1, 1));
-        sessions.current(Operation::Campaign).await.unwrap();
-        assert_eq!(service.count("open"), 2);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_refusal_is_told_at_once_and_asked_for_again_by_the_next_campaign_only() {
-        let service = Service::new();
-        *service.refuses.lock().unwrap() = Some(Kind::PermissionDenied);
-        let sessions = Sessions::start(service.clone(), PATIENCE);
-        assert_eq!(sessions.connected().await.unwrap_err().kind(), Kind::PermissionDenied);
-        sleep(TTL).await;
-        assert_eq!(service.count("open"), 1);
-        let start = Instant::now();
-        let refused = sessions.current(Operation::Campaign).await.map(drop).unwrap_err();
-        assert_eq!((refused.kind(), start.elapsed()), (Kind::PermissionDenied, Duration::ZERO));
-        *service.refuses.lock().unwrap() = None;
-        sessions.current(Operation::Campaign).await.unwrap();
-        assert_eq!(service.count("open"), 3);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_outage_is_told_with_its_reason_and_passes_by_itself() {
-        let service = Service::new();
-        *service.refuses.lock().unwrap() = Some(Kind::Unavailable);
-        let sessions = Sessions::start(service.clone(), PATIENCE);
-        let start = Instant::now();
-        sessions.connected().await.unwrap();
-        assert_eq!(start.elapsed(), PATIENCE);
-        *service.refuses.lock().unwrap() = None;
-        sessions.current(Operation::Campaign).await.unwrap();
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_session_that_was_opened_late_is_renewed_at_once() {
-        let slow = TTL * 9 / 10;
-        let service = Service { slow, ..Service::new() };
-        let sessions = Sessions::start(service.clone(), TTL);
-        let session = sessions.current(Operation::Campaign).await.unwrap();
-        sleep(Duration::from_millis(1)).await;
-        assert_eq!(service.count("renew"), 1);
-        assert!(session.0.valid().unwrap() > session.0.opened() + TTL);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn renewals_that_fail_are_tried_with_pauses_until_the_deadline() {
-        let service = Service { renews: false, ..Service::new() };
-        let sessions = Sessions::start(service.clone(), PATIENCE);
-        let session = sessions.current(Operation::Campaign).await.unwrap();
-        let deadline = session.0.valid().unwrap();
-        assert_eq!(session.0.ended().await, Loss::Unproven);
-        assert!(service.clock.now() >= deadline);
-        let tries = service.count("renew");
-        assert!((10..50).contains(&tries), "tried {tries} times");
-        // Its records are removed a margin later, and the next session is open by then.
-        assert_eq!(service.count("close"), 0);
-        sleep(session.0.timing().margin * 2).await;
-        assert_eq!((service.count("close"), service.count("open")), (1, 2));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn close_ends_the_claims_and_then_the_session_and_all_callers_are_told() {
-        let service = Service::new();
-        let sessions = Sessions::start(service.clone(), PATIENCE);
-        let session = sessions.current(Operation::Campaign).await.unwrap();
-        *service.refuses.lock().unwrap() = Some(Kind::Unavailable);
-        let closing = sessions.close();
-        tokio::pin!(closing);
-        assert!((&mut closing).now_or_never().is_none());
-        assert_eq!(session.0.valid(), Err(Loss::Closed));
-        assert_eq!(closing.await.unwrap_err().kind(), Kind::Unavailable);
-        assert_eq!(sessions.close().await.unwrap_err().kind(), Kind::Unavailable);
-        let refused = sessions.current(Operation::Campaign).await.map(drop).unwrap_err();
-        assert_eq!(refused.kind(), Kind::Closed);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_dropped_coordinator_closes_its_session() {
-        let service = Service::new();
-        let sessions = Sessions::start(service.clone(), PATIENCE);
-        drop(sessions.current(Operation::Campaign).await.unwrap());
-        let finished = sessions.finished();
-        drop(sessions);
-        finished.await;
-        assert_eq!(service.count("close"), 1);
-    }
-
-    fn failure() -> Result<()> {
-        Err(Error::new(Kind::Unavailable, Operation::Close))
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_removal_begins_a_margin_later_and_close_waits_for_it() {
-        let (start, mut cleanup) = (Instant::now(), SessionCleanup::default());
-        let (removed, told) = oneshot::channel();
-        cleanup.begin(MARGIN, async move {
-            removed.send(start.elapsed()).unwrap();
-            Ok(())
-        });
-        cleanup.finish(PATIENCE).await.unwrap();
-        assert_eq!((told.await, start.elapsed()), (Ok(MARGIN), MARGIN));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn close_tells_what_was_not_confirmed_and_waits_no_longer_than_it_may() {
-        let (start, mut cleanup) = (Instant::now(), SessionCleanup::default());
-        cleanup.begin(Duration::ZERO, ready(failure()));
-        sleep(PATIENCE).await;
-        assert_eq!(cleanup.finish(PATIENCE).await.unwrap_err().kind(), Kind::Unavailable);
-        cleanup.begin(Duration::ZERO, pending());
-        assert_eq!(cleanup.finish(PATIENCE).await.unwrap_err().kind(), Kind::Timeout);
-        assert_eq!(start.elapsed(), 2 * PATIENCE);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_removal_goes_on_after_its_task_has_ended() {
-        let (removed, told) = oneshot::channel();
-        let mut cleanup = SessionCleanup::default();
-        cleanup.begin(MARGIN, async { removed.send(()).map_err(|()| unreachable!("it is waited for")) });
-        drop(cleanup);
-        assert_eq!(told.await, Ok(()));
-    }
-}
+mod tests;

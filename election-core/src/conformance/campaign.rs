@@ -2,7 +2,8 @@
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, PATIENCE, candidate, elector, lead, name, on_a_passing_runtime, records, renewed, setup, within,
+    Campaign, HANG_TIMEOUT, candidate, elector, lead, name, on_temporary_runtime, records, renewed, setup,
+    within,
 };
 use crate::clock::Instant;
 use crate::{Kind, Loss};
@@ -10,14 +11,14 @@ use crate::{Kind, Loss};
 /// A sole candidate is elected, and its leadership has the right election, candidate and deadline.
 pub async fn a_sole_candidate_is_elected(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
-    let entrant = candidate("alone").with_value("10.0.0.7:8080").unwrap();
+    let alone = candidate("alone").with_value("10.0.0.7:8080").unwrap();
     let campaign = elector(&*process, &election);
     let leadership =
-        within(PATIENCE, "a sole candidate's election", campaign.campaign(entrant.clone())).await;
+        within(HANG_TIMEOUT, "a sole candidate's election", campaign.campaign(alone.clone())).await;
     let leadership = leadership.expect("elected");
     assert_eq!(leadership.check(), Ok(leadership.token()));
     assert_eq!(leadership.election(), &election);
-    assert_eq!(leadership.candidate(), &entrant);
+    assert_eq!(leadership.candidate(), &alone);
     let (until, now) = (leadership.valid_until().expect("valid"), leadership.now());
     assert!(now < until && until < now + fixture.ttl(), "valid until {until:?} at {now:?}");
     assert_eq!(fixture.records(&election).await, 1);
@@ -68,11 +69,11 @@ pub async fn candidates_lead_in_the_order_of_arrival(fixture: &dyn Fixture) {
     let mut last = None;
     for turn in 0..CANDIDATES * ROUNDS {
         let (place, next) = queue.pop_front().expect("the queue is never empty");
-        let leader = next.wins(PATIENCE).await;
+        let leader = next.wins(HANG_TIMEOUT).await;
         assert_eq!(place, turn % CANDIDATES + 1, "elected out of turn");
         assert!(Some(leader.token()) > last, "SAFETY BROKEN: {} after {last:?}", leader.token());
         last = Some(leader.token());
-        assert!(queue.iter().all(|(_, waiting)| !waiting.is_over()), "another campaign is over, too");
+        assert!(queue.iter().all(|(_, waiting)| !waiting.is_finished()), "another campaign has ended too");
         // Rejoin at the end of the queue, before the current leadership ends.
         let process = &*processes[place - 1];
         queue.push_back((place, Campaign::queued(fixture, process, &election, CANDIDATES + 1).await));
@@ -114,7 +115,7 @@ pub async fn one_process_may_run_many_campaigns(fixture: &dyn Fixture) {
 pub async fn a_leadership_outlives_the_runtime_that_it_was_won_on(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let elector = elector(&*first, &election);
-    let won = on_a_passing_runtime(async move { elector.campaign(candidate("passing")).await }).await;
+    let won = on_temporary_runtime(async move { elector.campaign(candidate("passing")).await }).await;
     let leader = won.expect("elected");
     renewed(&leader).await;
     let next = Campaign::queued(fixture, &*second, &election, 2).await;

@@ -2,7 +2,8 @@
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, MANY, PATIENCE, QUIET, Stage, candidate, cycle, drop_at_poll, elector, lead, records, setup,
+    Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, QUIET, candidate, cycle, drop_at_poll, elector, lead,
+    records, setup,
 };
 
 /// Drops an uncontested campaign at every await point, on an open session.
@@ -12,10 +13,10 @@ pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     cycle(&*process, &election).await;
     cycle(&*other, &election).await;
     let elector = elector(&*process, &election);
-    for polls in 0..MANY {
-        let stage = drop_at_poll(elector.campaign(candidate("dropped")), polls, PATIENCE).await;
-        let done = matches!(stage, Stage::Done(_));
-        if let Stage::Done(won) = stage {
+    for polls in 0..MAX_POLLS {
+        let outcome = drop_at_poll(elector.campaign(candidate("dropped")), polls, HANG_TIMEOUT).await;
+        let done = matches!(outcome, PollOutcome::Done(_));
+        if let PollOutcome::Done(won) = outcome {
             drop(won.expect("elected"));
         }
         records(fixture, &election, 0, fixture.prompt()).await;
@@ -25,7 +26,7 @@ pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
         if done {
             break;
         }
-        assert!(polls + 1 < MANY, "the campaign never ended");
+        assert!(polls + 1 < MAX_POLLS, "the campaign never ended");
     }
     records(fixture, &election, 0, fixture.prompt()).await;
 }
@@ -33,19 +34,19 @@ pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
 /// Drops a process's first campaign, which opens the session, at every await point.
 pub async fn a_first_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     let election = fixture.election("e");
-    for polls in 0..MANY {
+    for polls in 0..MAX_POLLS {
         let process = fixture.process().await;
         let elector = elector(&*process, &election);
-        let stage = drop_at_poll(elector.campaign(candidate("dropped")), polls, PATIENCE).await;
-        let done = matches!(stage, Stage::Done(Ok(_)));
-        drop(stage);
+        let outcome = drop_at_poll(elector.campaign(candidate("dropped")), polls, HANG_TIMEOUT).await;
+        let done = matches!(outcome, PollOutcome::Done(Ok(_)));
+        drop(outcome);
         records(fixture, &election, 0, fixture.prompt()).await;
         // The process can still campaign.
         cycle(&*process, &election).await;
         if done {
             break;
         }
-        assert!(polls + 1 < MANY, "the campaign never ended");
+        assert!(polls + 1 < MAX_POLLS, "the campaign never ended");
     }
 }
 
@@ -56,23 +57,23 @@ pub async fn a_waiting_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fi
     let leader = lead(&*first, &election).await;
     let elector = elector(&*second, &election);
     // One slow response also looks idle, so require several idle results in a row.
-    let mut rested = 0;
-    for polls in 0..MANY {
-        let stage = drop_at_poll(elector.campaign(candidate("dropped")), polls, QUIET).await;
+    let mut idle = 0;
+    for polls in 0..MAX_POLLS {
+        let outcome = drop_at_poll(elector.campaign(candidate("dropped")), polls, QUIET).await;
         records(fixture, &election, 1, fixture.prompt()).await;
         assert!(leader.check().is_ok());
-        match stage {
-            Stage::Done(result) => {
-                let won = result.expect("a campaign behind a leader goes on");
-                panic!("SAFETY BROKEN: elected beside a leader: {won:?}")
+        match outcome {
+            PollOutcome::Done(result) => {
+                let won = result.expect("a campaign behind a leader keeps waiting");
+                panic!("SAFETY BROKEN: elected while another leads: {won:?}")
             }
-            Stage::Dropped => rested = 0,
-            Stage::Waiting => rested += 1,
+            PollOutcome::Dropped => idle = 0,
+            PollOutcome::Waiting => idle += 1,
         }
-        if rested == 4 {
+        if idle == 4 {
             break;
         }
-        assert!(polls + 1 < MANY, "the campaign never came to rest");
+        assert!(polls + 1 < MAX_POLLS, "the campaign never became idle");
     }
     leader.resign().await.expect("confirmed");
     records(fixture, &election, 0, fixture.prompt()).await;
@@ -83,28 +84,28 @@ pub async fn a_waiting_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fi
 pub async fn a_campaign_dropped_while_it_wins_leaves_nothing(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let elector = elector(&*second, &election);
-    for polls in 0..MANY {
+    for polls in 0..MAX_POLLS {
         let leader = lead(&*first, &election).await;
         let mut waiting = elector.campaign(candidate("dropped"));
         tokio::select! {
             result = &mut waiting => {
-                let won = result.expect("a campaign behind a leader goes on");
-                leader.check().expect("the leader goes on");
-                panic!("SAFETY BROKEN: elected beside a leader: {won:?}")
+                let won = result.expect("a campaign behind a leader keeps waiting");
+                leader.check().expect("the leader is still valid");
+                panic!("SAFETY BROKEN: elected while another leads: {won:?}")
             }
-            () = records(fixture, &election, 2, PATIENCE) => {}
+            () = records(fixture, &election, 2, HANG_TIMEOUT) => {}
         }
         // Poll until it is idle, so that the polls counted below belong to the handover.
         assert!(tokio::time::timeout(QUIET, &mut waiting).await.is_err());
         leader.resign().await.expect("confirmed");
-        let stage = drop_at_poll(waiting, polls, PATIENCE).await;
-        let done = matches!(stage, Stage::Done(Ok(_)));
-        drop(stage);
+        let outcome = drop_at_poll(waiting, polls, HANG_TIMEOUT).await;
+        let done = matches!(outcome, PollOutcome::Done(Ok(_)));
+        drop(outcome);
         records(fixture, &election, 0, fixture.prompt()).await;
         if done {
             break;
         }
-        assert!(polls + 1 < MANY, "the campaign never ended");
+        assert!(polls + 1 < MAX_POLLS, "the campaign never ended");
     }
     assert!(lead(&*first, &election).await.check().is_ok());
 }

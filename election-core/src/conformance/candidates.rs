@@ -7,7 +7,8 @@ use tokio::time::sleep;
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{
-    Campaign, MANY, PATIENCE, Stage, candidate, cycle, drop_at_poll, eventually, lead, records, setup, within,
+    Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, cycle, drop_at_poll, eventually, lead,
+    records, setup, within,
 };
 use crate::{Candidate, CandidateStatus, ElectionName, FencingToken, Kind, MAX_VALUE_BYTES};
 
@@ -22,7 +23,7 @@ pub(super) async fn list(process: &dyn Process, election: &ElectionName) -> Vec<
             }
         }
     };
-    within(PATIENCE, "the list of candidates", listed).await
+    within(HANG_TIMEOUT, "the list of candidates", listed).await
 }
 
 /// Every candidate is listed, in the order of arrival, with its id and its value; only the first one has a token.
@@ -35,14 +36,14 @@ pub async fn candidates_are_listed_in_the_order_of_the_queue(fixture: &dyn Fixtu
     for (place, (id, process)) in [("c", &first), ("a", &second), ("b", &first)].into_iter().enumerate() {
         let candidate = candidate(id).with_value(format!("value of {id}")).expect("within the limit");
         let campaign = Campaign::of(&**process, &election, candidate);
-        campaigns.push(campaign.takes_place(fixture, &election, place + 1).await);
+        campaigns.push(campaign.wait_for_place(fixture, &election, place + 1).await);
     }
     let status = |id: &str, token: Option<FencingToken>| {
         let value = Bytes::from(format!("value of {id}"));
         CandidateStatus { id: id.into(), value, token }
     };
     let [leader, next, last] = campaigns.try_into().ok().expect("three campaigns");
-    let leader = leader.wins(PATIENCE).await;
+    let leader = leader.wins(HANG_TIMEOUT).await;
     let expected = [status("c", Some(leader.token())), status("a", None), status("b", None)];
     for process in [&first, &second, &watching] {
         assert_eq!(list(&**process, &election).await, expected);
@@ -80,7 +81,7 @@ pub async fn many_large_values_are_listed(fixture: &dyn Fixture) {
     for number in 0..40 {
         let candidate = Candidate::new("large").and_then(|large| large.with_value(value(number)));
         let campaign = Campaign::of(&*process, &election, candidate.expect("within the limit"));
-        campaigns.push(campaign.takes_place(fixture, &election, usize::from(number) + 1).await);
+        campaigns.push(campaign.wait_for_place(fixture, &election, usize::from(number) + 1).await);
     }
     let listed = list(&*watching, &election).await;
     assert_eq!(listed.len(), campaigns.len());
@@ -94,13 +95,13 @@ pub async fn many_large_values_are_listed(fixture: &dyn Fixture) {
 pub async fn a_list_dropped_anywhere_changes_nothing(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
-    for polls in 0..MANY {
+    for polls in 0..MAX_POLLS {
         let listed = process.coordinator().candidates(election.as_str());
-        if let Stage::Done(listed) = drop_at_poll(listed, polls, PATIENCE).await {
+        if let PollOutcome::Done(listed) = drop_at_poll(listed, polls, HANG_TIMEOUT).await {
             assert_eq!(listed.expect("a list").len(), 1);
             break;
         }
-        assert!(polls + 1 < MANY, "the list never came");
+        assert!(polls + 1 < MAX_POLLS, "the list never came");
     }
     assert!(leader.check().is_ok());
     assert_eq!(list(&*process, &election).await.len(), 1);
@@ -115,12 +116,12 @@ pub async fn listing_fails_in_bounded_time(fixture: &dyn Fixture) {
     assert_eq!(coordinator.candidates("a/b").await.unwrap_err().kind(), Kind::InvalidConfig);
     cycle(&*process, &election).await;
     process.sever();
-    let severed = within(fixture.unreachable_bound(), "a list behind a severed link", read()).await;
+    let severed = within(fixture.unreachable_bound(), "a list in a partition", read()).await;
     let error = severed.expect_err("severed");
     assert!(error.is_retryable(), "{error}");
     process.heal().await;
-    eventually(PATIENCE, "a list once the link is mended", || async { read().await.is_ok() }).await;
+    eventually(HANG_TIMEOUT, "a list after the partition healed", || async { read().await.is_ok() }).await;
     coordinator.close().await.expect("confirmed");
-    let closed = within(PATIENCE, "a list after the end", read()).await.expect_err("closed");
+    let closed = within(HANG_TIMEOUT, "a list after the end", read()).await.expect_err("closed");
     assert_eq!(closed.kind(), Kind::Closed);
 }

@@ -1,7 +1,7 @@
 //! Closing a coordinator ends its leaderships, campaigns and session.
 
 use super::fixture::Fixture;
-use super::helpers::{Campaign, LastClaim, PATIENCE, candidate, elector, lead, records, setup, within};
+use super::helpers::{Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, lead, records, setup, within};
 use crate::clock::Instant;
 use crate::{Kind, Loss};
 
@@ -13,7 +13,7 @@ pub async fn close_ends_everything(fixture: &dyn Fixture) {
     let own = Campaign::queued(fixture, &*first, &election, 2).await;
     let next = Campaign::queued(fixture, &*second, &election, 3).await;
     let before = elector(&*first, &election);
-    within(PATIENCE, "close", first.coordinator().close()).await.expect("confirmed");
+    within(HANG_TIMEOUT, "close", first.coordinator().close()).await.expect("confirmed");
     assert_eq!(leader.check(), Err(Loss::Closed));
     assert_eq!(other.check(), Err(Loss::Closed));
     let error = own.fails(fixture.prompt()).await;
@@ -22,10 +22,11 @@ pub async fn close_ends_everything(fixture: &dyn Fixture) {
     records(fixture, &election, 1, fixture.prompt()).await;
     records(fixture, &fixture.election("other"), 0, fixture.prompt()).await;
     for elector in [before, elector(&*first, &election)] {
-        let campaign = within(PATIENCE, "a campaign after close", elector.campaign(candidate("late"))).await;
+        let campaign =
+            within(HANG_TIMEOUT, "a campaign after close", elector.campaign(candidate("late"))).await;
         assert_eq!(campaign.expect_err("closed").kind(), Kind::Closed);
     }
-    within(PATIENCE, "a second close", first.coordinator().close()).await.expect("no error");
+    within(HANG_TIMEOUT, "a second close", first.coordinator().close()).await.expect("no error");
     // A later resign or drop does not affect the successor.
     assert_eq!(leader.resign().await.expect_err("it had ended").kind(), Kind::NotLeader);
     drop(other);
@@ -45,7 +46,7 @@ pub async fn close_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     let lasted = claim.at(fixture.prompt()).await.saturating_duration_since(start);
     assert!(lasted < fixture.prompt(), "it claimed for {lasted:?} after close was called");
     // The service cannot confirm it, so it must fail, and in time.
-    let closed = within(fixture.unreachable_bound(), "close behind a severed link", closed).await;
+    let closed = within(fixture.unreachable_bound(), "close in a partition", closed).await;
     assert!(closed.expect("no panic").is_err());
     assert!(waiting.wins(fixture.takeover_bound()).await.check().is_ok());
 }
@@ -69,10 +70,10 @@ pub async fn an_unpolled_campaign_ends_with_its_coordinator(fixture: &dyn Fixtur
     let mut held = elector.campaign(candidate("held"));
     tokio::select! {
         won = &mut held => panic!("elected behind a leader: {won:?}"),
-        () = records(fixture, &election, 2, PATIENCE) => {}
+        () = records(fixture, &election, 2, HANG_TIMEOUT) => {}
     }
-    within(PATIENCE, "close", first.coordinator().close()).await.expect("confirmed");
+    within(HANG_TIMEOUT, "close", first.coordinator().close()).await.expect("confirmed");
     records(fixture, &election, 1, fixture.prompt()).await;
     assert!(leader.check().is_ok());
-    assert_eq!(within(PATIENCE, "the campaign", held).await.expect_err("closed").kind(), Kind::Closed);
+    assert_eq!(within(HANG_TIMEOUT, "the campaign", held).await.expect_err("closed").kind(), Kind::Closed);
 }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 
 use crate::candidate::ElectionName;
 use crate::elector::Coordinator;
-use crate::token::FencingToken;
+use crate::fencing::FencingToken;
 
 /// Whether a law can share the coordination service with laws that run concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

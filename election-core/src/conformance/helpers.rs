@@ -17,13 +17,13 @@ use super::fixture::{Fixture, Process};
 use crate::{Candidate, ElectionName, Elector, Error, Leadership, LeadershipHandle, Result, clock::Instant};
 
 /// The timeout for operations that no law bounds. Only a hang exceeds it.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A future that is not woken for this long is considered idle.
 pub(super) const QUIET: Duration = Duration::from_millis(60);
 
 /// An upper bound on the polls that any future needs to complete or become idle.
-pub(super) const MANY: usize = 10_000;
+pub(super) const MAX_POLLS: usize = 10_000;
 
 /// Starts `N` processes, and returns them with an election name.
 pub(super) async fn setup<const N: usize>(fixture: &dyn Fixture) -> ([Box<dyn Process>; N], ElectionName) {
@@ -47,7 +47,7 @@ pub(super) fn elector(process: &dyn Process, election: &ElectionName) -> Arc<dyn
 pub(super) async fn within<T>(bound: Duration, what: &str, future: impl Future<Output = T>) -> T {
     match timeout(bound, future).await {
         Ok(output) => output,
-        Err(_) => panic!("waited {bound:?} in vain: {what}"),
+        Err(_) => panic!("timed out after {bound:?} waiting for {what}"),
     }
 }
 
@@ -55,13 +55,13 @@ pub(super) async fn within<T>(bound: Duration, what: &str, future: impl Future<O
 pub(super) async fn eventually<F: Future<Output = bool>>(
     bound: Duration,
     what: &str,
-    question: impl FnMut() -> F,
+    condition: impl FnMut() -> F,
 ) {
-    within(bound, what, yes(question)).await;
+    within(bound, what, poll_until(condition)).await;
 }
 
-async fn yes<F: Future<Output = bool>>(mut question: impl FnMut() -> F) {
-    while !question().await {
+async fn poll_until<F: Future<Output = bool>>(mut condition: impl FnMut() -> F) {
+    while !condition().await {
         sleep(Duration::from_millis(3)).await;
     }
 }
@@ -69,10 +69,10 @@ async fn yes<F: Future<Output = bool>>(mut question: impl FnMut() -> F) {
 /// Waits until the service holds `count` records for the election.
 pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, count: usize, bound: Duration) {
     let reached = || async { fixture.records(election).await == count };
-    if timeout(bound, yes(reached)).await.is_ok() {
+    if timeout(bound, poll_until(reached)).await.is_ok() {
         return;
     }
-    let late = timeout(PATIENCE, yes(reached)).await.is_ok();
+    let late = timeout(HANG_TIMEOUT, poll_until(reached)).await.is_ok();
     let found = fixture.records(election).await;
     // `cargo xtask test` retries a late result, which a busy machine can cause, but never a leak.
     let verdict = if !late && found > count { "LEFT BEHIND" } else { "too late" };
@@ -83,7 +83,7 @@ pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, coun
 
 /// Campaigns and expects to win. For uncontested elections without earlier faults.
 pub(super) async fn lead(process: &dyn Process, election: &ElectionName) -> Leadership {
-    Campaign::start(process, election).wins(PATIENCE).await
+    Campaign::start(process, election).wins(HANG_TIMEOUT).await
 }
 
 /// Leads once, and resigns.
@@ -92,15 +92,15 @@ pub(super) async fn cycle(process: &dyn Process, election: &ElectionName) {
 }
 
 /// Like [`lead`], but retries the retryable errors that an earlier fault can cause.
-pub(super) async fn lead_again(process: &dyn Process, election: &ElectionName) -> Leadership {
-    Campaign::start_again(process, election).wins(PATIENCE).await
+pub(super) async fn lead_retrying(process: &dyn Process, election: &ElectionName) -> Leadership {
+    Campaign::start_retrying(process, election).wins(HANG_TIMEOUT).await
 }
 
 /// Waits until a renewal has extended the deadline.
 pub(super) async fn renewed(leadership: &Leadership) {
     let until = leadership.valid_until().expect("valid");
     let moved = || async { leadership.valid_until().expect("a renewed leadership is valid") > until };
-    eventually(PATIENCE, "a renewal", moved).await;
+    eventually(HANG_TIMEOUT, "a renewal", moved).await;
 }
 
 /// A campaign on its own task. Dropping this aborts it.
@@ -108,7 +108,7 @@ pub(super) struct Campaign(JoinHandle<Result<Leadership>>);
 
 impl Campaign {
     pub(super) fn start(process: &dyn Process, election: &ElectionName) -> Self {
-        Self::of(process, election, candidate("entrant"))
+        Self::of(process, election, candidate("candidate"))
     }
 
     pub(super) fn of(process: &dyn Process, election: &ElectionName, candidate: Candidate) -> Self {
@@ -117,11 +117,11 @@ impl Campaign {
     }
 
     /// Like `start`, but retries the retryable errors that an earlier fault can cause.
-    pub(super) fn start_again(process: &dyn Process, election: &ElectionName) -> Self {
+    pub(super) fn start_retrying(process: &dyn Process, election: &ElectionName) -> Self {
         let elector = elector(process, election);
         Self(tokio::spawn(async move {
             loop {
-                match elector.campaign(candidate("entrant")).await {
+                match elector.campaign(candidate("candidate")).await {
                     Err(error) if error.is_retryable() => sleep(Duration::from_millis(10)).await,
                     result => return result,
                 }
@@ -130,13 +130,13 @@ impl Campaign {
     }
 
     /// Like `queued`, but retries the retryable errors that an earlier fault can cause.
-    pub(super) async fn queued_again(
+    pub(super) async fn queued_retrying(
         fixture: &dyn Fixture,
         process: &dyn Process,
         election: &ElectionName,
         place: usize,
     ) -> Self {
-        Self::start_again(process, election).takes_place(fixture, election, place).await
+        Self::start_retrying(process, election).wait_for_place(fixture, election, place).await
     }
 
     /// Starts a campaign, and waits until its record is number `place` in the queue.
@@ -146,11 +146,11 @@ impl Campaign {
         election: &ElectionName,
         place: usize,
     ) -> Self {
-        Self::start(process, election).takes_place(fixture, election, place).await
+        Self::start(process, election).wait_for_place(fixture, election, place).await
     }
 
     /// Waits until the campaign's record is number `place` in the queue.
-    pub(super) async fn takes_place(
+    pub(super) async fn wait_for_place(
         mut self,
         fixture: &dyn Fixture,
         election: &ElectionName,
@@ -158,7 +158,7 @@ impl Campaign {
     ) -> Self {
         tokio::select! {
             biased;
-            () = records(fixture, election, place, PATIENCE) => return self,
+            () = records(fixture, election, place, HANG_TIMEOUT) => return self,
             result = &mut self.0 => {
                 let result = result.expect("a campaign does not panic");
                 let leadership = result.expect("a campaign that takes its place in the queue");
@@ -166,11 +166,11 @@ impl Campaign {
                 self.0 = tokio::spawn(async move { Ok(leadership) });
             }
         }
-        records(fixture, election, place, PATIENCE).await;
+        records(fixture, election, place, HANG_TIMEOUT).await;
         self
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 
@@ -204,17 +204,17 @@ impl Drop for Campaign {
 }
 
 /// Runs a future on a temporary runtime that is dropped afterwards, as synchronous code would.
-pub(super) async fn on_a_passing_runtime<T: Send + 'static>(
+pub(super) async fn on_temporary_runtime<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> T {
     let run = move || Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future);
-    within(PATIENCE, "what runs on a runtime of its own", tokio::task::spawn_blocking(run))
+    within(HANG_TIMEOUT, "a future on a temporary runtime", tokio::task::spawn_blocking(run))
         .await
         .expect("no panic")
 }
 
 /// How far a future got before [`drop_at_poll`] dropped it.
-pub(super) enum Stage<T> {
+pub(super) enum PollOutcome<T> {
     /// It completed.
     Done(T),
     /// It was pending after its last allowed poll.
@@ -227,21 +227,25 @@ pub(super) enum Stage<T> {
 ///
 /// A future that has not finished after `rest` is considered idle. Pass [`QUIET`] if it is expected to block, otherwise
 /// [`HANG_TIMEOUT`].
-pub(super) async fn drop_at_poll<F: Future>(future: F, polls: usize, rest: Duration) -> Stage<F::Output> {
+pub(super) async fn drop_at_poll<F: Future>(
+    future: F,
+    polls: usize,
+    rest: Duration,
+) -> PollOutcome<F::Output> {
     let mut granted = polls;
     let mut future = pin!(future);
     let limited = poll_fn(|context| {
         if granted == 0 {
-            return Poll::Ready(Stage::Dropped);
+            return Poll::Ready(PollOutcome::Dropped);
         }
         granted -= 1;
         match future.as_mut().poll(context) {
-            Poll::Ready(output) => Poll::Ready(Stage::Done(output)),
-            Poll::Pending if granted == 0 => Poll::Ready(Stage::Dropped),
+            Poll::Ready(output) => Poll::Ready(PollOutcome::Done(output)),
+            Poll::Pending if granted == 0 => Poll::Ready(PollOutcome::Dropped),
             Poll::Pending => Poll::Pending,
         }
     });
-    timeout(rest, limited).await.unwrap_or(Stage::Waiting)
+    timeout(rest, limited).await.unwrap_or(PollOutcome::Waiting)
 }
 
 /// Checks a leadership in a tight loop on its own thread, to find the time of its last successful check.
@@ -249,13 +253,13 @@ pub(super) struct LastClaim(oneshot::Receiver<Instant>);
 
 impl LastClaim {
     pub(super) fn watch(handle: LeadershipHandle) -> Self {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         // Read the clock before the check, so that a pause of this thread cannot cause a false overlap.
         let mut last = Instant::now();
         handle.check().expect("valid when the watching begins");
         thread::spawn(move || {
             // Stop if the law has already failed.
-            while !tell.is_closed() {
+            while !sender.is_closed() {
                 let before = Instant::now();
                 if handle.check().is_err() {
                     break;
@@ -263,14 +267,14 @@ impl LastClaim {
                 last = before;
                 thread::sleep(Duration::from_micros(200));
             }
-            let _ = tell.send(last);
+            let _ = sender.send(last);
         });
-        Self(told)
+        Self(receiver)
     }
 
     /// Waits until the leadership ends, and returns a time just before its last successful check.
     pub(super) async fn at(self, bound: Duration) -> Instant {
-        within(bound, "the end of a leadership", self.0).await.expect("the thread tells")
+        within(bound, "the end of a leadership", self.0).await.expect("the thread sends its result")
     }
 }
 

@@ -3,7 +3,9 @@
 use futures::StreamExt;
 
 use super::fixture::Fixture;
-use super::helpers::{MANY, PATIENCE, QUIET, Stage, cycle, drop_at_poll, elector, eventually, setup};
+use super::helpers::{
+    HANG_TIMEOUT, MAX_POLLS, PollOutcome, QUIET, cycle, drop_at_poll, elector, eventually, setup,
+};
 
 /// A dropped observation leaves no watch in the service. It is dropped at every await point up to its first item, and
 /// while it waits for the second.
@@ -15,21 +17,21 @@ pub async fn an_observation_dropped_anywhere_leaves_nothing(fixture: &dyn Fixtur
     cycle(&*process, &election).await;
     // Open the observer's connections and session first, so that only observations change the count.
     cycle(&*watching, &election).await;
-    eventually(PATIENCE, "the end of the watches of those who led", gone).await;
+    eventually(HANG_TIMEOUT, "the end of the former leaders' watches", gone).await;
     let elector = elector(&*watching, &election);
-    for polls in 0..MANY {
+    for polls in 0..MAX_POLLS {
         let mut events = elector.observe();
-        let first = drop_at_poll(events.next(), polls, PATIENCE).await;
-        if let Stage::Done(item) = first {
+        let first = drop_at_poll(events.next(), polls, HANG_TIMEOUT).await;
+        if let PollOutcome::Done(item) = first {
             item.expect("an item").expect("no error");
-            let second = drop_at_poll(events.next(), MANY, QUIET).await;
-            assert!(matches!(second, Stage::Waiting), "nothing has changed");
+            let second = drop_at_poll(events.next(), MAX_POLLS, QUIET).await;
+            assert!(matches!(second, PollOutcome::Waiting), "nothing has changed");
             // Make sure that there is a watch that could leak.
             let watched = || async { fixture.watches().await > Some(before) };
-            eventually(PATIENCE, "a watch of an observer", watched).await;
+            eventually(HANG_TIMEOUT, "a watch of an observer", watched).await;
             break;
         }
-        assert!(polls + 1 < MANY, "the first item never came");
+        assert!(polls + 1 < MAX_POLLS, "the first item never came");
     }
-    eventually(PATIENCE, "the end of the watches of dropped observers", gone).await;
+    eventually(HANG_TIMEOUT, "the end of the watches of dropped observers", gone).await;
 }

@@ -1,7 +1,9 @@
 //! Loss of a leadership: how it is reported, and that it is final.
 
 use super::fixture::Fixture;
-use super::helpers::{Campaign, LastClaim, PATIENCE, lead, lead_again, records, renewed, setup, within};
+use super::helpers::{
+    Campaign, HANG_TIMEOUT, LastClaim, lead, lead_retrying, records, renewed, setup, within,
+};
 use crate::Loss;
 use crate::clock::Instant;
 
@@ -16,16 +18,16 @@ pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn F
     });
     process.expire().await;
     let bound = fixture.takeover_bound();
-    let told = within(bound, "lost() after an expiry", waiting).await.expect("no panic");
-    assert!(matches!(told, Loss::SessionExpired | Loss::Deposed | Loss::Unproven), "{told:?}");
+    let loss = within(bound, "lost() after an expiry", waiting).await.expect("no panic");
+    assert!(matches!(loss, Loss::SessionExpired | Loss::Deposed | Loss::Unproven), "{loss:?}");
     within(bound, "lost() of the session's other leadership", second.lost()).await;
-    let late = within(PATIENCE, "lost() asked late", leader.lost()).await;
-    assert_eq!((leader.check(), late), (Err(told), told), "the first reason stays");
+    let late = within(HANG_TIMEOUT, "lost() called after the loss", leader.lost()).await;
+    assert_eq!((leader.check(), late), (Err(loss), loss), "the first reason is kept");
     // A new session and a new leadership of the same process do not revive the old one.
-    let again = lead_again(&*process, &election).await;
+    let again = lead_retrying(&*process, &election).await;
     assert!(again.token() > leader.token());
-    assert_eq!(leader.check(), Err(told));
-    assert_eq!(leader.valid_until(), Err(told));
+    assert_eq!(leader.check(), Err(loss));
+    assert_eq!(leader.valid_until(), Err(loss));
 }
 
 /// A partitioned leader stops within the TTL by its own clock, because no renewal can be proven.
@@ -37,14 +39,14 @@ pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     process.sever();
     // Every proven renewal was sent before this instant.
     let severed = Instant::now();
-    let told = within(fixture.ttl() * 2, "lost() behind a severed link", leader.lost()).await;
-    assert_eq!(leader.check(), Err(told));
-    let lasted = claim.at(PATIENCE).await.saturating_duration_since(severed);
-    assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the link had broken");
+    let loss = within(fixture.ttl() * 2, "lost() in a partition", leader.lost()).await;
+    assert_eq!(leader.check(), Err(loss));
+    let lasted = claim.at(HANG_TIMEOUT).await.saturating_duration_since(severed);
+    assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the partition began");
     process.heal().await;
-    let again = lead_again(&*process, &election).await;
+    let again = lead_retrying(&*process, &election).await;
     assert!(again.token() > leader.token());
-    assert_eq!(leader.check(), Err(told));
+    assert_eq!(leader.check(), Err(loss));
 }
 
 /// Deleting a leader's record deposes it within a watch round trip, and the next candidate leads.
@@ -54,8 +56,8 @@ pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
         (lead(&*first, &election).await, lead(&*first, &fixture.election("other")).await);
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     fixture.delete_record(&election, leader.token()).await;
-    let told = within(fixture.prompt(), "lost() after the record was deleted", leader.lost()).await;
-    assert_eq!(told, Loss::Deposed);
+    let loss = within(fixture.prompt(), "lost() after the record was deleted", leader.lost()).await;
+    assert_eq!(loss, Loss::Deposed);
     assert_eq!(leader.check(), Err(Loss::Deposed));
     let successor = waiting.wins(fixture.prompt()).await;
     assert!(successor.token() > leader.token());
@@ -80,9 +82,9 @@ pub async fn a_deposed_leader_in_a_partition_stops_at_its_deadline(fixture: &dyn
     let severed = Instant::now();
     fixture.delete_record(&election, leader.token()).await;
     let lasted = claim.at(fixture.ttl() * 2).await.saturating_duration_since(severed);
-    assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the link had broken");
+    assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the partition began");
     process.heal().await;
-    assert!(lead_again(&*process, &election).await.token() > leader.token());
+    assert!(lead_retrying(&*process, &election).await.token() > leader.token());
 }
 
 /// When the watchdog fires, the leadership ends and the next candidate leads, although the session is alive and nothing
@@ -99,7 +101,7 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     let claim = LastClaim::watch(leader.handle());
     let successor = waiting.wins(timeout + fixture.prompt()).await;
     let claimed = Instant::now();
-    assert!(claim.at(PATIENCE).await < claimed, "it led beside its successor");
+    assert!(claim.at(HANG_TIMEOUT).await < claimed, "its claim overlapped with its successor's");
     assert_eq!(leader.check(), Err(Loss::Stalled));
     assert!(successor.token() > leader.token());
     // The session and its other leaderships are unaffected.

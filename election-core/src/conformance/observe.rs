@@ -8,7 +8,8 @@ use futures::{FutureExt, StreamExt};
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{
-    Campaign, PATIENCE, QUIET, Stage, cycle, drop_at_poll, elector, lead, on_a_passing_runtime, setup, within,
+    Campaign, HANG_TIMEOUT, PollOutcome, QUIET, cycle, drop_at_poll, elector, lead, on_temporary_runtime,
+    setup, within,
 };
 use crate::{ElectionName, FencingToken, Kind, Leader, LeaderEvent, LeaderEvents};
 
@@ -30,8 +31,8 @@ impl Observer {
     }
 
     async fn item(&mut self) -> LeaderEvent {
-        let item = within(PATIENCE, "an observer's next item", self.events.next()).await;
-        let event = item.expect("a stream goes on until it is dropped").expect("no final error");
+        let item = within(HANG_TIMEOUT, "an observer's next item", self.events.next()).await;
+        let event = item.expect("the stream does not end").expect("no final error");
         if let Some(leader) = event.leader() {
             assert!(
                 self.highest <= Some(leader.token),
@@ -47,11 +48,11 @@ impl Observer {
     }
 
     /// Skips to the first item that matches.
-    pub(super) async fn until(&mut self, what: &str, is_it: impl Fn(&LeaderEvent) -> bool) -> LeaderEvent {
-        within(PATIENCE, what, async {
+    pub(super) async fn until(&mut self, what: &str, matches: impl Fn(&LeaderEvent) -> bool) -> LeaderEvent {
+        within(HANG_TIMEOUT, what, async {
             loop {
                 let event = self.item().await;
-                if is_it(&event) {
+                if matches(&event) {
                     return event;
                 }
             }
@@ -104,8 +105,8 @@ pub async fn an_observation_is_never_older_than_a_claim_before_it(fixture: &dyn 
             leader.check().expect("valid");
             // A new observation each time: on a cluster it may connect to any server.
             let event = Observer::new(&*watching, &election).next().await;
-            let seen = event.leader().expect("somebody leads").token;
-            assert_eq!(seen, leader.token(), "SAFETY BROKEN: the leader before is shown as present");
+            let seen = event.leader().expect("there is a leader").token;
+            assert_eq!(seen, leader.token(), "SAFETY BROKEN: the previous leader is reported as current");
             leader.resign().await.expect("confirmed");
             assert_eq!(Observer::new(&*watching, &election).next().await, LeaderEvent::Vacant);
         }
@@ -119,9 +120,9 @@ pub async fn a_vacancy_is_seen(fixture: &dyn Fixture) {
     assert_eq!(observer.next().await, LeaderEvent::Vacant);
     for _ in 0..3 {
         let leader = lead(&*process, &election).await;
-        within(fixture.prompt(), "the news of an election", observer.sees(leader.token())).await;
+        within(fixture.prompt(), "the event of an election", observer.sees(leader.token())).await;
         leader.resign().await.expect("confirmed");
-        within(fixture.prompt(), "the news of a vacancy", observer.sees_vacancy()).await;
+        within(fixture.prompt(), "the event of a vacancy", observer.sees_vacancy()).await;
     }
 }
 
@@ -134,9 +135,9 @@ pub async fn a_takeover_is_seen(fixture: &dyn Fixture) {
     observer.sees(leader.token()).await;
     first.crash();
     let successor = waiting.wins(fixture.takeover_bound()).await;
-    within(fixture.prompt(), "the news of a takeover", observer.sees(successor.token())).await;
+    within(fixture.prompt(), "the event of a takeover", observer.sees(successor.token())).await;
     second.crash();
-    within(fixture.takeover_bound(), "the news of a vacancy by crash", observer.sees_vacancy()).await;
+    within(fixture.takeover_bound(), "the event of a vacancy after a crash", observer.sees_vacancy()).await;
 }
 
 /// However fast leaders change, every observer reaches the final state and never goes backwards.
@@ -153,10 +154,10 @@ pub async fn the_final_state_is_never_lost(fixture: &dyn Fixture) {
         }
         let last = lead(if round % 2 == 0 { &*first } else { &*second }, &election).await;
         let seen = join_all(observers.iter_mut().map(|observer| observer.sees(last.token())));
-        within(PATIENCE, "the final leader, at every observer", seen).await;
+        within(HANG_TIMEOUT, "the final leader, at every observer", seen).await;
         last.resign().await.expect("confirmed");
         let seen = join_all(observers.iter_mut().map(Observer::sees_vacancy));
-        within(PATIENCE, "the final vacancy, at every observer", seen).await;
+        within(HANG_TIMEOUT, "the final vacancy, at every observer", seen).await;
     }
 }
 
@@ -169,11 +170,11 @@ pub async fn a_hundred_observers_see_a_change(fixture: &dyn Fixture) {
     }
     let leader = lead(&*process, &election).await;
     let all = join_all(observers.iter_mut().map(|observer| observer.sees(leader.token())));
-    within(PATIENCE, "an election, at a hundred observers", all).await;
+    within(HANG_TIMEOUT, "an election, at a hundred observers", all).await;
     observers.truncate(50);
     leader.resign().await.expect("confirmed");
     let all = join_all(observers.iter_mut().map(Observer::sees_vacancy));
-    within(PATIENCE, "a vacancy, at the fifty that are left", all).await;
+    within(HANG_TIMEOUT, "a vacancy, at the fifty that are left", all).await;
 }
 
 /// Observers that start simultaneously on two threads both get the current state.
@@ -183,27 +184,27 @@ pub async fn concurrent_observers_all_get_the_current_state(fixture: &dyn Fixtur
     let mut first = Observer::new(&*watching, &election);
     assert_eq!(first.next().await, LeaderEvent::Vacant);
     for _ in 0..200 {
-        let here = Arc::new(AtomicUsize::new(0));
+        let arrived = Arc::new(AtomicUsize::new(0));
         let threads = [(); 2].map(|()| {
-            let (elector, here) = (elector(&*watching, &election), here.clone());
+            let (elector, arrived) = (elector(&*watching, &election), arrived.clone());
             tokio::task::spawn_blocking(move || {
                 let mut events = elector.observe();
                 // Spin instead of using a barrier: a parked thread would wake too late to race.
-                here.fetch_add(1, Ordering::SeqCst);
-                while here.load(Ordering::SeqCst) < 2 {
+                arrived.fetch_add(1, Ordering::SeqCst);
+                while arrived.load(Ordering::SeqCst) < 2 {
                     std::hint::spin_loop();
                 }
-                let told = events.next().now_or_never();
-                (events, told)
+                let item = events.next().now_or_never();
+                (events, item)
             })
         });
         for thread in threads {
-            let (mut events, told) = thread.await.expect("no panic");
-            let told = match told {
-                Some(told) => told,
-                None => within(PATIENCE, "the first item of one of two observers", events.next()).await,
+            let (mut events, item) = thread.await.expect("no panic");
+            let item = match item {
+                Some(item) => item,
+                None => within(HANG_TIMEOUT, "the first item of one of two observers", events.next()).await,
             };
-            assert_eq!(told.expect("a stream goes on").expect("no final error"), LeaderEvent::Vacant);
+            assert_eq!(item.expect("the stream does not end").expect("no final error"), LeaderEvent::Vacant);
         }
     }
 }
@@ -246,25 +247,29 @@ pub async fn next_is_cancel_safe(fixture: &dyn Fixture) {
     for polls in 1..=4 {
         let leader = lead(&*process, &election).await;
         let mut events = elector(&*watching, &election).observe();
-        let first = persist(&mut events, polls).await;
+        let first = next_with_drops(&mut events, polls).await;
         assert_eq!(
             first.leader().map(|leader| leader.token),
             Some(leader.token()),
             "after {polls} polls each"
         );
         // Dropping it while idle does not lose the following event either.
-        assert!(!matches!(drop_at_poll(events.next(), polls, QUIET).await, Stage::Done(_)));
+        assert!(!matches!(drop_at_poll(events.next(), polls, QUIET).await, PollOutcome::Done(_)));
         leader.resign().await.expect("confirmed");
-        assert_eq!(persist(&mut events, polls).await, LeaderEvent::Vacant, "after {polls} polls each");
+        assert_eq!(
+            next_with_drops(&mut events, polls).await,
+            LeaderEvent::Vacant,
+            "after {polls} polls each"
+        );
     }
 }
 
 /// Returns the next state, using `next()` futures that are each dropped after `polls` polls.
-async fn persist(events: &mut LeaderEvents, polls: usize) -> LeaderEvent {
-    within(PATIENCE, "a state for whoever asks again and again", async {
+async fn next_with_drops(events: &mut LeaderEvents, polls: usize) -> LeaderEvent {
+    within(HANG_TIMEOUT, "a state despite dropped futures", async {
         loop {
-            if let Stage::Done(item) = drop_at_poll(events.next(), polls, QUIET).await {
-                let event = item.expect("a stream goes on until it is dropped").expect("no final error");
+            if let PollOutcome::Done(item) = drop_at_poll(events.next(), polls, QUIET).await {
+                let event = item.expect("the stream does not end").expect("no final error");
                 if !matches!(event, LeaderEvent::Disconnected { .. }) {
                     return event;
                 }
@@ -279,7 +284,7 @@ async fn persist(events: &mut LeaderEvents, polls: usize) -> LeaderEvent {
 pub async fn an_observation_outlives_the_runtime_that_it_began_on(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let mut first = Observer::new(&*watching, &election);
-    let mut first = on_a_passing_runtime(async move {
+    let mut first = on_temporary_runtime(async move {
         assert_eq!(first.next().await, LeaderEvent::Vacant);
         first
     })
@@ -296,9 +301,9 @@ pub async fn an_observation_ends_with_its_coordinator(fixture: &dyn Fixture) {
     let ([watching], election) = setup(fixture).await;
     let mut observer = Observer::new(&*watching, &election);
     assert_eq!(observer.next().await, LeaderEvent::Vacant);
-    within(PATIENCE, "close", watching.coordinator().close()).await.expect("confirmed");
-    let end = within(PATIENCE, "the end of an observation", observer.events.next()).await;
+    within(HANG_TIMEOUT, "close", watching.coordinator().close()).await.expect("confirmed");
+    let end = within(HANG_TIMEOUT, "the end of an observation", observer.events.next()).await;
     let error = end.expect("an error before the end").expect_err("nothing but the final error");
     assert_eq!(error.kind(), Kind::Closed, "{error}");
-    assert!(within(PATIENCE, "the end after the final error", observer.events.next()).await.is_none());
+    assert!(within(HANG_TIMEOUT, "the end after the final error", observer.events.next()).await.is_none());
 }

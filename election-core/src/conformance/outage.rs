@@ -2,7 +2,7 @@
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, LastClaim, PATIENCE, candidate, elector, lead, lead_again, records, setup, within,
+    Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, lead, lead_retrying, records, setup, within,
 };
 use super::observe::Observer;
 use crate::clock::Instant;
@@ -27,7 +27,7 @@ pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
     elsewhere.sees_vacancy().await;
     let token = leader.token();
     drop(leader);
-    let next = lead_again(&*process, &election).await;
+    let next = lead_retrying(&*process, &election).await;
     assert!(next.token() > token);
     observer.sees(next.token()).await;
     late.sees(next.token()).await;
@@ -63,7 +63,7 @@ pub async fn claims_end_and_tokens_increase_over_a_restart(fixture: &dyn Fixture
     let lasted = claim.at(fixture.ttl() * 2).await.saturating_duration_since(stopped);
     assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the service had stopped");
     fixture.start_service().await;
-    let next = lead_again(&*process, &election).await;
+    let next = lead_retrying(&*process, &election).await;
     assert!(next.token() > leader.token());
     drop(leader);
     assert!(next.check().is_ok());
@@ -82,7 +82,7 @@ pub async fn every_candidate_leads_after_a_restart(fixture: &dyn Fixture) {
         turns.push(tokio::spawn(async move {
             elector.lead(candidate("c"), |leadership| async move { leadership.token() }).await
         }));
-        records(fixture, &election, place, PATIENCE).await;
+        records(fixture, &election, place, HANG_TIMEOUT).await;
         processes.push(process);
     }
     fixture.stop_service().await;
@@ -90,10 +90,10 @@ pub async fn every_candidate_leads_after_a_restart(fixture: &dyn Fixture) {
     drop(leader);
     let mut tokens = Vec::new();
     for turn in turns {
-        let bound = fixture.takeover_bound() * 2 + PATIENCE;
+        let bound = fixture.takeover_bound() * 2 + HANG_TIMEOUT;
         tokens.push(within(bound, "a turn after the restart", turn).await.expect("no panic").expect("led"));
     }
     tokens.sort();
-    assert!(tokens.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: a token was given twice: {tokens:?}");
+    assert!(tokens.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: a token was issued twice: {tokens:?}");
     records(fixture, &election, 0, fixture.takeover_bound()).await;
 }

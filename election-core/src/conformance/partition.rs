@@ -1,7 +1,7 @@
 //! One process is partitioned from the service.
 
 use super::fixture::Fixture;
-use super::helpers::{Campaign, candidate, cycle, elector, lead, lead_again, records, setup, within};
+use super::helpers::{Campaign, candidate, cycle, elector, lead, lead_retrying, records, setup, within};
 use crate::ElectorExt;
 
 /// A campaign that cannot reach the service fails in a bounded time, with a retryable error, and leaves
@@ -20,7 +20,7 @@ pub async fn a_campaign_in_a_partition_fails_retryably_in_bounded_time(fixture: 
     // Delayed requests may arrive now. Their records must be removed within the TTL.
     records(fixture, &election, 1, fixture.takeover_bound()).await;
     after.resign().await.expect("confirmed");
-    assert!(lead_again(&*process, &election).await.check().is_ok());
+    assert!(lead_retrying(&*process, &election).await.check().is_ok());
 }
 
 /// `lead` retries until the partition heals.
@@ -29,13 +29,14 @@ pub async fn lead_resumes_when_the_partition_heals(fixture: &dyn Fixture) {
     process.sever();
     let elector = elector(&*process, &election);
     let error =
-        within(fixture.unreachable_bound(), "a campaign in vain", elector.campaign(candidate("c"))).await;
+        within(fixture.unreachable_bound(), "a campaign in a partition", elector.campaign(candidate("c")))
+            .await;
     assert!(error.expect_err("severed").is_retryable());
     let leading = tokio::spawn(async move {
         elector.lead(candidate("c"), |leadership| async move { leadership.check() }).await
     });
     process.heal().await;
-    let checked = within(fixture.unreachable_bound(), "lead, once the link is mended", leading).await;
+    let checked = within(fixture.unreachable_bound(), "lead, after the partition healed", leading).await;
     assert!(checked.expect("no panic").expect("led").is_ok());
     records(fixture, &election, 0, fixture.prompt()).await;
 }
@@ -51,7 +52,7 @@ pub async fn a_waiter_keeps_its_place_through_a_short_outage(fixture: &dyn Fixtu
     leader.resign().await.expect("confirmed");
     second.heal().await;
     let waiting = waiting.wins(fixture.takeover_bound()).await;
-    assert!(!last.is_over());
+    assert!(!last.is_finished());
     drop(waiting);
     assert!(last.wins(fixture.prompt()).await.check().is_ok());
 }

@@ -2,7 +2,7 @@
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, PATIENCE, Stage, drop_at_poll, elector, eventually, lead, records, setup, within,
+    Campaign, HANG_TIMEOUT, PollOutcome, drop_at_poll, elector, eventually, lead, records, setup, within,
 };
 use crate::{Kind, Loss};
 
@@ -14,12 +14,12 @@ pub async fn resign_ends_the_leadership_and_removes_the_record(fixture: &dyn Fix
     // Resign through the trait, as a wrapper would. The check must fail before any response can have arrived.
     let elector = elector(&*process, &election);
     let mut resign = elector.resign(leader);
-    if let Stage::Dropped = drop_at_poll(&mut resign, 1, PATIENCE).await {
+    if let PollOutcome::Dropped = drop_at_poll(&mut resign, 1, HANG_TIMEOUT).await {
         assert_eq!(handle.check(), Err(Loss::Closed));
-        within(PATIENCE, "the confirmation of a resign", resign).await.expect("confirmed");
+        within(HANG_TIMEOUT, "the confirmation of a resign", resign).await.expect("confirmed");
     }
     assert_eq!(handle.check(), Err(Loss::Closed));
-    assert_eq!(within(PATIENCE, "lost() asked late", handle.lost()).await, Loss::Closed);
+    assert_eq!(within(HANG_TIMEOUT, "lost() called after the loss", handle.lost()).await, Loss::Closed);
     assert_eq!(fixture.records(&election).await, 0);
 }
 
@@ -29,10 +29,10 @@ pub async fn a_resign_dropped_anywhere_resigns(fixture: &dyn Fixture) {
     for polls in 0.. {
         let leader = lead(&*process, &election).await;
         let handle = leader.handle();
-        let stage = drop_at_poll(leader.resign(), polls, PATIENCE).await;
+        let outcome = drop_at_poll(leader.resign(), polls, HANG_TIMEOUT).await;
         assert_eq!(handle.check(), Err(Loss::Closed), "dropped after {polls} polls");
         records(fixture, &election, 0, fixture.prompt()).await;
-        if matches!(stage, Stage::Done(_)) {
+        if matches!(outcome, PollOutcome::Done(_)) {
             break;
         }
     }
@@ -58,11 +58,11 @@ pub async fn a_late_resign_does_not_affect_the_successor(fixture: &dyn Fixture) 
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     first.expire().await;
     let successor = waiting.wins(fixture.takeover_bound()).await;
-    within(PATIENCE, "the loss of an expired leadership", leader.lost()).await;
-    let error = within(PATIENCE, "a late resign", leader.resign()).await.expect_err("it had ended");
+    within(HANG_TIMEOUT, "the loss of an expired leadership", leader.lost()).await;
+    let error = within(HANG_TIMEOUT, "a late resign", leader.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), Kind::NotLeader, "{error}");
     // Nor does it affect a new candidacy of the same process.
-    let next = Campaign::queued_again(fixture, &*first, &election, 2).await;
+    let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
     assert!(successor.check().is_ok());
     successor.resign().await.expect("confirmed");
     assert!(next.wins(fixture.prompt()).await.check().is_ok());
@@ -73,10 +73,10 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
     let ([process], election) = setup(fixture).await;
     let stale = lead(&*process, &election).await;
     fixture.delete_record(&election, stale.token()).await;
-    within(PATIENCE, "the loss of a deposed leadership", stale.lost()).await;
+    within(HANG_TIMEOUT, "the loss of a deposed leadership", stale.lost()).await;
     let present = lead(&*process, &election).await;
     assert!(present.token() > stale.token());
-    let error = within(PATIENCE, "a stale resign", stale.resign()).await.expect_err("it had ended");
+    let error = within(HANG_TIMEOUT, "a stale resign", stale.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), Kind::NotLeader, "{error}");
     // After a round trip on the same session, any stale removal would have taken effect.
     lead(&*process, &fixture.election("after")).await.resign().await.expect("confirmed");
@@ -95,11 +95,11 @@ pub async fn resign_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) 
     eventually(fixture.prompt(), "the end of the claim", || async { handle.check().is_err() }).await;
     let bound = fixture.ttl() + fixture.prompt();
     let error = within(bound, "a resign that cannot be confirmed", resigned).await.expect("no panic");
-    let error = error.expect_err("nobody can have confirmed it");
+    let error = error.expect_err("it cannot have been confirmed");
     assert!(error.is_retryable(), "not confirmed, and not {:?}: {error}", error.kind());
     let successor = waiting.wins(fixture.takeover_bound()).await;
     first.heal().await;
-    let next = Campaign::queued_again(fixture, &*first, &election, 2).await;
+    let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
     assert!(successor.check().is_ok());
     successor.resign().await.expect("confirmed");
     assert!(next.wins(fixture.prompt()).await.check().is_ok());
@@ -115,7 +115,7 @@ pub async fn resign_completes_when_the_partition_heals(fixture: &dyn Fixture) {
     first.heal().await;
     let successor = waiting.wins(fixture.takeover_bound()).await;
     // A retried removal must not delete the same process's next record.
-    let next = Campaign::queued_again(fixture, &*first, &election, 2).await;
+    let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
     successor.resign().await.expect("confirmed");
     let next = next.wins(fixture.prompt()).await;
     assert!(next.check().is_ok());

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, PATIENCE, candidate, elector, eventually, lead, lead_again, records, setup, within,
+    Campaign, HANG_TIMEOUT, candidate, elector, eventually, lead, lead_retrying, records, setup, within,
 };
 use crate::clock::Instant;
 use crate::{Kind, Leadership};
@@ -51,7 +51,7 @@ pub async fn a_partitioned_waiter_fails_at_its_deadline(fixture: &dyn Fixture) {
     assert!(error.is_retryable(), "{error}");
     records(fixture, &election, 1, fixture.takeover_bound()).await;
     second.heal().await;
-    let again = Campaign::queued_again(fixture, &*second, &election, 2).await;
+    let again = Campaign::queued_retrying(fixture, &*second, &election, 2).await;
     leader.resign().await.expect("confirmed");
     assert!(again.wins(fixture.prompt()).await.check().is_ok());
 }
@@ -92,7 +92,7 @@ pub async fn a_new_session_replaces_an_expired_one(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let mut token = None;
     for _ in 0..3 {
-        let leader = lead_again(&*process, &election).await;
+        let leader = lead_retrying(&*process, &election).await;
         assert!(Some(leader.token()) > token, "SAFETY BROKEN: {} after {token:?}", leader.token());
         token = Some(leader.token());
         assert_eq!(leader.check(), Ok(leader.token()));
@@ -108,13 +108,13 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     // Per process, because the other process may lead before this one learns that its session was expired.
     let claimed = Arc::new(Mutex::new([Vec::new(), Vec::new()]));
-    let mut storm = JoinSet::new();
+    let mut campaigns = JoinSet::new();
     // Three campaigns per process, so that an expiry can hit leaders, waiters and new campaigns.
     for (process, own) in [&first, &second].into_iter().zip(0..).cycle().take(6) {
         let (elector, claimed) = (elector(&**process, &election), claimed.clone());
-        storm.spawn(async move {
+        campaigns.spawn(async move {
             loop {
-                match elector.campaign(candidate("in-the-storm")).await {
+                match elector.campaign(candidate("expiring")).await {
                     Ok(leadership) => {
                         // Checked under the lock, and a process's claims do not overlap, so this is the order of the claims.
                         if let (mut claimed, Ok(token)) =
@@ -134,11 +134,11 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
         [&first, &second][expiry % 2].expire().await;
     }
     // An expiry may hit only waiting candidates, so there are fewer leaderships than expiries.
-    eventually(fixture.takeover_bound() * 2, "leaderships in the storm", || async {
+    eventually(fixture.takeover_bound() * 2, "leaderships between expiries", || async {
         claimed.lock().expect("no panic").iter().map(Vec::len).sum::<usize>() >= EXPIRIES / 4
     })
     .await;
-    storm.shutdown().await;
+    campaigns.shutdown().await;
     let claimed = claimed.lock().expect("no panic").clone();
     assert!(
         claimed.iter().all(|own| own.is_sorted_by(|a, b| a < b)),
@@ -146,10 +146,10 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     );
     let mut all = claimed.concat();
     all.sort_unstable();
-    assert!(all.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: a token was given twice: {claimed:?}");
+    assert!(all.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: a token was issued twice: {claimed:?}");
     records(fixture, &election, 0, fixture.takeover_bound()).await;
     for process in [&first, &second] {
-        lead_again(&**process, &election).await.resign().await.expect("confirmed");
+        lead_retrying(&**process, &election).await.resign().await.expect("confirmed");
     }
 }
 
@@ -163,7 +163,7 @@ pub async fn a_thousand_elections_share_one_session(fixture: &dyn Fixture) {
         async move { elector.campaign(candidate("many")).await.expect("elected") }
     };
     let campaigns = stream::iter(0..ELECTIONS).map(campaign).buffer_unordered(32);
-    let bound = PATIENCE * 2;
+    let bound = HANG_TIMEOUT * 2;
     let led: Vec<Leadership> = within(bound, "a thousand campaigns", campaigns.collect()).await;
     let start = Instant::now();
     assert_all_share_one_deadline(&led, fixture.ttl()).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, LastClaim, assert_no_overlap, first_claim, lead, lead_again, records, renewed, setup,
+    Campaign, LastClaim, assert_no_overlap, first_claim, lead, lead_retrying, records, renewed, setup,
 };
 use crate::Loss;
 use crate::clock::Instant;
@@ -27,7 +27,7 @@ pub async fn a_successor_leads_in_time_after_a_crash(fixture: &dyn Fixture) {
 pub async fn a_partitioned_leader_stops_before_its_successor_starts(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     for round in 0..3 {
-        let leader = lead_again(&*first, &election).await;
+        let leader = lead_retrying(&*first, &election).await;
         let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
         // First with the initial deadline, then with one that renewals have extended.
         if round > 0 {

@@ -1,11 +1,16 @@
 //! Tokens strictly increase, whatever happens between two leaderships.
 
 use super::fixture::{Fixture, Process};
-use super::helpers::{Campaign, PATIENCE, lead, lead_again, records, setup, within};
+use super::helpers::{Campaign, HANG_TIMEOUT, lead, lead_retrying, records, setup, within};
 use crate::{ElectionName, FencingToken};
 
 /// Wins, asserts that the token has increased, and resigns.
-async fn draw(process: &dyn Process, election: &ElectionName, last: &mut Option<FencingToken>, when: &str) {
+async fn win_once(
+    process: &dyn Process,
+    election: &ElectionName,
+    last: &mut Option<FencingToken>,
+    when: &str,
+) {
     let leader = lead(process, election).await;
     assert!(Some(leader.token()) > *last, "SAFETY BROKEN: {when}: {} after {last:?}", leader.token());
     *last = Some(leader.token());
@@ -17,9 +22,9 @@ pub async fn tokens_increase_from_leadership_to_leadership(fixture: &dyn Fixture
     let ([first, second], election) = setup(fixture).await;
     let mut last = None;
     for _ in 0..5 {
-        draw(&*first, &election, &mut last, "the same process again").await;
-        draw(&*first, &election, &mut last, "the same process again").await;
-        draw(&*second, &election, &mut last, "another process").await;
+        win_once(&*first, &election, &mut last, "the same process again").await;
+        win_once(&*first, &election, &mut last, "the same process again").await;
+        win_once(&*second, &election, &mut last, "another process").await;
     }
 }
 
@@ -33,7 +38,7 @@ pub async fn tokens_increase_over_a_loss(fixture: &dyn Fixture) {
     assert!(successor.token() > crashed.token());
     second.expire().await;
     within(fixture.takeover_bound(), "the loss of an expired leadership", successor.lost()).await;
-    assert!(lead_again(&*second, &election).await.token() > successor.token());
+    assert!(lead_retrying(&*second, &election).await.token() > successor.token());
 }
 
 /// Tokens increase even if the election is completely removed from the service.
@@ -43,12 +48,12 @@ pub async fn tokens_increase_over_the_removal_of_an_election(fixture: &dyn Fixtu
     for _ in 0..3 {
         // Several wins, so that a counter that restarts would be detected.
         for _ in 0..3 {
-            draw(&*first, &election, &mut last, "before the removal").await;
+            win_once(&*first, &election, &mut last, "before the removal").await;
         }
         fixture.remove_election(&election).await;
-        draw(&*second, &election, &mut last, "after the removal").await;
+        win_once(&*second, &election, &mut last, "after the removal").await;
         fixture.remove_election(&election).await;
-        draw(&*first, &election, &mut last, "after the removal").await;
+        win_once(&*first, &election, &mut last, "after the removal").await;
     }
 }
 
@@ -85,7 +90,7 @@ pub async fn tokens_are_unique_under_contention(fixture: &dyn Fixture) {
         }));
     }
     for worker in workers {
-        within(PATIENCE, "three workers that take turns", worker).await.expect("no panic");
+        within(HANG_TIMEOUT, "three workers that take turns", worker).await.expect("no panic");
     }
     let tokens = tokens.lock().expect("no panic").clone();
     assert_eq!(tokens.len(), 3 * WINS);

@@ -5,7 +5,8 @@ use tokio::time::timeout;
 use super::candidates::list;
 use super::fixture::{Fixture, Process};
 use super::helpers::{
-    Campaign, MANY, PATIENCE, Stage, candidate, drop_at_poll, elector, lead, records, renewed, setup, within,
+    Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, drop_at_poll, elector, lead, records, renewed,
+    setup, within,
 };
 use super::observe::Observer;
 use crate::{Candidate, ElectionName, Kind, Leadership, MAX_NAME_BYTES, MAX_VALUE_BYTES};
@@ -21,7 +22,7 @@ pub async fn values_round_trip(fixture: &dyn Fixture) {
     for value in values {
         let candidate = Candidate::new("c").unwrap().with_value(value.clone()).expect("within the limit");
         let campaign = elector(&*process, &election);
-        let leader = within(PATIENCE, "a campaign with a value", campaign.campaign(candidate)).await;
+        let leader = within(HANG_TIMEOUT, "a campaign with a value", campaign.campaign(candidate)).await;
         let leader = leader.expect("elected");
         let seen = observer.sees(leader.token()).await;
         assert!(seen.value == value, "{} bytes came back as {}", value.len(), seen.value.len());
@@ -37,7 +38,7 @@ pub async fn ids_round_trip(fixture: &dyn Fixture) {
     for id in ["a", "A.b_c-9", "-", "_c_latch-0000000001", &"x".repeat(MAX_NAME_BYTES)] {
         let campaign = elector(&*process, &election);
         let campaign = campaign.campaign(Candidate::new(id).expect("within the limit"));
-        let leader = within(PATIENCE, "a campaign with an id", campaign).await.expect("elected");
+        let leader = within(HANG_TIMEOUT, "a campaign with an id", campaign).await.expect("elected");
         assert_eq!(observer.sees(leader.token()).await.id, id);
         leader.resign().await.expect("confirmed");
     }
@@ -55,23 +56,28 @@ pub async fn an_oversized_value_is_rejected(fixture: &dyn Fixture) {
     let (one, two) = (elector(&*first, &election), elector(&*second, &election));
     let candidate = largest.expect("within the limit");
     let leader =
-        within(PATIENCE, "a large candidate", one.campaign(candidate.clone())).await.expect("elected");
+        within(HANG_TIMEOUT, "a large candidate", one.campaign(candidate.clone())).await.expect("elected");
     let waiting = tokio::spawn(async move { two.campaign(candidate).await });
-    records(fixture, &election, 2, PATIENCE).await;
+    records(fixture, &election, 2, HANG_TIMEOUT).await;
     leader.resign().await.expect("confirmed");
     assert!(
-        within(PATIENCE, "the second", waiting).await.expect("no panic").expect("elected").check().is_ok()
+        within(HANG_TIMEOUT, "the second", waiting)
+            .await
+            .expect("no panic")
+            .expect("elected")
+            .check()
+            .is_ok()
     );
 }
 
 async fn change(leader: &Leadership, value: impl Into<bytes::Bytes>) {
-    within(PATIENCE, "a change of the value", leader.set_value(value)).await.expect("confirmed");
+    within(HANG_TIMEOUT, "a change of the value", leader.set_value(value)).await.expect("confirmed");
 }
 
 /// Panics unless a fresh observer and a list show this leader with this value.
 async fn assert_value(process: &dyn Process, election: &ElectionName, leader: &Leadership, value: &[u8]) {
     let event = Observer::new(process, election).next().await;
-    let seen = event.leader().expect("somebody leads");
+    let seen = event.leader().expect("there is a leader");
     assert_eq!((seen.token, &*seen.value), (leader.token(), value));
     let listed = list(process, election).await;
     assert_eq!((listed[0].token, &*listed[0].value), (Some(leader.token()), value));
@@ -82,7 +88,7 @@ pub async fn a_changed_value_is_seen_under_the_same_token(fixture: &dyn Fixture)
     let ([process, other, watching], election) = setup(fixture).await;
     let mut observer = Observer::new(&*watching, &election);
     let leader = Campaign::of(&*process, &election, candidate("c").with_value("old").expect("short"));
-    let leader = leader.wins(PATIENCE).await;
+    let leader = leader.wins(HANG_TIMEOUT).await;
     assert_eq!(observer.sees(leader.token()).await.value, "old");
     let mut waiting = Campaign::queued(fixture, &*other, &election, 2).await;
     for value in ["new", "", "newest"] {
@@ -112,20 +118,20 @@ pub async fn a_changed_value_is_seen_under_the_same_token(fixture: &dyn Fixture)
 pub async fn a_dropped_change_never_undoes_a_later_one(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
-    for polls in 0..MANY {
-        let stage = drop_at_poll(leader.set_value("dropped"), polls, PATIENCE).await;
+    for polls in 0..MAX_POLLS {
+        let outcome = drop_at_poll(leader.set_value("dropped"), polls, HANG_TIMEOUT).await;
         let value = polls.to_string();
         change(&leader, value.clone()).await;
         assert_value(&*watching, &election, &leader, value.as_bytes()).await;
-        if let Stage::Done(changed) = stage {
+        if let PollOutcome::Done(changed) = outcome {
             changed.expect("confirmed");
             break;
         }
-        assert!(polls + 1 < MANY, "the change never ended");
+        assert!(polls + 1 < MAX_POLLS, "the change never ended");
     }
     process.sever();
     let severed = timeout(fixture.prompt() / 8, leader.set_value("held back")).await;
-    assert!(severed.is_err(), "the link is severed, and yet it was told: {severed:?}");
+    assert!(severed.is_err(), "it returned during the partition: {severed:?}");
     process.heal().await;
     change(&leader, "last").await;
     // The delayed request may arrive now.
@@ -140,14 +146,14 @@ pub async fn a_deposed_leader_changes_no_value(fixture: &dyn Fixture) {
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     fixture.delete_record(&election, leader.token()).await;
     // The leader may not have noticed the deletion yet.
-    let changed = within(PATIENCE, "a change without a record", leader.set_value("deposed")).await;
+    let changed = within(HANG_TIMEOUT, "a change without a record", leader.set_value("deposed")).await;
     assert_eq!(changed.expect_err("deposed").kind(), Kind::SessionLost);
-    assert!(leader.check().is_err(), "it was told that it does not lead, and leads");
+    assert!(leader.check().is_err(), "set_value reported the loss, but check still succeeds");
     let successor = waiting.wins(fixture.prompt()).await;
     assert_value(&*second, &election, &successor, b"").await;
     let handle = successor.handle();
     successor.resign().await.expect("confirmed");
-    let changed = within(PATIENCE, "a change after the end", handle.set_value("resigned")).await;
+    let changed = within(HANG_TIMEOUT, "a change after the end", handle.set_value("resigned")).await;
     assert_eq!(changed.expect_err("resigned").kind(), Kind::Closed);
     records(fixture, &election, 0, fixture.prompt()).await;
 }
@@ -157,7 +163,7 @@ pub async fn set_value_in_a_partition_fails_with_the_leadership(fixture: &dyn Fi
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     process.sever();
-    let changed = within(fixture.ttl() * 2, "a change behind a severed link", leader.set_value("v")).await;
+    let changed = within(fixture.ttl() * 2, "a change in a partition", leader.set_value("v")).await;
     assert_eq!(changed.expect_err("severed").kind(), Kind::SessionLost);
     assert!(leader.check().is_err());
 }

@@ -2,10 +2,9 @@
 
 use std::fmt;
 
-use super::Fenced;
+use super::{Fenced, FencingToken};
 use crate::candidate::ElectionName;
 use crate::error::{Error, Kind, Operation, Result};
-use crate::token::FencingToken;
 
 /// A fence inside one SQL transaction: the check and the writes that follow commit together or not at all.
 ///
@@ -132,7 +131,7 @@ mod sqlite {
             ) => Kind::PermissionDenied,
             _ => Kind::Unexpected,
         };
-        refused(kind, error)
+        database_error(kind, error)
     }
 }
 
@@ -176,8 +175,8 @@ mod tokio_postgres {
     }
 
     fn failed(error: PostgresError) -> Error {
-        let kind = error.code().map_or(Kind::Unavailable, |state| by_state(state.code()));
-        refused(kind, error)
+        let kind = error.code().map_or(Kind::Unavailable, |state| classify(state.code()));
+        database_error(kind, error)
     }
 }
 
@@ -209,9 +208,9 @@ mod sqlx {
         pub async fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
             // `RETURNING`, because sqlx has no database-independent count of affected rows.
-            let admit = AssertSqlSafe(format!("{} RETURNING token", SqlFence::CHECK_TOKEN));
-            let admit = query_scalar::<_, i64>(admit).bind(election.as_str()).bind(column);
-            if admit.fetch_optional(&mut **self.tx).await.map_err(failed)?.is_some() {
+            let upsert = AssertSqlSafe(format!("{} RETURNING token", SqlFence::CHECK_TOKEN));
+            let upsert = query_scalar::<_, i64>(upsert).bind(election.as_str()).bind(column);
+            if upsert.fetch_optional(&mut **self.tx).await.map_err(failed)?.is_some() {
                 return Ok(());
             }
             let highest = query_scalar(HIGHEST).bind(election.as_str());
@@ -222,11 +221,11 @@ mod sqlx {
 
     fn failed(error: SqlxError) -> Error {
         let kind = match &error {
-            SqlxError::Database(error) => by_state(&error.code().unwrap_or_default()),
+            SqlxError::Database(error) => classify(&error.code().unwrap_or_default()),
             SqlxError::Io(_) | SqlxError::Tls(_) | SqlxError::WorkerCrashed => Kind::Unavailable,
             _ => Kind::Unexpected,
         };
-        refused(kind, error)
+        database_error(kind, error)
     }
 }
 
@@ -240,7 +239,7 @@ fn fenced(election: &ElectionName, token: FencingToken, highest: Option<FencingT
 fn to_column(token: FencingToken) -> Result<i64> {
     i64::try_from(token.get()).map_err(|_| {
         Error::new(Kind::InvalidConfig, Operation::Fence).message(format!(
-            "token {token} does not fit into an SQL BIGINT (at most {}): keep the epoch below the topmost bit",
+            "token {token} does not fit into an SQL BIGINT (at most {}): use a smaller epoch",
             i64::MAX
         ))
     })
@@ -255,7 +254,7 @@ fn from_column(column: i64) -> Result<FencingToken> {
 
 /// Classifies a Postgres SQLSTATE or an SQLite result code.
 #[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
-fn by_state(code: &str) -> Kind {
+fn classify(code: &str) -> Kind {
     match code {
         // Serialization failure, deadlock, lock or statement timeout; SQLITE_BUSY, SQLITE_BUSY_SNAPSHOT.
         "40001" | "40P01" | "55P03" | "57014" | "5" | "517" => Kind::Timeout,
@@ -269,12 +268,14 @@ fn by_state(code: &str) -> Kind {
     }
 }
 
-fn refused(kind: Kind, error: impl std::error::Error + Send + Sync + 'static) -> Error {
+fn database_error(kind: Kind, error: impl std::error::Error + Send + Sync + 'static) -> Error {
     let message = match kind {
-        Kind::Timeout => "the database was busy, or another transaction was faster: roll back and retry",
+        Kind::Timeout => {
+            "the database was busy, or the transaction conflicted with another: roll back and retry"
+        }
         Kind::Unavailable => "the database cannot be reached or cannot write: check it, then retry",
-        Kind::PermissionDenied => "the database may not be written to: check its rights",
-        _ => "the database refused the fence's statement: was its table created?",
+        Kind::PermissionDenied => "the database denied the write: check the permissions",
+        _ => "the database rejected the fence's statement: was its table created?",
     };
     Error::new(kind, Operation::Fence).message(message).source(error)
 }

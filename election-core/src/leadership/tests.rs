@@ -19,7 +19,7 @@ impl Record {
 
 impl LeaderRecord for Record {
     fn set_value(&self, _: Bytes) -> BoxFuture<'static, Result<()>> {
-        unreachable!("the laws are about that")
+        unreachable!("set_value is covered by the conformance suite")
     }
 
     fn remove(self: Box<Self>) -> Removed {
@@ -30,13 +30,13 @@ impl LeaderRecord for Record {
     }
 }
 
-struct Rig {
+struct Fixture {
     clock: Arc<ManualClock>,
     session: Arc<SessionState>,
     released: Arc<AtomicUsize>,
 }
 
-impl Rig {
+impl Fixture {
     fn new() -> Self {
         let clock = Arc::new(ManualClock::new(START));
         let session = {
@@ -66,35 +66,36 @@ impl Rig {
 
 #[test]
 fn the_first_check_after_a_pause_past_the_deadline_fails_and_so_does_every_later_one() {
-    let rig = Rig::new();
-    let leadership = rig.win().unwrap();
+    let fixture = Fixture::new();
+    let leadership = fixture.win().unwrap();
     assert_eq!(leadership.check(), Ok(FencingToken::new(7)));
-    rig.clock.advance(SECOND);
+    fixture.clock.advance(SECOND);
     assert_eq!(leadership.check(), Err(Loss::Unproven));
-    assert!(rig.session.prove(START + SECOND).is_err(), "a late proof revives nothing");
+    assert!(fixture.session.prove(START + SECOND).is_err(), "a late proof revives nothing");
     assert_eq!(leadership.check(), Err(Loss::Unproven));
 }
 
 #[test]
 fn a_dropped_leadership_releases_once_and_its_handles_say_closed() {
-    let rig = Rig::new();
-    let leadership = rig.win().unwrap();
+    let fixture = Fixture::new();
+    let leadership = fixture.win().unwrap();
     let handle = leadership.handle();
     drop(leadership);
-    assert_eq!((rig.released(), handle.check()), (1, Err(Loss::Closed)));
+    assert_eq!((fixture.released(), handle.check()), (1, Err(Loss::Closed)));
 }
 
 #[test]
-fn a_process_tells_how_often_it_leads_and_why_it_does_no_more() {
+fn metrics_count_leaderships_and_loss_reasons() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
     let shown = recorder.handle();
     metrics::with_local_recorder(&recorder, || {
-        let rig = Rig::new();
-        let (resigned, deposed, lost) = (rig.win().unwrap(), rig.win().unwrap(), rig.win().unwrap());
+        let fixture = Fixture::new();
+        let (resigned, deposed, lost) =
+            (fixture.win().unwrap(), fixture.win().unwrap(), fixture.win().unwrap());
         drop(resigned);
         deposed.end(Loss::Deposed);
         assert!(shown.render().contains("election_leading 1"));
-        rig.clock.advance(SECOND);
+        fixture.clock.advance(SECOND);
         assert!(lost.check().is_err() && deposed.check().is_err());
     });
     for line in [
@@ -110,19 +111,19 @@ fn a_process_tells_how_often_it_leads_and_why_it_does_no_more() {
 
 /// Removal must wait for the margin: an action checked just before the deadline may still be in progress.
 #[tokio::test]
-async fn a_record_goes_with_a_session_that_has_reached_its_deadline() {
-    let rig = Rig::new();
-    let (dropped, resigned) = (rig.win().unwrap(), rig.win().unwrap());
-    rig.clock.advance(SECOND);
+async fn after_the_deadline_removal_is_left_to_the_session() {
+    let fixture = Fixture::new();
+    let (dropped, resigned) = (fixture.win().unwrap(), fixture.win().unwrap());
+    fixture.clock.advance(SECOND);
     drop(dropped);
     assert_eq!(resigned.resign().await.unwrap_err().kind(), Kind::NotLeader);
-    assert_eq!(rig.released(), 0);
+    assert_eq!(fixture.released(), 0);
 }
 
 #[tokio::test]
 async fn a_resign_ends_the_claim_before_the_record_is_touched() {
-    let rig = Rig::new();
-    let leadership = rig.win().unwrap();
+    let fixture = Fixture::new();
+    let leadership = fixture.win().unwrap();
     let handle = leadership.handle();
     let seen = Arc::new(std::sync::Mutex::new(None));
     let inner = leadership.handle.0.record().take().unwrap();
@@ -133,30 +134,30 @@ async fn a_resign_ends_the_claim_before_the_record_is_touched() {
     }));
     leadership.resign().await.unwrap();
     assert_eq!(*seen.lock().unwrap(), Some(Err(Loss::Closed)));
-    assert_eq!(rig.released(), 1);
+    assert_eq!(fixture.released(), 1);
 }
 
 #[tokio::test]
-async fn a_resign_of_an_ended_leadership_is_not_leader_and_still_tidies_up() {
-    let rig = Rig::new();
-    let leadership = rig.win().unwrap();
+async fn a_late_resign_is_not_leader_and_still_removes_the_record() {
+    let fixture = Fixture::new();
+    let leadership = fixture.win().unwrap();
     leadership.end(Loss::Deposed);
     let error = leadership.resign().await.unwrap_err();
-    assert_eq!((error.kind(), rig.released()), (Kind::NotLeader, 1));
+    assert_eq!((error.kind(), fixture.released()), (Kind::NotLeader, 1));
 }
 
 #[test]
 fn a_win_on_an_ended_session_is_no_leadership_and_leaves_no_record() {
-    let rig = Rig::new();
-    rig.session.end(Loss::SessionExpired);
-    assert_eq!(rig.win().unwrap_err().kind(), Kind::SessionLost);
-    assert_eq!(rig.released(), 1);
+    let fixture = Fixture::new();
+    fixture.session.end(Loss::SessionExpired);
+    assert_eq!(fixture.win().unwrap_err().kind(), Kind::SessionLost);
+    assert_eq!(fixture.released(), 1);
 }
 
 #[test]
 fn one_deposed_leadership_leaves_the_others_of_its_session_alone() {
-    let rig = Rig::new();
-    let (one, other) = (rig.win().unwrap(), rig.win().unwrap());
+    let fixture = Fixture::new();
+    let (one, other) = (fixture.win().unwrap(), fixture.win().unwrap());
     one.end(Loss::Deposed);
     one.end(Loss::SessionExpired);
     assert_eq!((one.check(), other.check()), (Err(Loss::Deposed), Ok(FencingToken::new(7))));
@@ -164,23 +165,23 @@ fn one_deposed_leadership_leaves_the_others_of_its_session_alone() {
 
 #[tokio::test]
 async fn lost_fires_on_an_early_end_and_is_resolved_when_asked_late() {
-    let rig = Rig::new();
-    let leadership = rig.win().unwrap();
+    let fixture = Fixture::new();
+    let leadership = fixture.win().unwrap();
     let waiting = tokio::spawn({
         let handle = leadership.handle();
         async move { handle.lost().await }
     });
     tokio::task::yield_now().await;
-    rig.session.end(Loss::SessionExpired);
+    fixture.session.end(Loss::SessionExpired);
     assert_eq!(waiting.await.unwrap(), Loss::SessionExpired);
     assert_eq!(leadership.lost().await, Loss::SessionExpired);
 }
 
 #[test]
-fn a_record_that_went_with_its_session_is_no_deposition() {
-    let rig = Rig::new();
-    let leadership = rig.win().unwrap();
-    rig.session.end(Loss::Closed);
+fn a_record_removed_with_its_session_reports_the_session_loss() {
+    let fixture = Fixture::new();
+    let leadership = fixture.win().unwrap();
+    fixture.session.end(Loss::Closed);
     // The watch reports the deletion before any check has noticed the end of the session.
     leadership.end(Loss::Deposed);
     assert_eq!(leadership.check(), Err(Loss::Closed));
@@ -188,17 +189,17 @@ fn a_record_that_went_with_its_session_is_no_deposition() {
 
 #[tokio::test]
 async fn a_watchdog_that_is_not_restarted_ends_the_leadership_for_good() {
-    let rig = Rig::new();
-    let leadership = rig.win().unwrap();
+    let fixture = Fixture::new();
+    let leadership = fixture.win().unwrap();
     for _ in 0..3 {
         leadership.restart_watchdog(SECOND / 4);
-        rig.clock.advance(SECOND / 5);
+        fixture.clock.advance(SECOND / 5);
         assert!(leadership.check().is_ok());
     }
     assert_eq!(leadership.valid_until(), Ok(leadership.now() + SECOND / 20));
-    rig.clock.advance(SECOND / 20);
+    fixture.clock.advance(SECOND / 20);
     assert_eq!(leadership.check(), Err(Loss::Stalled));
     leadership.restart_watchdog(SECOND);
     assert_eq!(leadership.check(), Err(Loss::Stalled));
-    assert!(rig.session.valid().is_ok(), "the session lives on");
+    assert!(fixture.session.valid().is_ok(), "the session lives on");
 }

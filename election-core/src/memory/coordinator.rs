@@ -11,9 +11,9 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::link::Link;
+use super::connection::Connection;
 use super::service::{Inner, Service};
-use super::state::{SessionId, Standing, Ticket};
+use super::state::{SessionId, State, Status, Ticket};
 use crate::backend::{
     Candidacy, CandidateRecord, LeaderFeed, Observe, Observers, SessionService, SessionState, Sessions,
     observe,
@@ -21,11 +21,10 @@ use crate::backend::{
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::Loss;
-use crate::elector::{Coordinator, Elector};
+use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::event::{CandidateStatus, LeaderEvents};
+use crate::fencing::FencingToken;
 use crate::leadership::{Leadership, LeadershipHandle};
-use crate::token::FencingToken;
 
 const BACKEND: &str = "memory";
 
@@ -34,8 +33,8 @@ const BACKEND: &str = "memory";
 /// Besides implementing [`Coordinator`], it can inject faults: cut and restore its connection, expire its session, or
 /// crash. Its session is closed when it is dropped together with all its electors and leaderships.
 pub struct MemoryCoordinator {
-    link: Arc<Link>,
-    sessions: Sessions<Requests>,
+    connection: Arc<Connection>,
+    sessions: Sessions<SessionClient>,
     observers: Observers,
     tickets: AtomicU64,
     /// Lets `elector` hand out strong references.
@@ -56,11 +55,11 @@ impl Service {
 
 impl MemoryCoordinator {
     pub(super) fn new(service: Arc<Inner>) -> Arc<Self> {
-        let patience = service.timing().attempt_timeout;
-        let link = Arc::new(Link::new(service, patience));
+        let timeout = service.timing().attempt_timeout;
+        let connection = Arc::new(Connection::new(service, timeout));
         Arc::new_cyclic(|this| Self {
-            sessions: Sessions::start(Requests(link.clone()), patience),
-            link,
+            sessions: Sessions::start(SessionClient(connection.clone()), timeout),
+            connection,
             observers: Observers::new(),
             tickets: AtomicU64::new(0),
             this: this.clone(),
@@ -69,35 +68,30 @@ impl MemoryCoordinator {
 
     /// Cuts the connection without notifying either side: requests and responses are held back.
     pub fn sever(&self) {
-        self.link.sever();
+        self.connection.sever();
     }
 
     /// Restores the connection, unless the process has crashed.
     pub fn heal(&self) {
-        self.link.heal();
+        self.connection.heal();
     }
 
     /// Simulates a crash: the process sends nothing more, and its session is left to expire.
     pub fn crash(&self) {
-        self.link.crash();
+        self.connection.crash();
         self.sessions.crash();
     }
 
     /// Expires this process's session in the service, as an administrator could. Returns `false` if it has none.
     pub fn expire(&self) -> bool {
         let session = self.sessions.get();
-        session.is_some_and(|session| self.link.service().look(|state| state.close(session.id)))
-    }
-
-    #[cfg(test)]
-    pub(super) fn link(&self) -> &Link {
-        &self.link
+        session.is_some_and(|session| self.connection.service().with_state(|state| state.close(session.id)))
     }
 }
 
 impl fmt::Debug for MemoryCoordinator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemoryCoordinator").field("link", &self.link).finish_non_exhaustive()
+        f.debug_struct("MemoryCoordinator").field("connection", &self.connection).finish_non_exhaustive()
     }
 }
 
@@ -116,7 +110,7 @@ impl Coordinator for MemoryCoordinator {
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
         let election = ElectionName::new(name)?;
         self.sessions.check_open(Operation::Observe).map_err(|error| error.election(&election))?;
-        let listed = self.link.call(Operation::Observe, |state, _| state.candidates(&election)).await;
+        let listed = self.connection.call(Operation::Observe, |state, _| state.candidates(&election)).await;
         listed.map_err(|error| error.backend(BACKEND).election(&election))
     }
 
@@ -136,9 +130,9 @@ impl AsRef<Arc<SessionState>> for Session {
     }
 }
 
-struct Requests(Arc<Link>);
+struct SessionClient(Arc<Connection>);
 
-impl SessionService for Requests {
+impl SessionService for SessionClient {
     const BACKEND: &'static str = BACKEND;
 
     type Session = Session;
@@ -180,7 +174,7 @@ impl Elector for MemoryElector {
     }
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
-        let won = self.stand(candidate).await;
+        let won = self.run_campaign(candidate).await;
         won.map_err(|error| error.backend(BACKEND).during(Operation::Campaign).election(&self.election))
     }
 
@@ -190,57 +184,57 @@ impl Elector for MemoryElector {
 }
 
 impl MemoryElector {
-    async fn stand(&self, candidate: Candidate) -> Result<Leadership> {
+    async fn run_campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let coordinator = &self.coordinator;
-        let (link, election) = (&coordinator.link, &self.election);
+        let (connection, election) = (&coordinator.connection, &self.election);
         let session = coordinator.sessions.current(Operation::Campaign).await?;
         let (id, state) = (session.id, session.state.clone());
         let ticket = coordinator.tickets.fetch_add(1, Ordering::Relaxed);
         let record = Record { coordinator: coordinator.clone(), session: id, ticket };
         // Armed before the first request, so that every exit path removes the record.
-        let candidacy = Candidacy::new(state.clone(), link.service().timing().validity(), record);
+        let candidacy = Candidacy::new(state.clone(), connection.service().timing().validity(), record);
         let watch = Arc::new(Notify::new());
-        let (entrant, own_watch) = (candidate.clone(), watch.clone());
-        let place = Place { link: link.clone(), session, election: election.clone(), watch };
+        let (joining, own_watch) = (candidate.clone(), watch.clone());
+        let entry = QueueEntry { connection: connection.clone(), session, election: election.clone(), watch };
         let token = state.campaign(async {
-            let joined = link
-                .call(Operation::Campaign, |state, _| state.join(id, ticket, election, entrant, own_watch));
-            let Some((token, standing)) = joined.await? else {
-                return Err(place.lost(Loss::SessionExpired));
+            let joined = connection
+                .call(Operation::Campaign, |state, _| state.join(id, ticket, election, joining, own_watch));
+            let Some((token, status)) = joined.await? else {
+                return Err(entry.lost(Loss::SessionExpired));
             };
-            if standing != Standing::Leading {
-                place.wait(token).await?;
+            if status != Status::Leading {
+                entry.wait(token).await?;
             }
             Ok(token)
         });
         let token = token.await?;
         let leadership = candidacy.win(election.clone(), candidate, token)?;
-        state.spawn(place.watch_leader(leadership.handle()));
+        state.spawn(entry.watch_leader(leadership.handle()));
         Ok(leadership)
     }
 }
 
 /// A candidate's entry in a queue.
-struct Place {
-    link: Arc<Link>,
+struct QueueEntry {
+    connection: Arc<Connection>,
     session: Arc<Session>,
     election: ElectionName,
     /// Notified when the record becomes the first, and when it is removed.
     watch: Arc<Notify>,
 }
 
-impl Place {
+impl QueueEntry {
     /// Waits until the record is first in the queue.
     ///
     /// A notification only triggers a read. One response shows both that the record exists and that it is first, so a
     /// candidate whose record is gone cannot win.
     async fn wait(&self, token: FencingToken) -> Result<()> {
         loop {
-            match self.next_standing(token).await {
-                Standing::Leading => return Ok(()),
-                Standing::Waiting => {}
-                Standing::RecordGone => return Err(Loss::Deposed.during(Operation::Campaign)),
-                Standing::SessionGone => return Err(self.lost(Loss::SessionExpired)),
+            match self.next_status(token).await {
+                Status::Leading => return Ok(()),
+                Status::Waiting => {}
+                Status::RecordGone => return Err(Loss::Deposed.during(Operation::Campaign)),
+                Status::SessionGone => return Err(self.lost(Loss::SessionExpired)),
             }
         }
     }
@@ -248,29 +242,28 @@ impl Place {
     /// Ends the leadership if its record is removed. Returns when the leadership ends.
     async fn watch_leader(self, leader: LeadershipHandle) {
         loop {
-            let standing = tokio::select! {
-                _ = leader.really_lost() => return,
-                standing = self.next_standing(leader.token()) => standing,
+            let status = tokio::select! {
+                _ = leader.ended() => return,
+                status = self.next_status(leader.token()) => status,
             };
-            match standing {
-                Standing::Leading => {}
-                Standing::SessionGone => return drop(self.lost(Loss::SessionExpired)),
-                Standing::RecordGone => return leader.end(Loss::Deposed),
-                Standing::Waiting => unreachable!("the queue put somebody before its first"),
+            match status {
+                Status::Leading => {}
+                Status::SessionGone => return drop(self.lost(Loss::SessionExpired)),
+                Status::RecordGone => return leader.end(Loss::Deposed),
+                Status::Waiting => unreachable!("a record cannot be inserted ahead of the leader"),
             }
         }
     }
 
     /// Waits for a notification, then reads the status, retrying until the service answers.
-    async fn next_standing(&self, token: FencingToken) -> Standing {
+    async fn next_status(&self, token: FencingToken) -> Status {
         self.watch.notified().await;
-        let attempt = self.link.attempt_timeout();
+        let attempt = self.connection.attempt_timeout();
         let mut retry = Backoff::new(attempt / 16, attempt);
         loop {
-            let ask =
-                |state: &mut super::state::State, _| state.standing(self.session.id, &self.election, token);
-            match self.link.call(Operation::Campaign, ask).await {
-                Ok(standing) => return standing,
+            let read = |state: &mut State, _| state.status(self.session.id, &self.election, token);
+            match self.connection.call(Operation::Campaign, read).await {
+                Ok(status) => return status,
                 Err(_) => sleep(retry.next_delay()).await,
             }
         }
@@ -295,7 +288,7 @@ impl CandidateRecord for Record {
         let (session, ticket) = (self.session, self.ticket);
         let set = self
             .coordinator
-            .link
+            .connection
             .call(Operation::SetValue, |state, _| state.set_value(session, ticket, value));
         if set.await? {
             Ok(())
@@ -306,7 +299,11 @@ impl CandidateRecord for Record {
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
         let (session, ticket) = (self.session, self.ticket);
-        match self.coordinator.link.call(Operation::Resign, |state, _| state.withdraw(session, ticket)).await
+        match self
+            .coordinator
+            .connection
+            .call(Operation::Resign, |state, _| state.withdraw(session, ticket))
+            .await
         {
             Ok(()) => ControlFlow::Break(Ok(())),
             Err(error) => ControlFlow::Continue(error),
@@ -326,25 +323,25 @@ impl Observe for MemoryCoordinator {
     }
 
     async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let (link, clock) = (&self.link, self.link.service().clock());
+        let (connection, clock) = (&self.connection, self.connection.service().clock());
         // Subscribe before the first read, so that no change is missed in between.
-        let mut changes = link.service().look(|state| state.subscribe(election));
+        let mut changes = connection.service().with_state(|state| state.subscribe(election));
         loop {
             changes.mark_unchanged();
             let question = feed.begin_read();
-            if let Ok(leader) = link.call(Operation::Observe, |state, _| state.leader(election)).await {
+            if let Ok(leader) = connection.call(Operation::Observe, |state, _| state.leader(election)).await {
                 feed.publish_read(question, leader)?;
                 tokio::select! {
                     // Cannot fail: the service keeps an election while it has observers.
                     _ = changes.changed() => continue,
                     () = feed.read_requested() => continue,
-                    () = link.broken() => {}
+                    () = connection.broken() => {}
                 }
             }
             feed.disconnected(clock.now());
             loop {
                 tokio::select! {
-                    () = link.restored() => break,
+                    () = connection.restored() => break,
                     () = feed.read_requested() => feed.disconnected(clock.now()),
                 }
             }

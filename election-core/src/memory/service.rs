@@ -11,8 +11,8 @@ use super::state::State;
 use crate::candidate::ElectionName;
 use crate::clock::{BootClock, Clock, Instant};
 use crate::error::Result;
+use crate::fencing::FencingToken;
 use crate::timing::Timing;
-use crate::token::FencingToken;
 
 /// An in-memory coordination service. Clones share the same state.
 ///
@@ -116,36 +116,36 @@ impl Service {
 
     /// Deletes a candidate's record, as an administrator could. Returns `false` if there is none.
     pub fn delete_record(&self, election: &ElectionName, token: FencingToken) -> bool {
-        self.inner.look(|state| state.remove(election, token))
+        self.inner.with_state(|state| state.remove(election, token))
     }
 
     /// Removes an election with all its records.
     pub fn remove_election(&self, election: &ElectionName) {
-        self.inner.look(|state| state.remove_election(election));
+        self.inner.with_state(|state| state.remove_election(election));
     }
 
     /// Returns the number of records in an election.
     #[must_use]
     pub fn records(&self, election: &ElectionName) -> usize {
-        self.inner.look(|state| state.records(election))
+        self.inner.with_state(|state| state.records(election))
     }
 
     /// Returns the tokens of an election's records in queue order. The first is the leader's.
     #[must_use]
     pub fn tokens(&self, election: &ElectionName) -> Vec<FencingToken> {
-        self.inner.look(|state| state.tokens(election))
+        self.inner.with_state(|state| state.tokens(election))
     }
 
     /// Returns the number of watches on all elections. The observers of one election in one process share a watch.
     #[must_use]
     pub fn observers(&self) -> usize {
-        self.inner.look(|state| state.subscriptions())
+        self.inner.with_state(|state| state.subscriptions())
     }
 
     /// Returns the number of open sessions.
     #[must_use]
     pub fn sessions(&self) -> usize {
-        self.inner.look(|state| state.sessions())
+        self.inner.with_state(|state| state.sessions())
     }
 }
 
@@ -189,12 +189,12 @@ impl Inner {
     }
 
     /// Accesses the state directly, even while the service is stopped.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn with_state<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         if *self.running.borrow() {
             state.expire(self.clock.now());
         }
-        look(&mut state)
+        access(&mut state)
     }
 
     /// Starts the reaper unless it is running. The runtime of an earlier one may have shut down.
@@ -216,7 +216,7 @@ impl fmt::Debug for Inner {
 async fn reap(service: Weak<Inner>) {
     loop {
         let Some(inner) = service.upgrade() else { return };
-        let next = inner.look(|state| state.next_expiry());
+        let next = inner.with_state(|state| state.next_expiry());
         // A session opened during this sleep lasts a full TTL, so it cannot expire before the sleep ends.
         let ttl = inner.timing.ttl;
         let rest = next.map_or(ttl, |next| next.saturating_duration_since(inner.clock.now()).min(ttl));

@@ -9,8 +9,8 @@ use tokio::sync::{Notify, watch};
 
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
-use crate::event::{CandidateStatus, Leader};
-use crate::token::FencingToken;
+use crate::elector::{CandidateStatus, Leader};
+use crate::fencing::FencingToken;
 
 pub(super) type SessionId = u64;
 
@@ -19,7 +19,7 @@ pub(super) type Ticket = u64;
 
 /// The status of a candidacy at one revision of the service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Status {
     /// The record is first in the queue.
     Leading,
     /// The record is behind another one.
@@ -66,13 +66,13 @@ impl State {
         Self { ttl, sessions: BTreeMap::new(), elections: HashMap::new(), counter: 0 }
     }
 
-    fn draw(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.counter += 1;
         self.counter
     }
 
     pub(super) fn open(&mut self, now: Instant) -> SessionId {
-        let id = self.draw();
+        let id = self.next_id();
         self.sessions.insert(id, Session { expires: now + self.ttl, records: BTreeMap::new() });
         id
     }
@@ -121,27 +121,27 @@ impl State {
         election: &ElectionName,
         candidate: Candidate,
         watch: Arc<Notify>,
-    ) -> Option<(FencingToken, Standing)> {
-        let token = FencingToken::new(self.draw());
+    ) -> Option<(FencingToken, Status)> {
+        let token = FencingToken::new(self.next_id());
         let entry = self.sessions.get_mut(&session)?.records.insert(ticket, (election.clone(), token));
         assert!(entry.is_none(), "ticket {ticket} was used twice in session {session}");
         let queue = &mut self.election(election).queue;
         queue.insert(token, Record { session, ticket, candidate, watch });
         if queue.len() == 1 {
-            self.crown(election);
+            self.promote_head(election);
         }
         self.assert_election(election);
-        Some((token, self.standing(session, election, token)))
+        Some((token, self.status(session, election, token)))
     }
 
-    pub(super) fn standing(&self, id: SessionId, election: &ElectionName, token: FencingToken) -> Standing {
+    pub(super) fn status(&self, id: SessionId, election: &ElectionName, token: FencingToken) -> Status {
         if !self.sessions.contains_key(&id) {
-            return Standing::SessionGone;
+            return Status::SessionGone;
         }
         match self.elections.get(election).map(|election| &election.queue) {
-            Some(queue) if queue.keys().next() == Some(&token) => Standing::Leading,
-            Some(queue) if queue.contains_key(&token) => Standing::Waiting,
-            _ => Standing::RecordGone,
+            Some(queue) if queue.keys().next() == Some(&token) => Status::Leading,
+            Some(queue) if queue.contains_key(&token) => Status::Waiting,
+            _ => Status::RecordGone,
         }
     }
 
@@ -175,7 +175,7 @@ impl State {
         assert_eq!(indexed, Some((name.clone(), token)), "the index of session {} is wrong", record.session);
         record.watch.notify_one();
         if first {
-            self.crown(name);
+            self.promote_head(name);
         }
         self.assert_election(name);
         self.forget_if_unused(name);
@@ -238,7 +238,7 @@ impl State {
     }
 
     /// Records a change at the head of the queue, and notifies the new leader and the observers.
-    fn crown(&mut self, name: &ElectionName) {
+    fn promote_head(&mut self, name: &ElectionName) {
         let election = self.election(name);
         if let Some((token, record)) = election.queue.first_key_value() {
             assert!(election.led < Some(*token), "token {token} of {name} is not above {:?}", election.led);
@@ -262,10 +262,14 @@ impl State {
     fn assert_election(&self, name: &ElectionName) {
         let Some(election) = self.elections.get(name).filter(|_| cfg!(debug_assertions)) else { return };
         if let Some(first) = election.queue.keys().next() {
-            assert_eq!(election.led, Some(*first), "the first of {name} has not been told that it leads");
+            assert_eq!(
+                election.led,
+                Some(*first),
+                "the first record of {name} was not recorded as its leader"
+            );
         }
         for (token, record) in &election.queue {
-            assert!(token.get() <= self.counter, "token {token} of {name} was never drawn");
+            assert!(token.get() <= self.counter, "token {token} of {name} was never issued");
             let session = self.sessions.get(&record.session);
             let indexed = session.and_then(|session| session.records.get(&record.ticket));
             assert_eq!(

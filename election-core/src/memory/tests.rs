@@ -25,16 +25,17 @@ async fn campaign(process: &MemoryCoordinator, election: &str) -> Result<Leaders
 
 /// Spawns a campaign, and waits until it has joined the queue.
 async fn queued(
+    service: &Service,
     process: &Arc<MemoryCoordinator>,
     election: &str,
 ) -> tokio::task::JoinHandle<Result<Leadership>> {
     let elector = process.elector(election).unwrap();
-    let before = process.link().service().look(|state| state.records(elector.election()));
+    let before = service.records(elector.election());
     let task = tokio::spawn({
         let elector = elector.clone();
         async move { elector.campaign(candidate()).await }
     });
-    while process.link().service().look(|state| state.records(elector.election())) == before {
+    while service.records(elector.election()) == before {
         tokio::task::yield_now().await;
     }
     task
@@ -46,11 +47,11 @@ async fn settle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_severed_leader_is_over_before_the_service_gives_the_seat_away() {
+async fn a_partitioned_leader_stops_before_its_session_expires() {
     let service = service();
     let (first, second) = (service.connect(), service.connect());
     let leader = campaign(&first, "e").await.unwrap();
-    let successor = queued(&second, "e").await;
+    let successor = queued(&service, &second, "e").await;
     first.sever();
     // Sample the first leader's check at the timer's resolution.
     let mut last_claim = Instant::from_nanos(0);
@@ -78,11 +79,11 @@ async fn a_campaign_in_a_process_whose_task_has_ended_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopped_service_refuses_newcomers_and_keeps_everybody_else() {
+async fn a_stopped_service_rejects_campaigns_and_keeps_sessions() {
     let service = service();
     let (first, second, third) = (service.connect(), service.connect(), service.connect());
     let leader = campaign(&first, "e").await.unwrap();
-    let waiting = queued(&second, "e").await;
+    let waiting = queued(&service, &second, "e").await;
     service.stop();
     assert_eq!(campaign(&third, "e").await.unwrap_err().kind(), Kind::Unavailable);
     sleep(TTL / 2).await;
@@ -117,7 +118,7 @@ async fn one_handover_wakes_one_waiter() {
     let leader = campaign(&processes[0], "e").await.unwrap();
     let mut waiting = Vec::new();
     for process in &processes {
-        waiting.push(queued(process, "e").await);
+        waiting.push(queued(&service, process, "e").await);
     }
     leader.resign().await.unwrap();
     settle().await;

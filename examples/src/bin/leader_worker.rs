@@ -12,13 +12,13 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// The maximum time for a unit of work. Without a watchdog, a leader whose work hangs would lead forever.
-const LONGEST: Duration = Duration::from_secs(20);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     // The backends' client libraries are verbose, so log only their errors.
-    let usual = concat!("error,election=info,", env!("CARGO_CRATE_NAME"), "=info");
-    let filter: Targets = std::env::var("RUST_LOG").as_deref().unwrap_or(usual).parse()?;
+    let default = concat!("error,election=info,", env!("CARGO_CRATE_NAME"), "=info");
+    let filter: Targets = std::env::var("RUST_LOG").as_deref().unwrap_or(default).parse()?;
     // Drop log lines that cannot be written (on a full disk, say), because reporting the error would panic.
     let log = tracing_subscriber::fmt::layer().with_writer(stderr).log_internal_errors(false);
     tracing_subscriber::registry().with(log.with_ansi(stderr().is_terminal()).with_filter(filter)).init();
@@ -28,7 +28,7 @@ async fn main() -> anyhow::Result<()> {
     let url = std::env::args().nth(1).unwrap_or(alone);
 
     let coordinator = election::connect(&url).await?;
-    let elector = coordinator.elector("copied-worker")?;
+    let elector = coordinator.elector("example-worker")?;
     // Observers see the value, so use the address at which this process can be reached.
     let me = Candidate::new(format!("worker-{}", std::process::id()))?.with_value("127.0.0.1:8080")?;
     elector.lead_until(election::shutdown_signal(), me, work).await?;
@@ -41,7 +41,7 @@ async fn main() -> anyhow::Result<()> {
 async fn work(leadership: LeadershipHandle) -> anyhow::Result<()> {
     // Check before every unit of work, as late as possible.
     while let Ok(token) = leadership.check() {
-        leadership.restart_watchdog(LONGEST);
+        leadership.restart_watchdog(WATCHDOG_TIMEOUT);
         unit_of_work(token).await?;
     }
     Ok(())

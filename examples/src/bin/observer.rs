@@ -1,6 +1,6 @@
 //! A TCP proxy to the current leader: forwards connections to the address in the leader's value.
 //!
-//!     cargo run -p examples --features etcd --bin observer -- etcd://127.0.0.1:2379 copied-worker 127.0.0.1:9000
+//!     cargo run -p examples --features etcd --bin observer -- etcd://127.0.0.1:2379 example-worker 127.0.0.1:9000
 //!
 //! The leader must listen on the address that it announces. For an embedded Raft group, list the members and omit `node`,
 //! so that the observer connects as a client.
@@ -23,7 +23,7 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// How long a connection waits for a leader.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The delay before a retry.
 const RETRY: Duration = Duration::from_millis(100);
@@ -32,14 +32,14 @@ const RETRY: Duration = Duration::from_millis(100);
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Each connection takes two file descriptors, and the usual limit is 1,024.
-const AT_ONCE: usize = 400;
+const MAX_CONNECTIONS: usize = 400;
 
-const USAGE: &str = "usage: observer URL ELECTION [LISTEN]  (without LISTEN it only says who leads)";
+const USAGE: &str = "usage: observer URL ELECTION [LISTEN]  (without LISTEN it only logs the leader)";
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let usual = concat!("error,election=info,", env!("CARGO_CRATE_NAME"), "=info");
-    let filter: Targets = std::env::var("RUST_LOG").as_deref().unwrap_or(usual).parse()?;
+    let default = concat!("error,election=info,", env!("CARGO_CRATE_NAME"), "=info");
+    let filter: Targets = std::env::var("RUST_LOG").as_deref().unwrap_or(default).parse()?;
     // Drop log lines that cannot be written (on a full disk, say), because reporting the error would panic.
     let log = tracing_subscriber::fmt::layer().with_ansi(stdout().is_terminal()).log_internal_errors(false);
     tracing_subscriber::registry().with(log.with_filter(filter)).init();
@@ -75,11 +75,11 @@ async fn follow(elector: &dyn Elector, route: watch::Sender<Option<Leader>>) -> 
                 }
                 Ok(LeaderEvent::Vacant) => {
                     route.send_replace(None);
-                    tracing::info!("nobody leads: connections wait");
+                    tracing::info!("no leader: connections wait");
                 }
                 // Keep the route: the leader may still lead, and its own checks and fences keep that safe.
                 Ok(LeaderEvent::Disconnected { .. }) => {
-                    tracing::warn!("the coordination service is out of reach: the route stays as it is")
+                    tracing::warn!("the coordination service is unreachable: keeping the route")
                 }
                 // This stream has ended. The next one starts with the current state.
                 Err(error) if error.is_retryable() => {
@@ -97,10 +97,10 @@ async fn serve(listen: Option<SocketAddr>, routes: watch::Receiver<Option<Leader
     let Some(listen) = listen else { return std::future::pending().await };
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     tracing::info!("forwarding {} to the leader", listener.local_addr()?);
-    let room = Arc::new(Semaphore::new(AT_ONCE));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         // Further connections wait in the listener's backlog.
-        let place = room.clone().acquire_owned().await?;
+        let permit = permits.clone().acquire_owned().await?;
         let client = match listener.accept().await {
             Ok((client, _)) => client,
             // Most likely too many open files. Existing connections are unaffected.
@@ -112,7 +112,7 @@ async fn serve(listen: Option<SocketAddr>, routes: watch::Receiver<Option<Leader
         };
         let routes = routes.clone();
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             if let Err(error) = forward(client, routes).await {
                 tracing::warn!("a connection has failed: {error:#}");
             }
@@ -121,12 +121,13 @@ async fn serve(listen: Option<SocketAddr>, routes: watch::Receiver<Option<Leader
 }
 
 async fn forward(mut client: TcpStream, mut routes: watch::Receiver<Option<Leader>>) -> anyhow::Result<()> {
-    let came = Instant::now();
-    let reached = timeout(PATIENCE, reach(&mut routes)).await;
+    let accepted = Instant::now();
+    let reached = timeout(TIMEOUT, connect_to_leader(&mut routes)).await;
     let (leader, mut upstream) =
-        reached.with_context(|| format!("no leader was reached in {PATIENCE:?}"))??;
-    // Who has gone meanwhile, or sends no more, may have given up and asked anew: the same must not be done twice.
-    if came.elapsed() > GRACE && client.ready(Interest::READABLE | Interest::WRITABLE).await?.is_read_closed()
+        reached.with_context(|| format!("no leader was reached in {TIMEOUT:?}"))??;
+    // A client that closed its side while waiting may have retried elsewhere, so do not forward its request too.
+    if accepted.elapsed() > GRACE
+        && client.ready(Interest::READABLE | Interest::WRITABLE).await?.is_read_closed()
     {
         return Ok(());
     }
@@ -144,17 +145,19 @@ async fn forward(mut client: TcpStream, mut routes: watch::Receiver<Option<Leade
 
 /// Connects to the leader. A leader that has just died remains the route until its session expires, so this retries until
 /// it succeeds or the route changes.
-async fn reach(routes: &mut watch::Receiver<Option<Leader>>) -> anyhow::Result<(Leader, TcpStream)> {
-    let mut told = false;
+async fn connect_to_leader(
+    routes: &mut watch::Receiver<Option<Leader>>,
+) -> anyhow::Result<(Leader, TcpStream)> {
+    let mut logged = false;
     loop {
         let leader = routes.wait_for(Option::is_some).await?.clone().context("no leader")?;
-        let address = std::str::from_utf8(&leader.value).context("the leader's value is no address")?;
+        let address = std::str::from_utf8(&leader.value).context("the leader's value is not an address")?;
         tokio::select! {
             upstream = TcpStream::connect(address) => match upstream {
                 Ok(upstream) => return Ok((leader, upstream)),
-                Err(error) if !told => {
+                Err(error) if !logged => {
                     tracing::warn!("cannot reach the leader at {address:?}: {error}");
-                    told = true;
+                    logged = true;
                 }
                 Err(_) => {}
             },

@@ -32,7 +32,7 @@ async fn main() -> anyhow::Result<()> {
         .route("/charge", post(charge))
         // Applies to the routes above. Every process serves the routes below.
         .layer(LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Forward))
-        .route("/health", get(async || "well\n"))
+        .route("/health", get(async || "ok\n"))
         .with_state(address);
     let server = axum::serve(listener, app).with_graceful_shutdown(shutdown_signal());
     let server = tokio::spawn(server.into_future());

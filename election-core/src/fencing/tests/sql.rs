@@ -42,7 +42,7 @@ fn write(connection: &mut Connection, value: u64) -> Result<()> {
 }
 
 #[test]
-fn the_fence_in_sql_keeps_the_laws() {
+fn the_sql_fence_passes_the_scenario() {
     let dir = tempfile::tempdir().unwrap();
     let mut connection = open(&dir.path().join("ledger.db"));
     let tx = connection.transaction().unwrap();
@@ -50,7 +50,7 @@ fn the_fence_in_sql_keeps_the_laws() {
 }
 
 #[test]
-fn a_write_that_is_rolled_back_leaves_no_mark() {
+fn a_rollback_discards_the_token() {
     let dir = tempfile::tempdir().unwrap();
     let mut connection = open(&dir.path().join("ledger.db"));
     write(&mut connection, 5).unwrap();
@@ -62,7 +62,7 @@ fn a_write_that_is_rolled_back_leaves_no_mark() {
 }
 
 #[test]
-fn the_mark_outlives_the_connection() {
+fn the_highest_token_outlives_the_connection() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ledger.db");
     write(&mut open(&path), 5).unwrap();
@@ -108,25 +108,25 @@ fn a_fence_without_its_table_or_with_a_locked_database_is_an_error_and_admits_no
 /// Races `stale`, a write with token 1, against a successor that writes with token 2 as soon as the stale check has
 /// passed. Returns the tokens in write order. The stale write waits for the successor for at most `timeout`, because a
 /// fence inside the transaction blocks the successor.
-fn overtaken(patience: Duration, stale: impl FnOnce(&mut Connection, &dyn Fn()) + Send) -> Vec<u64> {
+fn race(timeout: Duration, stale: impl FnOnce(&mut Connection, &dyn Fn()) + Send) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ledger.db");
     let mut first = open(&path);
-    let (checked, told) = mpsc::channel();
+    let (checked, on_checked) = mpsc::channel();
     let (written, seen) = mpsc::channel();
     std::thread::scope(|threads| {
         let successor = threads.spawn({
             let path = path.clone();
             move || {
                 let mut second = open(&path);
-                told.recv().unwrap();
+                on_checked.recv().unwrap();
                 write(&mut second, 2).unwrap();
                 written.send(()).ok();
             }
         });
         stale(&mut first, &|| {
             checked.send(()).unwrap();
-            seen.recv_timeout(patience).ok();
+            seen.recv_timeout(timeout).ok();
         });
         successor.join().unwrap();
     });
@@ -135,7 +135,7 @@ fn overtaken(patience: Duration, stale: impl FnOnce(&mut Connection, &dyn Fn()) 
 
 #[test]
 fn the_successor_waits_for_the_write_that_was_admitted() {
-    let order = overtaken(Duration::from_millis(200), |connection, checked| {
+    let order = race(Duration::from_millis(200), |connection, checked| {
         let tx = connection.transaction().unwrap();
         SqlFence::new(&tx).check_token(&name("billing"), token(1)).unwrap();
         checked();
@@ -146,8 +146,8 @@ fn the_successor_waits_for_the_write_that_was_admitted() {
 }
 
 #[test]
-fn planted_a_check_outside_the_transaction_is_overtaken() {
-    let order = overtaken(Duration::from_secs(20), |connection, checked| {
+fn a_check_outside_the_transaction_loses_the_race() {
+    let order = race(Duration::from_secs(20), |connection, checked| {
         let tx = connection.transaction().unwrap();
         SqlFence::new(&tx).check_token(&name("billing"), token(1)).unwrap();
         tx.commit().unwrap();

@@ -41,12 +41,12 @@ impl Bank {
     /// # Errors
     /// If a higher token has been seen. The worker receives the error too.
     pub(crate) fn serve(&mut self, request: Request) -> election::Result<()> {
-        let admitted = match &mut self.fence {
+        let checked = match &mut self.fence {
             // Check reads too, so that no former leader can charge the invoice that this read returns.
             Some(fence) => fence.check_token(&ElectionName::new("billing")?, request.token),
             None => Ok(()),
         };
-        let answer = match (&admitted, request.invoice) {
+        let answer = match (&checked, request.invoice) {
             (Err(error), _) => format!("refused: {error}"),
             (Ok(()), Some(invoice)) => {
                 self.charges[invoice] += 1;
@@ -59,7 +59,7 @@ impl Bank {
         };
         // The worker may be gone.
         request.answer.send(answer).ok();
-        admitted
+        checked
     }
 
     /// How often an invoice was charged.

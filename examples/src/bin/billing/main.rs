@@ -36,7 +36,7 @@ const FAULTS: [Fault; 9] = {
 };
 
 /// Far longer than the slowest takeover, which takes a few seconds.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const USAGE: &str = "\
 usage: billing [--no-fence] [URL]
@@ -55,7 +55,7 @@ async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let done = match args[..] {
-        ["worker", name, url, bank] => play_worker(name, url, bank).await,
+        ["worker", name, url, bank] => run_worker(name, url, bank).await,
         [] => run(None, true).await,
         ["--no-fence"] => run(None, false).await,
         ["--no-fence", url] | [url, "--no-fence"] => run(Some(url), false).await,
@@ -75,7 +75,7 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn play_worker(name: &str, url: &str, bank: &str) -> anyhow::Result<bool> {
+async fn run_worker(name: &str, url: &str, bank: &str) -> anyhow::Result<bool> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -92,17 +92,17 @@ async fn run(url: Option<&str>, fence: bool) -> anyhow::Result<bool> {
         bank: Bank::new(INVOICES, fence),
         requests,
         token: 0,
-        struck: None,
+        last_fault: None,
         takeovers: Vec::new(),
     };
-    let played = tokio::select! {
-        played = demo.play() => played,
+    let outcome = tokio::select! {
+        outcome = demo.run() => outcome,
         () = election::shutdown_signal() => Err(anyhow::anyhow!("interrupted")),
     };
-    if let Err(error) = played {
+    if let Err(error) = outcome {
         return Err(error.context(format!("the workers' logs are in {}", data.keep().display())));
     }
-    Ok(demo.account())
+    Ok(demo.summarize())
 }
 
 /// A worker process.
@@ -144,14 +144,14 @@ impl Worker {
 
     fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let id = self.process.as_ref().and_then(Child::id).and_then(|id| Pid::from_raw(id.cast_signed()));
-        let id = id.with_context(|| format!("{} has ended by itself", self.name))?;
+        let id = id.with_context(|| format!("{} exited unexpectedly", self.name))?;
         Ok(kill_process(id, signal)?)
     }
 
     async fn ended(&mut self) -> anyhow::Result<()> {
         if let Some(process) = &mut self.process {
-            let ended = tokio::time::timeout(PATIENCE, process.wait()).await;
-            ended.with_context(|| format!("{} does not end", self.name))??;
+            let ended = tokio::time::timeout(TIMEOUT, process.wait()).await;
+            ended.with_context(|| format!("{} did not exit", self.name))??;
         }
         Ok(())
     }
@@ -165,21 +165,21 @@ struct Demo {
     /// The highest token seen.
     token: u64,
     /// The last fault and its time, until the next leader appears.
-    struck: Option<(Fault, Instant)>,
+    last_fault: Option<(Fault, Instant)>,
     /// The time from each fault to the next leader's first request.
     takeovers: Vec<(Fault, Duration)>,
 }
 
 impl Demo {
-    async fn play(&mut self) -> anyhow::Result<()> {
-        self.say(format_args!("{WORKERS} workers start; {INVOICES} invoices are unpaid"));
+    async fn run(&mut self) -> anyhow::Result<()> {
+        self.log(format_args!("{WORKERS} workers start; {INVOICES} invoices are unpaid"));
         self.workers.iter_mut().try_for_each(Worker::start)?;
         for (number, fault) in FAULTS.into_iter().enumerate() {
             let begin = (number + 1) * INVOICES / (FAULTS.len() + 1);
             loop {
                 let request = self.next_request().await?;
                 if let (Some(invoice), true) = (request.invoice, self.bank.charged_over(0) >= begin) {
-                    self.strike(fault, request, invoice).await?;
+                    self.inject(fault, request, invoice).await?;
                     break;
                 }
                 self.bank.serve(request)?;
@@ -189,7 +189,7 @@ impl Demo {
             let request = self.next_request().await?;
             self.bank.serve(request)?;
         }
-        self.say("all invoices are paid, and the workers are stopped");
+        self.log("all invoices are paid, and the workers are stopped");
         self.workers.iter().try_for_each(|worker| worker.signal(Signal::TERM))?;
         for worker in &mut self.workers {
             worker.ended().await?;
@@ -198,35 +198,34 @@ impl Demo {
     }
 
     async fn next_request(&mut self) -> anyhow::Result<Request> {
-        let request = tokio::time::timeout(PATIENCE, self.requests.recv()).await;
-        let request = request.with_context(|| format!("nobody has led for {PATIENCE:?}"))?;
-        let request = request.context("the bank listens no longer")?;
+        let request = tokio::time::timeout(TIMEOUT, self.requests.recv()).await;
+        let request = request.with_context(|| format!("nobody has led for {TIMEOUT:?}"))?;
+        let request = request.context("the bank has stopped listening")?;
         if request.token.get() > self.token {
             self.token = request.token.get();
             let mut line = format!("{} leads with token {}", request.worker, request.token);
-            if let Some((fault, struck)) = self.struck.take() {
-                let after = Instant::now().saturating_duration_since(struck);
+            if let Some((fault, at)) = self.last_fault.take() {
+                let after = Instant::now().saturating_duration_since(at);
                 self.takeovers.push((fault, after));
                 line += &format!(", {} ms later", after.as_millis());
             }
-            self.say(line);
+            self.log(line);
         }
         Ok(request)
     }
 
     /// Injects a fault into the leader while its charge is in flight.
-    async fn strike(&mut self, fault: Fault, charge: Request, invoice: usize) -> anyhow::Result<()> {
+    async fn inject(&mut self, fault: Fault, charge: Request, invoice: usize) -> anyhow::Result<()> {
         let (name, token) = (charge.worker.clone(), charge.token);
-        let struck =
-            self.workers.iter().position(|worker| worker.name == name).context("no worker of ours")?;
+        let leader = self.workers.iter().position(|worker| worker.name == name).context("unknown worker")?;
         let (signal, word) = match fault {
             Fault::Kill => (Signal::KILL, "killed"),
             Fault::Pause => (Signal::STOP, "paused"),
             Fault::Stop => (Signal::TERM, "told to stop"),
         };
-        self.say(format_args!("{name} is {word} while it charges invoice {invoice}"));
-        self.workers[struck].signal(signal)?;
-        self.struck = Some((fault, Instant::now()));
+        self.log(format_args!("{name} is {word} while it charges invoice {invoice}"));
+        self.workers[leader].signal(signal)?;
+        self.last_fault = Some((fault, Instant::now()));
         let mut late = Some(charge);
         if fault == Fault::Stop {
             // A graceful shutdown finishes the current charge.
@@ -241,22 +240,22 @@ impl Demo {
                 Ok(()) => format!("is carried out: invoice {invoice} is charged twice"),
                 Err(_) => format!("is refused, as {token} is older than {}", self.token),
             };
-            self.say(format_args!("{name}'s charge of invoice {invoice} arrives late, and {outcome}"));
+            self.log(format_args!("{name}'s charge of invoice {invoice} arrives late, and {outcome}"));
         }
         if fault == Fault::Pause {
-            return self.workers[struck].signal(Signal::CONT);
+            return self.workers[leader].signal(Signal::CONT);
         }
-        self.workers[struck].ended().await?;
-        self.workers[struck].start()
+        self.workers[leader].ended().await?;
+        self.workers[leader].start()
     }
 
-    fn say(&self, what: impl Display) {
+    fn log(&self, what: impl Display) {
         let time = Instant::now().saturating_duration_since(self.began);
         println!("{:6.3}  {what}", time.as_secs_f64());
     }
 
     /// Prints the summary. Returns `true` if every invoice was charged exactly once.
-    fn account(&self) -> bool {
+    fn summarize(&self) -> bool {
         let (paid, twice) = (self.bank.charged_over(0), self.bank.charged_over(1));
         println!("\n  {:27}{paid} of {INVOICES}\n  {:27}{twice}", "invoices charged", "charged twice");
         for (fault, what) in [(Fault::Kill, "a kill"), (Fault::Pause, "a pause"), (Fault::Stop, "a stop")] {
@@ -264,11 +263,11 @@ impl Demo {
             let times: Vec<_> = times.map(|(_, after)| format!("{} ms", after.as_millis())).collect();
             println!("  {:27}{}", format!("next leader after {what}"), times.join(", "));
         }
-        let settled = paid == INVOICES && twice == 0;
+        let correct = paid == INVOICES && twice == 0;
         println!(
             "\n{}",
-            if settled { "Every invoice was charged exactly once." } else { "CUSTOMERS WERE CHARGED TWICE." }
+            if correct { "Every invoice was charged exactly once." } else { "CUSTOMERS WERE CHARGED TWICE." }
         );
-        settled
+        correct
     }
 }

@@ -15,14 +15,14 @@ use crate::clock::Instant;
 use crate::error::{Error, Kind, Operation, Result};
 
 /// A connection that can be cut. Requests and responses are then held back, as with TCP, until the attempt times out.
-pub(super) struct Link {
+pub(super) struct Connection {
     service: Arc<Inner>,
     up: watch::Sender<bool>,
     crashed: AtomicBool,
     attempt_timeout: Duration,
 }
 
-impl Link {
+impl Connection {
     pub(super) fn new(service: Arc<Inner>, attempt_timeout: Duration) -> Self {
         Self { service, up: watch::Sender::new(true), crashed: AtomicBool::new(false), attempt_timeout }
     }
@@ -61,19 +61,19 @@ impl Link {
         request: impl FnOnce(&mut State, Instant) -> T,
     ) -> Result<T> {
         let exchange = async {
-            self.passable().await;
+            self.until_up().await;
             yield_now().await;
             let stopped = || Error::new(Kind::Unavailable, operation);
             let answer = self.service.serve(request).ok_or_else(stopped)?;
             yield_now().await;
-            self.passable().await;
+            self.until_up().await;
             Ok(answer)
         };
         let late = |_| Err(Error::new(Kind::Timeout, operation));
         timeout(self.attempt_timeout, exchange).await.unwrap_or_else(late)
     }
 
-    async fn passable(&self) {
+    async fn until_up(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.up.subscribe().wait_for(|up| *up).await;
     }
@@ -88,7 +88,7 @@ impl Link {
                 _ = running.wait_for(|running| !running) => return,
                 _ = up.wait_for(|up| !up) => {}
             }
-            if timeout(self.attempt_timeout, self.passable()).await.is_err() {
+            if timeout(self.attempt_timeout, self.until_up()).await.is_err() {
                 return;
             }
         }
@@ -96,13 +96,13 @@ impl Link {
 
     /// Waits until the connection is up and the service is running. Cancel safe.
     pub(super) async fn restored(&self) {
-        self.passable().await;
+        self.until_up().await;
         let _ = self.service.running().wait_for(|running| *running).await;
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").field("up", &*self.up.borrow()).finish_non_exhaustive()
+        f.debug_struct("Connection").field("up", &*self.up.borrow()).finish_non_exhaustive()
     }
 }

@@ -30,8 +30,8 @@
 //! /// Return `None` to skip the laws, for example if the service is not installed.
 //! async fn my_fixture(needs: Needs) -> Option<MyFixture> {
 //!     Some(match needs {
-//!         Needs::Shared => MyFixture, // on a service that other laws use at the same time
-//!         Needs::Own => MyFixture,    // on a service that this law alone stops and starts
+//!         Needs::Shared => MyFixture, // on a service shared with concurrent laws
+//!         Needs::Own => MyFixture,    // on a dedicated service
 //!     })
 //! }
 //!
@@ -55,6 +55,8 @@ pub mod resign;
 pub mod session;
 mod suite;
 pub mod takeover;
+#[cfg(test)]
+mod tests;
 pub mod tokens;
 pub mod values;
 

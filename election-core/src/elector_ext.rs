@@ -17,14 +17,13 @@ use tracing::Instrument;
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
-use crate::elector::Elector;
+use crate::elector::{Elector, Leader, LeaderEvent};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::event::{Leader, LeaderEvent};
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::logging::log_due;
 
 /// The maximum backoff after repeated failures of the work.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Convenience methods for every [`Elector`].
 pub trait ElectorExt: Elector {
@@ -126,10 +125,7 @@ pub trait ElectorExt: Elector {
         E: fmt::Display + Send + 'a,
     {
         let status = LeaderStatus::default();
-        LeadUntil {
-            future: Box::pin(lead_again_and_again(self, shutdown, candidate, work, status.clone())),
-            status,
-        }
+        LeadUntil { future: Box::pin(lead_loop(self, shutdown, candidate, work, status.clone())), status }
     }
 
     /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first.
@@ -223,7 +219,7 @@ impl fmt::Debug for LeadUntil<'_> {
     }
 }
 
-async fn lead_again_and_again<L, S, W, F, E>(
+async fn lead_loop<L, S, W, F, E>(
     elector: &L,
     shutdown: S,
     candidate: Candidate,
@@ -238,7 +234,7 @@ where
     E: fmt::Display + Send,
 {
     let election = elector.election();
-    let mut pauses = Backoff::new(Duration::from_millis(100), LONGEST_PAUSE);
+    let mut backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
     let shutdown = shutdown.map(drop).shared();
     loop {
         let leadership = tokio::select! {
@@ -254,17 +250,17 @@ where
         match done {
             Err(error) if error.is_retryable() => continue,
             Err(error) => return Err(error),
-            Ok(Ok(())) => pauses.reset(),
+            Ok(Ok(())) => backoff.reset(),
             Ok(Err(error)) => {
-                if began.elapsed() > LONGEST_PAUSE {
-                    pauses.reset();
+                if began.elapsed() > MAX_BACKOFF {
+                    backoff.reset();
                 }
-                tracing::error!(%election, error = format!("{error:#}"), "the work has failed");
+                tracing::error!(%election, error = format!("{error:#}"), "the leader's work failed");
             }
         }
         tokio::select! {
             () = shutdown.clone() => return Ok(()),
-            () = tokio::time::sleep(pauses.next_delay()) => {}
+            () = tokio::time::sleep(backoff.next_delay()) => {}
         }
     }
 }
@@ -318,9 +314,9 @@ where
             biased;
             done = &mut work => done,
             _ = shutdown => {
-                tracing::info!(%election, %token, "shutting down: the work is told to stop");
+                tracing::info!(%election, %token, "shutting down: signalling the work to stop");
                 handle.stop();
-                warn_while_waiting(&election, "the work goes on after it was told to stop", work).await
+                warn_while_waiting(&election, "shutting down: still waiting for the work to return", work).await
             }
         }
     };
@@ -328,8 +324,8 @@ where
     let holders = shared.released();
     tokio::select! {
         biased;
-        _ = handle.really_lost() => {}
-        () = warn_while_waiting(&election, "the leadership is still in use outside the work", holders) => {}
+        _ = handle.ended() => {}
+        () = warn_while_waiting(&election, "waiting for leadership guards to be dropped before resigning", holders) => {}
     }
     match elector.resign(leadership).await {
         Ok(()) => tracing::info!(%election, %token, "resigned"),
@@ -367,7 +363,7 @@ async fn run_while_leading<F: Future>(handle: &LeadershipHandle, work: F) -> Res
         // The work is polled last: work that is always ready exhausts the task's coop budget, and would starve any
         // branch after it.
         biased;
-        loss = handle.really_lost() => loss,
+        loss = handle.ended() => loss,
         done = work => match done {
             Ok(done) => return Ok(done),
             Err(loss) => loss,
@@ -398,10 +394,10 @@ impl LeaderStatus {
         self.current().as_ref().filter(|current| current.check().is_ok()).cloned()
     }
 
-    fn begin(&self, handle: &LeadershipHandle) -> Turn {
+    fn begin(&self, handle: &LeadershipHandle) -> PublishedLeadership {
         let (held, released) = mpsc::channel(1);
         *self.current() = Some(LeadershipGuard { handle: handle.clone(), _held: held });
-        Turn { status: self.clone(), released }
+        PublishedLeadership { status: self.clone(), released }
     }
 
     fn current(&self) -> MutexGuard<'_, Option<LeadershipGuard>> {
@@ -453,12 +449,12 @@ impl fmt::Debug for LeadershipGuard {
 }
 
 /// Publishes a leadership in a [`LeaderStatus`] until it is dropped.
-struct Turn {
+struct PublishedLeadership {
     status: LeaderStatus,
     released: mpsc::Receiver<Infallible>,
 }
 
-impl Turn {
+impl PublishedLeadership {
     /// Stops issuing guards, and waits until all are dropped.
     async fn released(mut self) {
         *self.status.current() = None;
@@ -466,7 +462,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for PublishedLeadership {
     fn drop(&mut self) {
         *self.status.current() = None;
     }

@@ -28,24 +28,24 @@ impl Program {
     }
 
     /// Reads output until a line contains one of `words`.
-    async fn says(&mut self, words: &[&str]) -> String {
-        let mut said = Vec::new();
+    async fn wait_for_line(&mut self, words: &[&str]) -> String {
+        let mut output = Vec::new();
         let found = async {
             while let Some(line) = self.lines.next_line().await.unwrap() {
                 if words.iter().any(|word| line.contains(word)) {
                     return Some(line);
                 }
-                said.push(line);
+                output.push(line);
             }
             None
         };
         let found = tokio::time::timeout(Duration::from_secs(30), found).await.ok().flatten();
-        found.unwrap_or_else(|| panic!("not {words:?} but {said:?}"))
+        found.unwrap_or_else(|| panic!("not {words:?} but {output:?}"))
     }
 
     /// Returns the address on which the observer listens.
-    async fn forwards(&mut self) -> String {
-        let line = self.says(&["forwarding"]).await;
+    async fn listen_address(&mut self) -> String {
+        let line = self.wait_for_line(&["forwarding"]).await;
         line.split("forwarding ").nth(1).unwrap().split(' ').next().unwrap().to_owned()
     }
 
@@ -53,12 +53,12 @@ impl Program {
     async fn end(mut self, signal: Signal) {
         kill_process(Pid::from_raw(self.process.id().unwrap().cast_signed()).unwrap(), signal).unwrap();
         let status = tokio::time::timeout(Duration::from_secs(20), self.process.wait()).await;
-        assert!(status.expect("it goes on").unwrap().success());
+        assert!(status.expect("it did not exit").unwrap().success());
     }
 }
 
 /// Returns the client URL and the member URL of a single-node Raft group.
-fn alone(data: &std::path::Path) -> (String, String) {
+fn single_node(data: &std::path::Path) -> (String, String) {
     let port = testkit::ports::Port::lease().unwrap();
     // Long enough for a busy disk.
     let members = format!("raft://{}?ttl=3s&timeout=30s", port.address());
@@ -67,7 +67,7 @@ fn alone(data: &std::path::Path) -> (String, String) {
 }
 
 #[tokio::test]
-async fn the_worker_to_copy_works_and_hands_over_when_it_is_told_to_end() {
+async fn the_worker_leads_and_hands_over_on_a_signal() {
     for signal in [Signal::INT, Signal::TERM] {
         hands_over(signal).await;
     }
@@ -75,30 +75,30 @@ async fn the_worker_to_copy_works_and_hands_over_when_it_is_told_to_end() {
 
 async fn hands_over(signal: Signal) {
     let data = tempfile::tempdir().unwrap();
-    let (members, node) = alone(data.path());
+    let (members, node) = single_node(data.path());
     let mut worker = Program::start(env!("CARGO_BIN_EXE_leader_worker"), &[&node]);
-    worker.says(&["working under token"]).await;
-    let mut observer = Program::start(env!("CARGO_BIN_EXE_observer"), &[&members, "copied-worker"]);
-    let seen = observer.says(&["leads with token"]).await;
+    worker.wait_for_line(&["working under token"]).await;
+    let mut observer = Program::start(env!("CARGO_BIN_EXE_observer"), &[&members, "example-worker"]);
+    let seen = observer.wait_for_line(&["leads with token"]).await;
     assert!(seen.contains("worker-") && seen.contains("127.0.0.1:8080"), "{seen}");
     worker.end(signal).await;
     // The single-node group stops right after the resignation, so the observer may miss the vacancy.
-    observer.says(&["nobody leads", "out of reach"]).await;
+    observer.wait_for_line(&["no leader:", "unreachable"]).await;
     observer.end(Signal::INT).await;
 }
 
 /// Starts a single-node group and an observer that proxies to the leader. The last item is the observer's address.
 async fn routed(data: &std::path::Path) -> (Arc<dyn Coordinator>, Arc<dyn Elector>, Program, String) {
-    let (members, node) = alone(data);
+    let (members, node) = single_node(data);
     let coordinator = election::connect(&node).await.unwrap();
     let elector = coordinator.elector("routed").unwrap();
     let mut observer = Program::start(env!("CARGO_BIN_EXE_observer"), &[&members, "routed", "127.0.0.1:0"]);
-    let front = observer.forwards().await;
+    let front = observer.listen_address().await;
     (coordinator, elector, observer, front)
 }
 
 #[tokio::test]
-async fn the_observer_forwards_to_whoever_leads() {
+async fn the_observer_forwards_to_the_current_leader() {
     let data = tempfile::tempdir().unwrap();
     let (coordinator, elector, mut observer, front) = routed(data.path()).await;
     for greeting in [b"first!", b"second"] {
@@ -123,8 +123,8 @@ async fn the_observer_forwards_to_whoever_leads() {
             tokio::time::timeout(Duration::from_secs(30), answer).await.expect("not routed").unwrap();
         assert_eq!(&answer, greeting);
         // Skip any vacancy that was logged before the election.
-        observer.says(&["service leads"]).await;
-        observer.says(&["nobody leads"]).await;
+        observer.wait_for_line(&["service leads"]).await;
+        observer.wait_for_line(&["no leader:"]).await;
     }
     observer.end(Signal::INT).await;
     coordinator.close().await.unwrap();
@@ -137,7 +137,7 @@ async fn a_connection_that_a_dying_leader_refuses_goes_to_the_next() {
     let gone = testkit::ports::Port::lease().unwrap();
     let candidate = Candidate::new("gone").unwrap().with_value(gone.address().to_string()).unwrap();
     let dying = elector.campaign(candidate).await.unwrap();
-    observer.says(&["gone leads"]).await;
+    observer.wait_for_line(&["gone leads"]).await;
 
     let mut client = TcpStream::connect(front).await.unwrap();
     let mut answer = [0; 4];
@@ -168,14 +168,14 @@ async fn the_scheduler_runs_no_period_twice_when_its_leader_changes() {
         return;
     }
     let data = tempfile::tempdir().unwrap();
-    let (members, node) = alone(data.path());
+    let (members, node) = single_node(data.path());
     let group = election::connect(&node).await.unwrap();
     let postgres = Postgres::start().await.unwrap();
     let start = || Program::start(env!("CARGO_BIN_EXE_scheduler"), &[&members, &postgres.url(), "1"]);
     let (mut leader, mut before) = (start(), 0);
     for signal in [Signal::TERM, Signal::TERM, Signal::KILL, Signal::TERM] {
-        let said = leader.says(&["the report of period"]).await;
-        let period: u64 = said.rsplit(' ').next().unwrap().parse().unwrap();
+        let output = leader.wait_for_line(&["the report of period"]).await;
+        let period: u64 = output.rsplit(' ').next().unwrap().parse().unwrap();
         assert!(period > before, "{period} after {before}");
         before = period;
         // After a clean exit the next one leads within the same period.
@@ -195,7 +195,7 @@ async fn the_scheduler_runs_no_period_twice_when_its_leader_changes() {
 #[tokio::test]
 async fn every_process_of_the_web_service_answers_with_its_leader() {
     let data = tempfile::tempdir().unwrap();
-    let (members, node) = alone(data.path());
+    let (members, node) = single_node(data.path());
     let group = election::connect(&node).await.unwrap();
     let ports = [testkit::ports::Port::lease().unwrap(), testkit::ports::Port::lease().unwrap()];
     let addresses = ports.each_ref().map(|port| port.address().to_string());
@@ -242,7 +242,7 @@ async fn a_collector_gets_the_metrics_and_traces_of_a_leadership() {
     let data = tempfile::tempdir().unwrap();
     let worker = Program::spawn(
         Command::new(env!("CARGO_BIN_EXE_opentelemetry"))
-            .arg(alone(data.path()).1)
+            .arg(single_node(data.path()).1)
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint)
             .env("OTEL_METRIC_EXPORT_INTERVAL", "100"),
     );

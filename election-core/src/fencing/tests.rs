@@ -19,30 +19,30 @@ const fn token(value: u64) -> FencingToken {
 }
 
 /// The scenario: election, token, and whether the token must be accepted.
-const STORY: &[(&str, u64, bool)] = &[
-    ("billing", 7, true),    // the first token seen, whatever it is
+const SCENARIO: &[(&str, u64, bool)] = &[
+    ("billing", 7, true),    // any first token is accepted
     ("billing", 7, true),    // the same leader again
-    ("billing", 6, false),   // a leader of the past
+    ("billing", 6, false),   // a former leader
     ("billing", 40, true),   // a successor; tokens have gaps
     ("billing", 7, false),   // the predecessor wakes up
-    ("billing", 40, true),   // the successor is not disturbed by it
-    ("billing-2", 3, true),  // another election, though its name begins like the first
-    ("billing", 39, false),  // and the first keeps its own mark
+    ("billing", 40, true),   // the successor is unaffected
+    ("billing-2", 3, true),  // another election with a common prefix
+    ("billing", 39, false),  // the first keeps its own highest token
     ("billing-2", 2, false), //
 ];
 
 /// Returns the index of the first step of the scenario at which the fence misbehaves.
 fn deviation(fence: &mut dyn Fence) -> Option<usize> {
     let mut highest = HashMap::<&str, u64>::new();
-    STORY.iter().position(|&(election, value, admitted)| {
+    SCENARIO.iter().position(|&(election, value, accepted)| {
         let outcome = fence.check_token(&name(election), token(value));
         let seen = highest.entry(election).or_default();
         *seen = (*seen).max(value);
-        let told = outcome.as_ref().err().and_then(Fenced::cause_of);
-        let right = if admitted {
+        let fenced = outcome.as_ref().err().and_then(Fenced::cause_of);
+        let right = if accepted {
             outcome.is_ok()
         } else {
-            told == Some(Fenced { token: token(value), highest: token(*seen) })
+            fenced == Some(Fenced { token: token(value), highest: token(*seen) })
         };
         !right || fence.highest(&name(election)).unwrap() != Some(token(*seen))
     })
@@ -66,9 +66,9 @@ fn a_refusal_is_not_leader_not_retryable_and_says_both_tokens() {
 
 /// Defect: rejects every different token, not only lower ones.
 #[derive(Default)]
-struct UnequalGate(MemoryFence);
+struct EqualityFence(MemoryFence);
 
-impl Fence for UnequalGate {
+impl Fence for EqualityFence {
     fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
         match self.0.highest(election)? {
             Some(highest) if token != highest => Err(Fenced { token, highest }.into()),
@@ -83,9 +83,9 @@ impl Fence for UnequalGate {
 
 /// Defect: one highest token for all elections.
 #[derive(Default)]
-struct SharedGate(MemoryFence);
+struct GlobalFence(MemoryFence);
 
-impl Fence for SharedGate {
+impl Fence for GlobalFence {
     fn check_token(&mut self, _: &ElectionName, token: FencingToken) -> Result<()> {
         self.0.check_token(&name("all"), token)
     }
@@ -97,9 +97,9 @@ impl Fence for SharedGate {
 
 /// Defect: remembers the last token, not the highest.
 #[derive(Default)]
-struct ForgetfulGate(HashMap<ElectionName, FencingToken>);
+struct LastTokenFence(HashMap<ElectionName, FencingToken>);
 
-impl Fence for ForgetfulGate {
+impl Fence for LastTokenFence {
     fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
         match self.0.insert(election.clone(), token) {
             Some(highest) if token < highest => Err(Fenced { token, highest }.into()),
@@ -113,11 +113,11 @@ impl Fence for ForgetfulGate {
 }
 
 #[test]
-fn the_laws_find_planted_defects() {
+fn the_scenario_detects_defective_fences() {
     // The step at which each defect is detected.
-    assert_eq!(deviation(&mut UnequalGate::default()), Some(3));
-    assert_eq!(deviation(&mut SharedGate::default()), Some(6));
-    assert_eq!(deviation(&mut ForgetfulGate::default()), Some(2));
+    assert_eq!(deviation(&mut EqualityFence::default()), Some(3));
+    assert_eq!(deviation(&mut GlobalFence::default()), Some(6));
+    assert_eq!(deviation(&mut LastTokenFence::default()), Some(2));
 }
 
 /// Returns the first pair of consecutive writes whose tokens decrease.

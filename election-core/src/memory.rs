@@ -26,13 +26,13 @@
 //! # Ok::<(), election_core::Error>(()) }).unwrap();
 //! ```
 
+mod connection;
 mod coordinator;
-mod link;
 mod service;
 mod state;
 
 #[cfg(test)]
-mod schedules;
+mod property_tests;
 #[cfg(test)]
 mod tests;
 

@@ -28,7 +28,7 @@ enum Step {
     Stop,
     Start,
     /// Advances time by this many milliseconds, up to several TTLs.
-    Pass(u64),
+    Advance(u64),
     /// Yields to other tasks this many times.
     Yield(usize),
 }
@@ -45,27 +45,27 @@ fn step() -> impl Strategy<Value = Step> {
         1 => process.prop_map(Step::Crash),
         1 => Just(Step::Stop),
         2 => Just(Step::Start),
-        4 => prop_oneof![1..50u64, 1_000..4_000u64, 9_000..25_000u64].prop_map(Step::Pass),
+        4 => prop_oneof![1..50u64, 1_000..4_000u64, 9_000..25_000u64].prop_map(Step::Advance),
         6 => (1..12usize).prop_map(Step::Yield),
     ]
 }
 
 /// A campaign in progress or a leadership, with the process that owns it.
-struct Entrant<T> {
+struct Owned<T> {
     owner: usize,
     /// An administrator ended its session, so its checks may succeed until it is notified or reaches its deadline. This
     /// is the only exemption from mutual exclusion; fencing covers it.
     revoked: bool,
-    it: T,
+    value: T,
 }
 
 struct World {
     service: Service,
     election: ElectionName,
     processes: Vec<Arc<MemoryCoordinator>>,
-    campaigns: Vec<Entrant<JoinHandle<Result<Leadership>>>>,
+    campaigns: Vec<Owned<JoinHandle<Result<Leadership>>>>,
     /// Includes lost leaderships and those of crashed processes, which must stay lost.
-    leaderships: Vec<Entrant<Leadership>>,
+    leaderships: Vec<Owned<Leadership>>,
     ended: BTreeMap<FencingToken, Loss>,
     highest: Option<FencingToken>,
 }
@@ -84,19 +84,19 @@ impl World {
         }
     }
 
-    async fn take(&mut self, step: Step) {
+    async fn apply(&mut self, step: Step) {
         match step {
             Step::Campaign(i) => {
                 let elector = self.processes[i].elector("e").unwrap();
                 let candidate = Candidate::new(format!("c{i}")).unwrap();
-                let it = tokio::spawn(async move { elector.campaign(candidate).await });
-                self.campaigns.push(Entrant { owner: i, revoked: false, it });
+                let value = tokio::spawn(async move { elector.campaign(candidate).await });
+                self.campaigns.push(Owned { owner: i, revoked: false, value });
             }
             Step::Abandon(i) => self.abandon(i),
             Step::Resign(i) => {
-                if let Some(at) = self.leaderships.iter().position(|entrant| entrant.owner == i) {
+                if let Some(at) = self.leaderships.iter().position(|owned| owned.owner == i) {
                     // The leadership ends immediately, so the confirmation is not awaited.
-                    drop(tokio::spawn(self.leaderships.swap_remove(at).it.resign()));
+                    drop(tokio::spawn(self.leaderships.swap_remove(at).value.resign()));
                 }
             }
             Step::Sever(i) => self.processes[i].sever(),
@@ -113,7 +113,7 @@ impl World {
             }
             Step::Stop => self.service.stop(),
             Step::Start => self.service.start(),
-            Step::Pass(millis) => sleep(Duration::from_millis(millis)).await,
+            Step::Advance(millis) => sleep(Duration::from_millis(millis)).await,
             Step::Yield(polls) => {
                 for _ in 0..polls {
                     tokio::task::yield_now().await;
@@ -124,27 +124,27 @@ impl World {
 
     fn abandon(&mut self, process: usize) {
         for gone in self.campaigns.extract_if(.., |campaign| campaign.owner == process) {
-            gone.it.abort();
+            gone.value.abort();
         }
     }
 
     /// Collects finished campaigns, then checks all leaderships against the contract.
-    async fn look(&mut self) -> std::result::Result<(), TestCaseError> {
-        for Entrant { owner, revoked, it } in
-            self.campaigns.extract_if(.., |campaign| campaign.it.is_finished()).collect::<Vec<_>>()
+    async fn check(&mut self) -> std::result::Result<(), TestCaseError> {
+        for Owned { owner, revoked, value } in
+            self.campaigns.extract_if(.., |campaign| campaign.value.is_finished()).collect::<Vec<_>>()
         {
-            match it.await.unwrap() {
-                Ok(it) => self.leaderships.push(Entrant { owner, revoked, it }),
+            match value.await.unwrap() {
+                Ok(value) => self.leaderships.push(Owned { owner, revoked, value }),
                 Err(error) => prop_assert!(error.is_retryable(), "{error}"),
             }
         }
         let mut claims = Vec::new();
-        for Entrant { revoked, it: leadership, .. } in &self.leaderships {
+        for Owned { revoked, value: leadership, .. } in &self.leaderships {
             let token = leadership.token();
             match leadership.check() {
                 Ok(checked) => {
                     prop_assert_eq!(checked, token);
-                    prop_assert!(!self.ended.contains_key(&token), "{} came back to life", token);
+                    prop_assert!(!self.ended.contains_key(&token), "{} became valid again", token);
                     claims.extend((!revoked).then_some(token));
                 }
                 Err(loss) => prop_assert_eq!(*self.ended.entry(token).or_insert(loss), loss),
@@ -164,15 +164,15 @@ impl World {
         self.processes.iter().for_each(|process| process.heal());
         let ttl = self.service.timing().ttl;
         sleep(ttl * 2).await;
-        self.look().await?;
-        self.campaigns.drain(..).for_each(|campaign| campaign.it.abort());
+        self.check().await?;
+        self.campaigns.drain(..).for_each(|campaign| campaign.value.abort());
         self.leaderships.clear();
         sleep(Duration::from_millis(10)).await;
         prop_assert_eq!(self.service.records(&self.election), 0);
-        self.take(Step::Campaign(0)).await;
+        self.apply(Step::Campaign(0)).await;
         sleep(Duration::from_millis(10)).await;
-        self.look().await?;
-        prop_assert!(self.leaderships.iter().any(|leader| leader.it.check().is_ok()));
+        self.check().await?;
+        prop_assert!(self.leaderships.iter().any(|leader| leader.value.check().is_ok()));
         self.processes.clear();
         self.leaderships.clear();
         sleep(Duration::from_millis(10)).await;
@@ -188,8 +188,8 @@ proptest! {
         runtime.block_on(async {
             let mut world = World::new();
             for step in steps {
-                world.take(step).await;
-                world.look().await?;
+                world.apply(step).await;
+                world.check().await?;
             }
             world.end().await
         })?;

@@ -18,45 +18,45 @@ async fn work_is_dropped_at_once_when_the_coordinator_is_closed() {
 }
 
 /// Work that is always ready, such as draining a queue that never empties.
-async fn always_more_to_do() {
+async fn always_ready() {
     loop {
         consume_budget().await;
     }
 }
 
 #[tokio::test]
-async fn work_that_always_has_more_to_do_is_dropped_too() {
-    is_dropped(always_more_to_do()).await;
+async fn always_ready_work_is_dropped_too() {
+    is_dropped(always_ready()).await;
 }
 
 #[tokio::test]
-async fn a_loss_is_heard_of_beside_work_that_always_has_more_to_do() {
+async fn always_ready_work_does_not_starve_lost() {
     let coordinator = Service::default().connect();
     let leadership = coordinator.elector("e").unwrap().campaign(Candidate::new("a").unwrap()).await.unwrap();
     let handle = leadership.handle();
     tokio::spawn(async move { coordinator.close().await });
     tokio::select! {
         biased;
-        () = always_more_to_do() => {}
+        () = always_ready() => {}
         loss = handle.lost() => assert_eq!(loss, Loss::Closed),
     }
 }
 
 /// The work is always ready, as any work may be after a pause of its process.
 #[tokio::test]
-async fn work_does_not_go_on_after_the_end() {
+async fn work_is_not_polled_after_the_leadership_ends() {
     let coordinator = Service::default().connect();
     let elector = coordinator.elector("e").unwrap();
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let work = |leadership: LeadershipHandle| async move {
-        let _ = tell.send(());
+        let _ = sender.send(());
         loop {
             assert_eq!(leadership.check(), Ok(leadership.token()));
             tokio::task::yield_now().await;
         }
     };
     let leading = tokio::spawn(async move { elector.lead(Candidate::new("a").unwrap(), work).await });
-    told.await.unwrap();
+    receiver.await.unwrap();
     coordinator.close().await.unwrap();
     let ended: Result<()> = leading.await.unwrap();
     assert_eq!(ended.unwrap_err().kind(), Kind::Closed);
@@ -67,20 +67,20 @@ async fn is_dropped(work: impl Future<Output = ()> + Send + 'static) {
     let service = Service::builder().ttl(ttl).clock(TokioClock::default()).build().unwrap();
     let coordinator = service.connect();
     let elector = coordinator.elector("e").unwrap();
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let leading = tokio::spawn(async move {
         let work = |leadership: LeadershipHandle| {
-            let _ = tell.send(leadership);
+            let _ = sender.send(leadership);
             work
         };
         elector.lead(Candidate::new("a").unwrap(), work).await
     });
-    let leadership = told.await.unwrap();
+    let leadership = receiver.await.unwrap();
     let closed = Instant::now();
     coordinator.close().await.unwrap();
     let error = leading.await.unwrap().unwrap_err();
     assert_eq!((error.kind(), leadership.check()), (Kind::Closed, Err(Loss::Closed)));
-    assert!(closed.elapsed() < ttl / 60, "it went on for {:?}", closed.elapsed());
+    assert!(closed.elapsed() < ttl / 60, "it kept running for {:?}", closed.elapsed());
 }
 
 /// Two processes of one service that runs on tokio's clock.
@@ -193,7 +193,7 @@ async fn a_request_that_acts_as_the_leader_ends_before_the_next_one_leads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_try_wins_a_vacant_election_and_leaves_no_candidate_in_another() {
+async fn try_campaign_wins_only_a_vacant_election_and_leaves_no_record() {
     let (first, second) = two_processes();
     let (one, other) = (first.elector("e").unwrap(), second.elector("e").unwrap());
     let leadership = one.try_campaign(candidate("a")).await.unwrap().expect("nobody leads");
@@ -247,7 +247,7 @@ async fn a_cancellation_token_ends_with_the_leadership_or_at_a_shutdown() {
     assert!(!token.is_cancelled() && leadership.check().is_ok());
     assert!(process.expire());
     token.cancelled().await;
-    assert!(leadership.cancellation_token().is_cancelled(), "also when it is asked for too late");
+    assert!(leadership.cancellation_token().is_cancelled(), "also when it is created after the loss");
 
     let work = |leadership: LeadershipHandle| async move {
         leadership.cancellation_token().cancelled().await;

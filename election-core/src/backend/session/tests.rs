@@ -1,0 +1,207 @@
+use std::future::ready;
+use std::sync::Mutex;
+
+use tokio::sync::oneshot;
+
+use super::*;
+use crate::clock::{Clock, TokioClock};
+use crate::timing::Timing;
+
+const TTL: Duration = Duration::from_secs(12);
+const MARGIN: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A fake service that records its requests.
+#[derive(Clone)]
+struct Service {
+    clock: Arc<TokioClock>,
+    error: Arc<Mutex<Option<Kind>>>,
+    renews: bool,
+    /// How long `open` takes.
+    open_delay: Duration,
+    requests: Arc<Mutex<Vec<&'static str>>>,
+}
+
+impl Service {
+    fn new() -> Self {
+        let (error, requests) = (Arc::default(), Arc::default());
+        Self { clock: Arc::new(TokioClock::new()), error, renews: true, open_delay: Duration::ZERO, requests }
+    }
+
+    fn record(&self, request: &'static str) -> Result<()> {
+        self.requests.lock().unwrap().push(request);
+        self.error.lock().unwrap().map_or(Ok(()), |kind| Err(Error::new(kind, Operation::Connect)))
+    }
+
+    fn count(&self, request: &str) -> usize {
+        self.requests.lock().unwrap().iter().filter(|one| **one == request).count()
+    }
+}
+
+struct Session(Arc<SessionState>);
+
+impl AsRef<Arc<SessionState>> for Session {
+    fn as_ref(&self) -> &Arc<SessionState> {
+        &self.0
+    }
+}
+
+impl SessionService for Service {
+    const BACKEND: &'static str = "test";
+    const ENDS_UNUSED: bool = true;
+
+    type Session = Session;
+
+    async fn open(&self) -> Result<Session> {
+        let sent = self.clock.now();
+        sleep(self.open_delay).await;
+        self.record("open")?;
+        Ok(Session(SessionState::new(self.clock.clone(), Timing::for_ttl(TTL), sent)))
+    }
+
+    async fn renew(&self, session: &Session) -> Result<()> {
+        let sent = self.clock.now();
+        self.record("renew")?;
+        if !self.renews {
+            return Err(Error::new(Kind::Unavailable, Operation::Renew));
+        }
+        session.0.prove(sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
+    }
+
+    async fn close(&self, _: Arc<Session>) -> Result<()> {
+        self.record("close")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_used_session_is_renewed_and_an_unused_one_is_closed() {
+    let service = Service::new();
+    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let held = sessions.current(Operation::Campaign).await.unwrap();
+    sleep(TTL * 10).await;
+    assert!(held.0.valid().is_ok() && service.count("renew") >= 29);
+    drop(held);
+    sleep(TTL * 10).await;
+    assert!(sessions.get().is_none());
+    assert_eq!((service.count("open"), service.count("close")), (1, 1));
+    sessions.current(Operation::Campaign).await.unwrap();
+    assert_eq!(service.count("open"), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_non_retryable_error_fails_fast_and_only_a_campaign_retries() {
+    let service = Service::new();
+    *service.error.lock().unwrap() = Some(Kind::PermissionDenied);
+    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    assert_eq!(sessions.connected().await.unwrap_err().kind(), Kind::PermissionDenied);
+    sleep(TTL).await;
+    assert_eq!(service.count("open"), 1);
+    let start = Instant::now();
+    let refused = sessions.current(Operation::Campaign).await.map(drop).unwrap_err();
+    assert_eq!((refused.kind(), start.elapsed()), (Kind::PermissionDenied, Duration::ZERO));
+    *service.error.lock().unwrap() = None;
+    sessions.current(Operation::Campaign).await.unwrap();
+    assert_eq!(service.count("open"), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connecting_tolerates_an_outage_and_recovers() {
+    let service = Service::new();
+    *service.error.lock().unwrap() = Some(Kind::Unavailable);
+    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let start = Instant::now();
+    sessions.connected().await.unwrap();
+    assert_eq!(start.elapsed(), TIMEOUT);
+    *service.error.lock().unwrap() = None;
+    sessions.current(Operation::Campaign).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_that_was_opened_late_is_renewed_at_once() {
+    let open_delay = TTL * 9 / 10;
+    let service = Service { open_delay, ..Service::new() };
+    let sessions = Sessions::start(service.clone(), TTL);
+    let session = sessions.current(Operation::Campaign).await.unwrap();
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(service.count("renew"), 1);
+    assert!(session.0.valid().unwrap() > session.0.opened() + TTL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_renewals_are_retried_with_backoff_until_the_deadline() {
+    let service = Service { renews: false, ..Service::new() };
+    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let session = sessions.current(Operation::Campaign).await.unwrap();
+    let deadline = session.0.valid().unwrap();
+    assert_eq!(session.0.ended().await, Loss::Unproven);
+    assert!(service.clock.now() >= deadline);
+    let tries = service.count("renew");
+    assert!((10..50).contains(&tries), "tried {tries} times");
+    // Its records are removed a margin later, and the next session is open by then.
+    assert_eq!(service.count("close"), 0);
+    sleep(session.0.timing().margin * 2).await;
+    assert_eq!((service.count("close"), service.count("open")), (1, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_ends_the_claims_first_and_reports_to_every_caller() {
+    let service = Service::new();
+    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let session = sessions.current(Operation::Campaign).await.unwrap();
+    *service.error.lock().unwrap() = Some(Kind::Unavailable);
+    let closing = sessions.close();
+    tokio::pin!(closing);
+    assert!((&mut closing).now_or_never().is_none());
+    assert_eq!(session.0.valid(), Err(Loss::Closed));
+    assert_eq!(closing.await.unwrap_err().kind(), Kind::Unavailable);
+    assert_eq!(sessions.close().await.unwrap_err().kind(), Kind::Unavailable);
+    let refused = sessions.current(Operation::Campaign).await.map(drop).unwrap_err();
+    assert_eq!(refused.kind(), Kind::Closed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_coordinator_closes_its_session() {
+    let service = Service::new();
+    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    drop(sessions.current(Operation::Campaign).await.unwrap());
+    let finished = sessions.finished();
+    drop(sessions);
+    finished.await;
+    assert_eq!(service.count("close"), 1);
+}
+
+fn failure() -> Result<()> {
+    Err(Error::new(Kind::Unavailable, Operation::Close))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removal_begins_a_margin_later_and_close_waits_for_it() {
+    let (start, mut cleanup) = (Instant::now(), SessionCleanup::default());
+    let (removed, receiver) = oneshot::channel();
+    cleanup.begin(MARGIN, async move {
+        removed.send(start.elapsed()).unwrap();
+        Ok(())
+    });
+    cleanup.finish(TIMEOUT).await.unwrap();
+    assert_eq!((receiver.await, start.elapsed()), (Ok(MARGIN), MARGIN));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cleanup_reports_failures_and_times_out() {
+    let (start, mut cleanup) = (Instant::now(), SessionCleanup::default());
+    cleanup.begin(Duration::ZERO, ready(failure()));
+    sleep(TIMEOUT).await;
+    assert_eq!(cleanup.finish(TIMEOUT).await.unwrap_err().kind(), Kind::Unavailable);
+    cleanup.begin(Duration::ZERO, pending());
+    assert_eq!(cleanup.finish(TIMEOUT).await.unwrap_err().kind(), Kind::Timeout);
+    assert_eq!(start.elapsed(), 2 * TIMEOUT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removal_outlives_the_session_task() {
+    let (removed, receiver) = oneshot::channel();
+    let mut cleanup = SessionCleanup::default();
+    cleanup.begin(MARGIN, async { removed.send(()).map_err(|()| unreachable!("it is waited for")) });
+    drop(cleanup);
+    assert_eq!(receiver.await, Ok(()));
+}

@@ -1,0 +1,29 @@
+use super::*;
+
+#[tokio::test]
+async fn an_unknown_scheme_is_rejected_with_the_known_ones() {
+    for url in ["consul://h", "billing", "", "://", "http://user:secret@h"] {
+        let error = connect(url).await.unwrap_err();
+        assert_eq!(error.kind(), Kind::InvalidConfig);
+        let text = error.to_string();
+        assert!(text.contains("rafts://, raft://, etcd://, etcds:// or zk://"), "{text}");
+        assert!(!text.contains("secret"), "{text}");
+    }
+}
+
+#[cfg(feature = "raft")]
+#[tokio::test]
+async fn raft_requires_tls_or_an_explicit_opt_out() {
+    for (url, says) in [("rafts://h1:1", "ca is missing"), ("raft://h1:1", "plaintext=yes")] {
+        let error = connect(url).await.unwrap_err();
+        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert!(error.to_string().contains(says), "{error}");
+    }
+}
+
+#[cfg(not(feature = "etcd"))]
+#[tokio::test]
+async fn a_scheme_whose_feature_is_off_names_the_feature() {
+    let error = connect("etcd://h:2379").await.unwrap_err();
+    assert!(error.to_string().contains("--features etcd"), "{error}");
+}
