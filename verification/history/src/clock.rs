@@ -1,11 +1,11 @@
-//! True time, also in a process whose clocks are faked.
+//! Real timestamps, even in a process whose clocks are faked.
 //!
-//! `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` are one clock for all processes and network namespaces of a host.
-//! libfaketime replaces the functions of libc; rustix asks the kernel's vDSO by itself and so is not deceived. Deadlines
-//! must be deceived, though: so [`election_core::clock`] has a rustix that goes through libc (the testkit's feature `faketime`),
-//! and the stamps have another version of it, whose features are its own.
-//! That this stays so is not trusted: every recorder compares its clock with `/proc/uptime`, which no library
-//! replaces, every second, and fails when they differ.
+//! All processes and network namespaces of a host share `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`. libfaketime replaces
+//! libc's functions, but rustix calls the kernel's vDSO directly and bypasses it. Deadlines must see the faked time, so
+//! the testkit's `faketime` feature makes the rustix of [`election_core::clock`] go through libc. This module uses a
+//! different major version of rustix, whose features are resolved separately.
+//!
+//! To verify that, every recorder compares its clock with `/proc/uptime` once a second and fails if they differ.
 
 use std::fs;
 use std::time::Duration;
@@ -13,20 +13,20 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use rustix_true::time::{ClockId, clock_gettime};
 
-/// The kernel counts `/proc/uptime` in hundredths of a second, and we may be interrupted between the two looks.
+/// `/proc/uptime` has a resolution of 10 ms, and the process may be interrupted between the reads.
 const UPTIME_TOLERANCE: Duration = Duration::from_millis(40);
 
-/// One moment on both clocks of the host, in nanoseconds.
+/// A timestamp on both clocks of the host, in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// `CLOCK_MONOTONIC`: what instants of different processes are compared on.
+    /// `CLOCK_MONOTONIC`, used to order events across processes.
     pub mono_ns: u64,
-    /// `CLOCK_BOOTTIME`: the same, and the time in suspend.
+    /// `CLOCK_BOOTTIME`, which also counts time in suspend.
     pub boot_ns: u64,
 }
 
 impl Stamp {
-    /// The present moment.
+    /// The current time.
     #[must_use]
     pub fn now() -> Self {
         Self { mono_ns: read(ClockId::Monotonic), boot_ns: read(ClockId::Boottime) }
@@ -39,18 +39,18 @@ fn read(id: ClockId) -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// The wall clock as this process is told it, since 1970: through libc, where libfaketime may lie. No stamp.
+/// Nanoseconds since 1970 as libc reports them, which libfaketime may fake. Never used to order events.
 pub fn wall_ns() -> u64 {
     #[expect(clippy::disallowed_methods, reason = "it is recorded to show that nothing else depends on it")]
     let now = std::time::SystemTime::now();
     now.duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64)
 }
 
-/// Compares `CLOCK_BOOTTIME` with `/proc/uptime`.
-pub(super) fn prove() -> Result<()> {
+/// Fails if `CLOCK_BOOTTIME` disagrees with `/proc/uptime`.
+pub(super) fn verify_unfaked() -> Result<()> {
     let tolerance = UPTIME_TOLERANCE.as_nanos() as u64;
     let mut last = (0, 0, 0);
-    // A pause between two looks only widens the bracket; the attempts are for a hundredth that was just beginning.
+    // A pause between the reads only widens the interval. The retries cover a read right at a 10 ms tick.
     for _ in 0..3 {
         let before = Stamp::now().boot_ns;
         let uptime = uptime()?;
@@ -61,8 +61,8 @@ pub(super) fn prove() -> Result<()> {
         last = (before, uptime, after);
     }
     bail!(
-        "the clocks of this process are faked: CLOCK_BOOTTIME, /proc/uptime and CLOCK_BOOTTIME say {last:?} ns, and \
-         stamps must be true: rustix 0.38 must not be built with use-libc"
+        "the clocks of this process are faked: CLOCK_BOOTTIME, /proc/uptime and CLOCK_BOOTTIME read {last:?} ns; \
+         timestamps must be real, so rustix 0.38 must not be built with use-libc"
     )
 }
 
@@ -78,8 +78,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stamps_are_the_kernels() {
-        prove().unwrap();
+    fn timestamps_match_the_kernel_and_never_decrease() {
+        verify_unfaked().unwrap();
         let (a, b) = (Stamp::now(), Stamp::now());
         assert!(a.mono_ns <= b.mono_ns && a.boot_ns <= b.boot_ns);
     }

@@ -3,21 +3,21 @@
 use election_core::LeaderEvent;
 use serde::{Deserialize, Serialize};
 
-/// What a line is about.
+/// The operation that an event reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Op {
-    /// The process: `invoke` is its first line, `ok` its last one; from `info` on it contends no more.
+    /// The process itself: `invoke` is its first event and `ok` its last; `info` means it has stopped campaigning.
     Run,
     /// Connecting to the service.
     Connect,
     /// A campaign: `ok` is won, `fail` ended with an error, `info` was dropped before it ended.
     Campaign,
-    /// One `check()`, begun at `began_ns`: `ok` or `fail`. Each is recorded.
+    /// One `check()`, started at `began_ns`: `ok` or `fail`. Every check is recorded.
     Check,
     /// `lost()` has fired.
     Lost,
-    /// A resign: the claim ends between `invoke` and `info`; `ok` and `fail` are its answer.
+    /// A resignation: the claim ends between `invoke` and `info`; `ok` or `fail` is the result.
     Resign,
     /// A leadership dropped without a resign: the claim ends between `invoke` and `ok`.
     Drop,
@@ -25,27 +25,27 @@ pub enum Op {
     Close,
     /// A unit of work written to the sink: `ok` is committed, `fail` was refused and rolled back, `info` is unknown.
     Unit,
-    /// An observation: `invoke` begins a stream, each `info` is an item with its `view`, `ok` is the observer's end of
-    /// it, `fail` the stream's own.
+    /// An observation: `invoke` opens a stream, each `info` is an item with its `view`, `ok` means the observer dropped
+    /// the stream, and `fail` that it ended by itself.
     Observe,
-    /// A fault of the harness: `invoke` before it begins, `info` while it is surely active, `ok` once it is surely over.
+    /// An injected fault: `invoke` before it starts, `info` while it is certainly active, `ok` once it is certainly
+    /// over.
     Fault,
-    /// The records of the election, first come first, as the harness read them in the service between `began_ns` and
-    /// `mono_ns`.
+    /// A snapshot of the election's records, which the harness read from the service between `began_ns` and `mono_ns`.
     Records,
 }
 
-/// How far the operation is.
+/// The stage of an operation, as in Jepsen histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Not yet begun when the line was stamped.
+    /// About to start.
     Invoke,
-    /// Over, as asked, when the line was stamped.
+    /// Completed successfully.
     Ok,
-    /// Over, without effect or with an error.
+    /// Failed, or had no effect.
     Fail,
-    /// Anything else: unknown outcomes, and what was seen.
+    /// Anything else: unknown outcomes and observations.
     Info,
 }
 
@@ -53,7 +53,7 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "state")]
 pub enum View {
-    /// Somebody leads.
+    /// There is a leader.
     Elected {
         /// The candidate's id.
         id: String,
@@ -62,7 +62,7 @@ pub enum View {
         /// Its token.
         token: u64,
     },
-    /// Nobody leads.
+    /// There is no leader.
     Vacant,
     /// The service cannot be reached.
     Disconnected {
@@ -87,77 +87,79 @@ impl From<LeaderEvent> for View {
     }
 }
 
-/// What a fault is, and whom it hits.
+/// An injected fault and its target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// Tells the faults of a run apart.
+    /// Unique within a run.
     pub number: u64,
     /// The kind, e.g. `pause-leader`.
     pub kind: String,
-    /// A process or a server, in words.
+    /// The name of the target process or server.
     #[serde(default)]
     pub target: String,
     /// The process that is paused, killed or cut off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
-    /// What it does to the contract's terms; the last line has the last word.
+    /// Its effect on the contract. The fault's last event overrides earlier ones.
     #[serde(default)]
     pub effect: Effect,
-    /// The token of the record that an administrator deleted, or whose session he ended.
+    /// The token of the record that an administrator deleted, or whose session was ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
-    /// Whether it did what it is about, if only the harness can tell: e.g. that the leader's server was in the minority.
+    /// Whether the fault took effect, where only the harness can tell: e.g. that the leader's server was in the
+    /// minority.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exercised: Option<bool>,
 }
 
-/// What a fault does, as far as the checker has to know.
+/// The effect of a fault, as far as the checker needs to know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Effect {
-    /// It makes things slow or impossible. The contract holds.
+    /// It delays or blocks operations. The contract holds.
     #[default]
     Disturbs,
-    /// It stops the process `pid`. The contract holds, and the first check after a pause longer than the TTL fails.
+    /// It pauses the process `pid`. The contract holds, and the first check after a pause longer than the TTL fails.
     Pauses,
     /// It kills the process `pid`. The contract holds.
     Kills,
-    /// An administrator deletes a record or ends a session. A successor may then lead while the word is on its way to
-    /// the deposed.
+    /// An administrator deletes a record or ends a session. A successor may lead while the notification to the deposed
+    /// leader is in flight.
     Deposes,
 }
 
-/// One line. Build it with [`Event::new`]; the [`Recorder`](super::Recorder) adds the stamps and who wrote it.
+/// One line of a history. Build it with [`Event::new`]; the [`Recorder`](super::Recorder) fills in the timestamps and
+/// the writer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
     /// `CLOCK_MONOTONIC` when the line was written: before the operation on `invoke`, else after it.
     pub mono_ns: u64,
     /// `CLOCK_BOOTTIME` at the same moment.
     pub boot_ns: u64,
-    /// The wall clock as the process sees it, which may be wrong: only to show that it was.
+    /// The wall clock as the process sees it. Recorded only to show that it was faked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_ns: Option<u64>,
     /// The process.
     pub pid: u32,
-    /// The how-manieth start of that id it is.
+    /// How many times this id has been started, counting this one.
     pub incarnation: u32,
-    /// Counts the lines of an incarnation.
+    /// The sequence number within the incarnation.
     pub seq: u64,
-    /// Who writes: a candidate's or an observer's id, or the harness.
+    /// The writer: a candidate's or observer's id, or `harness`.
     pub id: String,
     /// The election.
     pub election: String,
-    /// What it is about.
+    /// The operation.
     pub op: Op,
-    /// How far that is.
+    /// Its stage.
     pub phase: Phase,
     /// The campaign or the observation that it belongs to, counted from 1 in each incarnation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
-    /// `CLOCK_MONOTONIC` before an operation that has a line for its end only.
+    /// `CLOCK_MONOTONIC` before an operation that has no `invoke` event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began_ns: Option<u64>,
-    /// The clock of the deadline, read after `began_ns` and before the operation.
+    /// The clock that deadlines use, read after `began_ns` and before the operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_ns: Option<u64>,
     /// The fencing token.
@@ -172,22 +174,22 @@ pub struct Event {
     /// What an observer saw.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub view: Option<View>,
-    /// What the harness did.
+    /// The injected fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<Fault>,
-    /// The tokens of the records, first come first.
+    /// The tokens of the records, in queue order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub records: Option<Vec<u64>>,
     /// Why it failed, in one word: a `Loss`, a `Kind` or `fenced`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// What a person wants to know besides.
+    /// Free text for a human reader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 
 impl Event {
-    /// An event that only says what and how far.
+    /// An event with only its operation and phase set.
     #[must_use]
     pub fn new(op: Op, phase: Phase) -> Self {
         Self {
@@ -215,13 +217,13 @@ impl Event {
         }
     }
 
-    /// The records that the harness read in the service; `began` is a stamp from before the question.
+    /// A snapshot of the service's records. `began` is a timestamp from before the request.
     #[must_use]
     pub fn records(tokens: Vec<u64>, began: super::Stamp) -> Self {
         Self { records: Some(tokens), began_ns: Some(began.mono_ns), ..Self::new(Op::Records, Phase::Info) }
     }
 
-    /// The earliest moment at which what this line reports can have happened.
+    /// The earliest time at which the reported operation can have happened.
     #[must_use]
     pub fn earliest(&self) -> u64 {
         self.began_ns.unwrap_or(self.mono_ns)

@@ -1,26 +1,26 @@
-//! Histories: what each process of a run did and saw, on one clock.
+//! Records what each process of a test run did and saw, and checks it against the election contract.
 //!
-//! Each process writes JSON lines into a file of its own with a [`Recorder`]; [`History::read_dir`] reads all of
-//! them, and the [`checker`] decides. The clock is `CLOCK_MONOTONIC`, which all processes and network
-//! namespaces of a host share, and which is true also under libfaketime: see [`Stamp`].
+//! Each process writes JSON lines to its own file with a [`Recorder`]. [`History::read_dir`] merges the files, and the
+//! [`checker`] evaluates them. Timestamps use `CLOCK_MONOTONIC`, which all processes and network namespaces of a host
+//! share, and are real even under libfaketime: see [`Stamp`].
 //!
-//! # What a stamp proves
-//! A line is stamped *after* what it reports, except `invoke`, which is stamped *before* what it announces. So
-//! what a line reports happened between an earlier stamp (the `invoke`, or `began_ns`) and `mono_ns`; a pause between
-//! the clock and the act makes that bracket wider, never wrong. For a check that succeeded the bracket ends no later
-//! than the deadline it was told, because a check succeeds only before it.
+//! # What a timestamp proves
+//! An `invoke` event is stamped *before* its operation, every other event *after* it. So the operation happened between
+//! an earlier timestamp (the `invoke`, or `began_ns`) and `mono_ns`. A pause between the clock read and the operation
+//! widens that interval but never makes it wrong. For a successful check the interval ends no later than the deadline
+//! it reported, because a check succeeds only before the deadline.
 //!
-//! # How the harness takes part
+//! # Use in a harness
 //! ```
 //! use std::time::Duration;
 //! use history::checker::{self, Bounds, Exercise, RunMetadata, Requirement, Verdict};
-//! use history::{Effect, Event, Fault, History, Op, Phase, Recorder, Stamp, Who};
+//! use history::{Effect, Event, Fault, History, Op, Phase, Recorder, Stamp, Identity};
 //!
 //! # fn main() -> anyhow::Result<()> {
 //! # let folder = tempfile::tempdir()?;
 //! # let folder = folder.path();
-//! let who = Who { id: "harness".into(), incarnation: 1, election: "chaos".into() };
-//! let recorder = Recorder::open(&folder.join("harness.jsonl"), who)?;
+//! let identity = Identity { id: "harness".into(), incarnation: 1, election: "chaos".into() };
+//! let recorder = Recorder::open(&folder.join("harness.jsonl"), identity)?;
 //!
 //! let pause = Fault {
 //!     number: 1,
@@ -47,7 +47,7 @@
 //! assert_eq!(history.events.len(), 7);
 //!
 //! let metadata = RunMetadata {
-//!     records: Some(vec![]), // what is left in the service, once all have ended
+//!     records: Some(vec![]), // the records left after all processes ended
 //!     required: vec![Requirement { kind: "pause-leader".into(), times: 1, exercise: Exercise::OutlastedDeadline }],
 //!     ..RunMetadata::new("chaos", Bounds::for_ttl(Duration::from_secs(2)))
 //! };
@@ -61,19 +61,19 @@
 
 #![forbid(unsafe_code)]
 
-mod candidate;
 pub mod checker;
 mod clock;
 mod event;
-mod follow;
+mod leader_tracker;
 mod reader;
 mod recorder;
+mod recording_elector;
 #[cfg(test)]
 mod tests;
 
-pub use candidate::{Leave, Record, RecordedHandle, RecordingElector, failed};
 pub use clock::{Stamp, wall_ns};
 pub use event::{Effect, Event, Fault, Op, Phase, View};
-pub use follow::Follow;
+pub use leader_tracker::LeaderTracker;
 pub use reader::History;
-pub use recorder::{Injection, Recorder, Who, next_incarnation};
+pub use recorder::{Identity, Injection, Recorder, next_incarnation};
+pub use recording_elector::{Leave, Record, RecordedHandle, RecordingElector, failed};

@@ -1,4 +1,4 @@
-//! [`History`]: what all processes of a run recorded.
+//! [`History`]: reads and merges the events of all processes of a run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,12 +7,12 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::Event;
 
-/// The lines of all processes, in the order of their stamps.
+/// The events of all processes, in timestamp order.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     /// Sorted by `mono_ns`; the lines of one incarnation are in the order of their `seq`.
     pub events: Vec<Event>,
-    /// Lines that were cut because their process was killed, as file and line number.
+    /// The file and line number of each line truncated by a kill.
     pub torn: Vec<(PathBuf, usize)>,
 }
 
@@ -20,8 +20,7 @@ impl History {
     /// Reads every `*.jsonl` file of a directory.
     ///
     /// # Errors
-    /// When a file cannot be read, or holds what no [`Recorder`](super::Recorder) writes. The last line of an
-    /// incarnation may be torn.
+    /// If a file cannot be read, is malformed or has lost lines. Only the last line of an incarnation may be torn.
     pub fn read_dir(folder: &Path) -> Result<Self> {
         let mut files = Vec::new();
         for entry in fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))? {
@@ -30,7 +29,7 @@ impl History {
                 files.push(path);
             }
         }
-        // So that two reads of one directory are equal.
+        // Makes the result deterministic.
         files.sort();
         let mut history = Self::default();
         for file in files {
@@ -39,7 +38,7 @@ impl History {
         Ok(history.sorted())
     }
 
-    /// The history of these events, as if they had been read.
+    /// Builds a history from events in memory.
     #[must_use]
     pub fn from_events(events: impl IntoIterator<Item = Event>) -> Self {
         Self { events: events.into_iter().collect(), torn: Vec::new() }.sorted()
@@ -65,9 +64,9 @@ impl History {
                     torn = Some(number);
                     continue;
                 }
-                Err(error) => bail!("{}:{number} is no line of a history: {error}", path.display()),
+                Err(error) => bail!("{}:{number} is not a valid event: {error}", path.display()),
             };
-            // Only a new incarnation may follow: after any other line, one is missing.
+            // Only a new incarnation may follow a torn line; otherwise the `seq` check below fails.
             self.torn.extend(torn.take().map(|number| (path.to_owned(), number)));
             let expected = match previous {
                 Some((pid, seq)) if pid == event.pid && event.seq != 0 => seq + 1,
@@ -75,7 +74,7 @@ impl History {
             };
             ensure!(
                 event.seq == expected,
-                "{}:{number} has seq {} where {expected} was due: lines are missing",
+                "{}:{number} has seq {} instead of {expected}: lines are missing",
                 path.display(),
                 event.seq
             );

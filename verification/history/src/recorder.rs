@@ -1,4 +1,4 @@
-//! [`Recorder`]: writes one process's lines.
+//! [`Recorder`]: writes the history of one process.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
@@ -8,25 +8,25 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::clock::{prove, wall_ns};
+use super::clock::{verify_unfaked, wall_ns};
 use super::{Event, Fault, Op, Phase, Stamp};
 
-/// How often the stamps are compared with `/proc/uptime`.
-const PROOF_EVERY: Duration = Duration::from_secs(1);
+/// How often the clock is compared with `/proc/uptime`.
+const VERIFY_CLOCK_EVERY: Duration = Duration::from_secs(1);
 
-/// Writes the lines of one process, each with one `write`: a SIGKILL tears the last one at most.
+/// Writes each event of a process with a single `write`, so that a SIGKILL can tear only the last line.
 #[derive(Debug)]
 pub struct Recorder {
-    who: Who,
+    identity: Identity,
     state: Mutex<State>,
 }
 
-/// Whose lines they are.
+/// Identifies the process that writes a history.
 #[derive(Clone, Debug)]
-pub struct Who {
+pub struct Identity {
     /// The candidate's or observer's id, or `harness`.
     pub id: String,
-    /// The how-manieth start of that id.
+    /// How many times this id has been started, counting this one.
     pub incarnation: u32,
     /// The election.
     pub election: String,
@@ -36,66 +36,65 @@ pub struct Who {
 struct State {
     file: File,
     seq: u64,
-    /// When the stamps were last proven.
-    proven: u64,
+    /// When the clock was last compared with `/proc/uptime`.
+    clock_verified: u64,
 }
 
 impl Recorder {
-    /// Appends to the file, also after an incarnation that was killed in the middle of a line.
+    /// Opens the file for appending, even if the previous incarnation was killed in the middle of a line.
     ///
     /// # Errors
     /// When the file cannot be written, or this process's clocks are faked.
-    pub fn open(path: &Path, who: Who) -> Result<Self> {
+    pub fn open(path: &Path, identity: Identity) -> Result<Self> {
         let open = || -> std::io::Result<File> {
             let mut file = File::options().create(true).append(true).read(true).open(path)?;
             end_torn_line(&mut file)?;
             Ok(file)
         };
         let file = open().with_context(|| format!("cannot open the history {}", path.display()))?;
-        let recorder = Self { who, state: Mutex::new(State { file, seq: 0, proven: 0 }) };
+        let recorder = Self { identity, state: Mutex::new(State { file, seq: 0, clock_verified: 0 }) };
         recorder.record(Event::new(Op::Run, Phase::Invoke))?;
         Ok(recorder)
     }
 
-    /// The how-manieth start of its id this process is.
+    /// This process's incarnation number.
     #[must_use]
     pub fn incarnation(&self) -> u32 {
-        self.who.incarnation
+        self.identity.incarnation
     }
 
-    /// Stamps the event and writes it. The stamp is taken here: call it *before* an operation for `invoke`, and
-    /// after it for its outcome.
+    /// Timestamps the event and writes it. Call this *before* an operation for `invoke`, and after it for the outcome.
     ///
     /// # Errors
-    /// When the file cannot be written to: what happens from then on proves nothing, so end the process.
+    /// If the write fails. The history is then incomplete, so the process should exit.
     pub fn record(&self, mut event: Event) -> Result<()> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = Stamp::now();
-        if stamp.mono_ns.saturating_sub(state.proven) >= PROOF_EVERY.as_nanos() as u64 {
-            prove()?;
-            state.proven = stamp.mono_ns;
+        if stamp.mono_ns.saturating_sub(state.clock_verified) >= VERIFY_CLOCK_EVERY.as_nanos() as u64 {
+            verify_unfaked()?;
+            state.clock_verified = stamp.mono_ns;
         }
         event.mono_ns = stamp.mono_ns;
         event.boot_ns = stamp.boot_ns;
         event.wall_ns = Some(wall_ns());
         event.pid = std::process::id();
-        event.incarnation = self.who.incarnation;
-        event.id.clone_from(&self.who.id);
-        event.election.clone_from(&self.who.election);
+        event.incarnation = self.identity.incarnation;
+        event.id.clone_from(&self.identity.id);
+        event.election.clone_from(&self.identity.election);
         event.seq = state.seq;
         state.seq += 1;
         let mut line = serde_json::to_vec(&event)?;
         line.push(b'\n');
         let written = state.file.write(&line).context("cannot write to the history")?;
-        anyhow::ensure!(written == line.len(), "the history's disk is full: a line was cut");
+        anyhow::ensure!(written == line.len(), "short write to the history: the disk is full");
         Ok(())
     }
 }
 
-/// The incarnation that is to write to this history next: each writes one first line.
+/// The number of the next incarnation to write this history, found by counting `run`/`invoke` events.
 ///
 /// # Errors
-/// When there is a file that cannot be read.
+/// If the file exists but cannot be read.
 pub fn next_incarnation(path: &Path) -> Result<u32> {
     let lines = match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(1),
@@ -107,7 +106,7 @@ pub fn next_incarnation(path: &Path) -> Result<u32> {
     Ok(u32::try_from(begun.count())? + 1)
 }
 
-/// What a killed incarnation left without an end gets one, so that it spoils no line but its own.
+/// Terminates a line torn by a kill, so that it does not corrupt the next one.
 fn end_torn_line(file: &mut File) -> std::io::Result<()> {
     if file.seek(SeekFrom::End(0))? == 0 {
         return Ok(());
@@ -121,7 +120,7 @@ fn end_torn_line(file: &mut File) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A fault as the harness records it, so that the checker knows when it was surely active and when it may have been.
+/// Records the stages of a fault, so that the checker knows when it was certainly active and when it may have been.
 #[derive(Debug)]
 pub struct Injection<'r> {
     recorder: &'r Recorder,
@@ -129,7 +128,7 @@ pub struct Injection<'r> {
 }
 
 impl Recorder {
-    /// To be called before a fault is injected.
+    /// Call this before injecting a fault.
     ///
     /// # Errors
     /// As [`record`](Self::record).
@@ -141,12 +140,12 @@ impl Recorder {
 }
 
 impl Injection<'_> {
-    /// What is known only later: the token it hit, whether it was exercised. The next line says it.
+    /// The fault, to add what is learned later (the token it hit, whether it took effect). The next event records it.
     pub fn fault(&mut self) -> &mut Fault {
         &mut self.fault
     }
 
-    /// To be called once the fault is surely active, and again just before it is lifted: in between it was.
+    /// Call this once the fault is certainly active, and again just before lifting it.
     ///
     /// # Errors
     /// As [`Recorder::record`].
@@ -154,7 +153,7 @@ impl Injection<'_> {
         self.write(Phase::Info)
     }
 
-    /// To be called once the fault is surely over.
+    /// Call this once the fault is certainly over.
     ///
     /// # Errors
     /// As [`Recorder::record`].

@@ -3,19 +3,19 @@ use std::path::Path;
 
 use super::*;
 
-fn who(incarnation: u32) -> Who {
-    Who { id: "a".into(), incarnation, election: "e".into() }
+fn identity(incarnation: u32) -> Identity {
+    Identity { id: "a".into(), incarnation, election: "e".into() }
 }
 
 fn write(path: &Path, incarnation: u32, checks: usize) {
-    let recorder = Recorder::open(path, who(incarnation)).unwrap();
+    let recorder = Recorder::open(path, identity(incarnation)).unwrap();
     for _ in 0..checks {
         recorder.record(Event { token: Some(7), ..Event::new(Op::Check, Phase::Ok) }).unwrap();
     }
 }
 
 #[test]
-fn what_is_recorded_is_read_in_the_order_of_its_stamps() {
+fn events_are_read_in_timestamp_order() {
     let folder = tempfile::tempdir().unwrap();
     write(&folder.path().join("b.jsonl"), 1, 3);
     write(&folder.path().join("a.jsonl"), 1, 2);
@@ -35,7 +35,7 @@ fn a_kill_tears_the_last_line_and_no_other() {
     for cut in 1..40 {
         fs::write(&path, &whole[..whole.len() - cut]).unwrap();
         let history = History::read_dir(folder.path()).unwrap();
-        // One byte less is the line's end only.
+        // Cutting one byte removes only the newline.
         assert_eq!(history.torn.len(), usize::from(cut > 1), "cut {cut}");
         assert_eq!(history.events.len(), if cut > 1 { 3 } else { 4 });
         write(&path, 2, 1);

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use futures::future::{join_all, try_join_all};
 use history::{
-    Effect, Event, Fault, Follow, History, Op, Phase, Recorder, Stamp, Who,
+    Effect, Event, Fault, History, Identity, LeaderTracker, Op, Phase, Recorder, Stamp,
     checker::{Bounds, LeftoverRecord, Report, RunMetadata, check, render},
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -73,13 +73,21 @@ pub async fn run(
     Sink::open(&settings.sink())?;
     progress.now("starting the servers and the workers");
     let cluster = Cluster::start(settings).await?;
-    let who = Who { id: "harness".into(), incarnation: 1, election: cluster.election().to_string() };
+    let who = Identity { id: "harness".into(), incarnation: 1, election: cluster.election().to_string() };
     let recorder = Recorder::open(&histories.join("harness.jsonl"), who)?;
     let bounds = bounds(cluster.settings());
     let tries = kinds.iter().map(|kind| (kind.name, (0, 0))).collect();
     let times = if let Length::Times(times) = length { times } else { 1 };
-    let mut run =
-        Run { cluster, recorder, follow: Follow::new(histories), bounds, faults: 0, times, tries, progress };
+    let mut run = Run {
+        cluster,
+        recorder,
+        follow: LeaderTracker::new(histories),
+        bounds,
+        faults: 0,
+        times,
+        tries,
+        progress,
+    };
     ensure!(run.leads_since(0).await?, "nobody leads within {LEADER_WITHIN:?}, without any fault");
     run.inject_all(kinds, length, at_once).await?;
     run.finish(kinds).await
@@ -100,7 +108,7 @@ fn bounds(settings: &Settings) -> Bounds {
 struct Run<'a> {
     cluster: Cluster,
     recorder: Recorder,
-    follow: Follow,
+    follow: LeaderTracker,
     bounds: Bounds,
     faults: u64,
     /// How often each fault has to be exercised.

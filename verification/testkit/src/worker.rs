@@ -16,7 +16,7 @@ use anyhow::{Context, Error, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
 use election_core::{Backoff, Coordinator, Elector};
 use futures::StreamExt;
-use history::{Event, Op, Phase, Recorder, View, Who, failed, next_incarnation};
+use history::{Event, Identity, Op, Phase, Recorder, View, failed, next_incarnation};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -122,7 +122,7 @@ pub async fn run(args: Args) -> Result<()> {
     let parts = [args.resign + args.drop, args.cancel + args.drop, args.by_lead];
     ensure!(parts.iter().all(|part| (0.0..=1.0).contains(part)), "the parts of a whole add up to at most 1");
     let incarnation = next_incarnation(&args.history)?;
-    let who = Who { id: args.id.clone(), incarnation, election: args.election.clone() };
+    let who = Identity { id: args.id.clone(), incarnation, election: args.election.clone() };
     let recorder = Arc::new(Recorder::open(&args.history, who)?);
     let stop = Stop::on_signal()?;
     // Each process, and each of its incarnations, makes choices of its own.

@@ -1,33 +1,34 @@
 //! [`Claim`]: one leadership, from its first successful check to its end.
 //!
-//! The contract: a claim runs from the first successful check to the first of its deadline, the start of its
-//! resign, its drop. A history does not show these instants, only brackets around them, so a claim has
-//! four moments: it began between `start.earliest` and `start.latest`, and it had not ended before
-//! [`sure_end`](Claim::sure_end). Two claims overlapped *for certain* if each began no later than the other had surely
-//! not ended. So a violation is never a false alarm; and nothing is overlooked that lasts longer than the width of one
-//! check's bracket (some microseconds, unless the process was stopped within it), because the promise counts, not only
-//! the checks: a leader that is stopped or killed keeps its claim to its deadline.
+//! By the contract, a claim runs from the first successful check to the earliest of its deadline, the start of its
+//! resignation and its drop. A history shows only intervals ([`Bracket`]) around these instants: a claim started
+//! between `start.earliest` and `start.latest`, and lasted at least until [`sure_end`](Claim::sure_end). Two claims
+//! *certainly* overlapped if each had started by the other's `sure_end`, so a reported overlap is never a false
+//! positive.
+//!
+//! No overlap longer than the bracket of one check is missed (microseconds, unless the process was paused inside it),
+//! because the deadline counts as well as the checks: a paused or killed leader keeps its claim until its deadline.
 
 use std::collections::BTreeMap;
 
-use super::clocks::{Clocks, Deadline};
+use super::clock_skew::{Clocks, Deadline};
 use crate::{Event, Op, Phase};
 
-/// A moment that is known by two stamps around it.
+/// An instant known only by the timestamps before and after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bracket {
-    /// Not before.
+    /// The lower bound.
     pub earliest: u64,
-    /// Not after.
+    /// The upper bound.
     pub latest: u64,
 }
 
-/// How the owner of a leadership learned that it had lost it.
+/// How a leader found out that it had lost its leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The first check that failed.
     pub check: Bracket,
-    /// Whether the deadline had passed; else the owner was told of the end before.
+    /// True if the deadline had passed; false if the service notified the leader first.
     pub lapsed: bool,
 }
 
@@ -36,7 +37,7 @@ pub struct Failure {
 pub struct Claim {
     /// The index of its process.
     pub process: usize,
-    /// The number of its campaign there.
+    /// The number of its campaign within that process.
     pub campaign: u64,
     /// Its token.
     pub token: u64,
@@ -44,35 +45,37 @@ pub struct Claim {
     pub start: Bracket,
     /// Its last successful check.
     pub last_check: Bracket,
-    /// The deadline that was told last, in real time: not before.
+    /// A lower bound on the latest deadline it reported, in real time.
     pub promised: u64,
-    /// It was resigned, dropped or closed no sooner than this.
+    /// A lower bound on when it was resigned, dropped or closed.
     pub given_up: Option<u64>,
-    /// It had been resigned or dropped by then: what is stamped later was no check after that, but written late.
+    /// An upper bound on when it was resigned or dropped. A check with a later timestamp ran earlier and was recorded
+    /// late.
     pub over: Option<u64>,
-    /// It was lost, and noticed. A leadership that was stopped or killed has neither.
+    /// How the leader noticed the loss. `None` if it never did, e.g. because it was killed.
     pub failed: Option<Failure>,
-    /// Its process was stopped right after its last successful check, surely until then: it was told nothing meanwhile.
+    /// If its process was paused right after the last successful check: a lower bound on the end of the pause. It could
+    /// not be notified until then.
     pub stopped: Option<u64>,
     /// How many checks succeeded.
     pub checks: u64,
 }
 
 impl Claim {
-    /// It had surely not ended before.
+    /// A lower bound on the end of the claim.
     pub(crate) fn sure_end(&self) -> u64 {
         let promised = self.promised.min(self.given_up.unwrap_or(u64::MAX));
         let end = match self.failed {
-            // The owner was told before the promised moment, at one that nobody knows.
+            // The leader was notified before its deadline, at an unknown time.
             Some(failure) if !failure.lapsed => self.stopped.map_or(0, |until| until.min(promised)),
-            // Its clock jumped.
+            // The deadline passed early in real time: the leader's clock jumped.
             Some(failure) if failure.check.latest < promised => 0,
             _ => promised,
         };
         end.max(self.last_check.earliest)
     }
 
-    /// It had surely ended after, as far as its own process knows.
+    /// An upper bound on the end of the claim, as its own process saw it.
     pub(crate) fn last_moment(&self) -> u64 {
         let noticed = self.failed.map_or(u64::MAX, |failure| failure.check.latest);
         let known = noticed.min(self.given_up.unwrap_or(u64::MAX));
@@ -80,7 +83,7 @@ impl Claim {
         end.max(self.last_check.latest)
     }
 
-    /// From when until when both held for certain, if they did.
+    /// The interval in which both claims certainly held, if any.
     #[must_use]
     pub fn overlap(&self, other: &Self) -> Option<(u64, u64)> {
         let from = self.start.latest.max(other.start.latest);
@@ -89,7 +92,7 @@ impl Claim {
     }
 }
 
-/// Puts claims together, event by event in the order of their stamps.
+/// Builds the claims from events in timestamp order.
 pub(super) struct Builder<'c> {
     clocks: &'c Clocks,
     claims: BTreeMap<(usize, u64), Claim>,
@@ -100,14 +103,14 @@ impl<'c> Builder<'c> {
         Self { clocks, claims: BTreeMap::new() }
     }
 
-    /// Takes the event with that index.
+    /// Adds the event at `index` of the run.
     pub(super) fn add(&mut self, index: usize, event: &Event, process: usize) {
         match (event.op, event.phase) {
             (Op::Check, Phase::Ok) => self.succeeded(index, event, process),
             (Op::Check, Phase::Fail) => {
                 let reason = event.reason.as_deref();
                 if let Some(claim) = self.claim(event, process)
-                    // What was given up says `Closed` from then on: that is no loss.
+                    // A leadership that was released reports `Closed`, which is not a loss.
                     && reason != Some("Closed")
                 {
                     let lapsed = reason == Some("Unproven");
@@ -157,7 +160,7 @@ impl<'c> Builder<'c> {
         });
         claim.checks += 1;
         claim.promised = claim.promised.max(deadline.map_or(0, |deadline| deadline.at_least));
-        // Two threads check side by side, and their lines come in the order of their ends.
+        // Two threads may check concurrently, and their events are ordered by completion, not by start.
         claim.start.earliest = claim.start.earliest.min(check.earliest);
         claim.start.latest = claim.start.latest.min(check.latest);
         claim.last_check.earliest = claim.last_check.earliest.max(check.earliest);
@@ -177,7 +180,7 @@ fn bracket(event: &Event) -> Bracket {
     Bracket { earliest: event.earliest(), latest: event.mono_ns }
 }
 
-/// A check that succeeded did so before the deadline it was told.
+/// The bracket of a successful check, which cannot extend past the deadline it reported.
 fn successful(event: &Event, deadline: Option<Deadline>) -> Bracket {
     let Bracket { earliest, latest } = bracket(event);
     let at_most = deadline.and_then(|deadline| deadline.at_most).unwrap_or(latest);

@@ -1,4 +1,4 @@
-//! [`RunMetadata`]: what no history tells.
+//! [`RunMetadata`]: the checker's input besides the histories: time bounds, final state and required faults.
 
 use std::fs;
 use std::path::Path;
@@ -7,41 +7,41 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// Lies beside the histories.
+/// Stored in the same directory as the histories.
 const FILE: &str = "metadata.json";
 
-/// What the harness knows besides the histories.
+/// What the harness knows about a run besides the histories.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RunMetadata {
     /// The election that is checked.
     pub election: String,
-    /// What the backend and the machine are held to.
+    /// The time bounds that the run must meet.
     pub bounds: Bounds,
-    /// The election's records in the service after all contenders had ended and a takeover bound had passed; `None` if
-    /// nobody looked.
+    /// The election's records in the service, read one takeover bound after the last candidate ended. `None` if not
+    /// read.
     pub records: Option<Vec<LeftoverRecord>>,
-    /// All that the sink accepted, in its order; `None` if there was none.
+    /// The rows that the sink (the fenced resource) accepted, in order. `None` if the run had no sink.
     pub sink: Option<Vec<SinkRow>>,
-    /// What the run must have exercised to count.
+    /// The faults that must have taken effect for the run to count.
     pub required: Vec<Requirement>,
 }
 
-/// The durations that the laws speak of.
+/// The time bounds used by the laws.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Bounds {
-    /// The longest that a session outlives its process, as granted.
+    /// The granted TTL: the longest that a session outlives its process.
     pub ttl: Duration,
     /// From the end of the last fault, or from the end of a leader without a resign, to the next claim.
     pub takeover: Duration,
     /// From a resign to the next claim.
     pub handover: Duration,
-    /// From the deletion of a record to the owner's first failing check: one push of a watch.
+    /// From the deletion of a record to its owner's first failing check: one watch notification.
     pub depose: Duration,
-    /// From a change to its being seen.
+    /// From a change of leader to its delivery to observers.
     pub observe: Duration,
 }
 
-/// A record that was found at the end.
+/// A record still in the service at the end of the run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeftoverRecord {
     /// Its token.
@@ -50,12 +50,12 @@ pub struct LeftoverRecord {
     pub value: String,
 }
 
-/// A unit that the sink accepted.
+/// A unit of work that the sink accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SinkRow {
-    /// The order in which the sink accepted them.
+    /// Its position in the order of acceptance.
     pub place: u64,
-    /// The unit.
+    /// The number of the unit.
     pub unit: u64,
     /// The token that it was accepted under.
     pub token: u64,
@@ -63,38 +63,38 @@ pub struct SinkRow {
     pub writer: String,
 }
 
-/// A fault that a run must have exercised, and what makes it one.
+/// A kind of fault that must take effect during a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requirement {
     /// The kind of the fault.
     pub kind: String,
-    /// How often at least.
+    /// The minimum number of times.
     pub times: usize,
-    /// What counts.
+    /// The criterion for taking effect.
     pub exercise: Exercise,
 }
 
-/// What makes a fault count as exercised, unless the harness denies it.
+/// The criterion by which a fault counts as exercised. The harness can always veto it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Exercise {
-    /// It hit a leader, and for longer than the leader's deadline at its begin.
+    /// It hit a leader and lasted beyond that leader's deadline.
     OutlastedDeadline,
-    /// The harness says so in [`Fault::exercised`](crate::Fault::exercised).
+    /// The harness confirmed it in [`Fault::exercised`](crate::Fault::exercised).
     Confirmed,
 }
 
 impl RunMetadata {
-    /// RunMetadata about an election of which only the bounds are known.
+    /// Metadata with only the election and the bounds.
     #[must_use]
     pub fn new(election: impl Into<String>, bounds: Bounds) -> Self {
         Self { election: election.into(), bounds, records: None, sink: None, required: Vec::new() }
     }
 
-    /// Writes them beside the histories, so that the folder can be kept and checked again.
+    /// Saves the metadata beside the histories, so that the run can be checked again later.
     ///
     /// # Errors
-    /// When the folder cannot be written to.
+    /// If the file cannot be written.
     pub fn save(&self, folder: &Path) -> Result<()> {
         let file = folder.join(FILE);
         fs::write(&file, serde_json::to_vec_pretty(self)?)
@@ -104,24 +104,24 @@ impl RunMetadata {
     /// Reads what [`save`](Self::save) wrote.
     ///
     /// # Errors
-    /// When there is no such file, or it is not one of ours.
+    /// If the file is missing or malformed.
     pub fn load(folder: &Path) -> Result<Self> {
         let file = folder.join(FILE);
         let text = fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        serde_json::from_slice(&text).with_context(|| format!("{} holds no metadata", file.display()))
+        serde_json::from_slice(&text).with_context(|| format!("cannot parse {}", file.display()))
     }
 }
 
 impl Bounds {
-    /// Bounds for a TTL: a takeover within two TTL (a service whose own leader dies lets every session live a second one)
-    /// and the allowance, all else within the allowance.
+    /// Bounds for a TTL. A takeover may take two TTLs plus `allowance`, because a service whose own leader dies extends
+    /// every session by one TTL. Everything else may take `allowance`.
     #[must_use]
     pub fn with_allowance(ttl: Duration, allowance: Duration) -> Self {
         let takeover = ttl * 2 + allowance;
         Self { ttl, takeover, handover: allowance, depose: allowance, observe: allowance }
     }
 
-    /// The same on a busy machine: with a second.
+    /// Bounds with an allowance of one second, enough for a busy machine.
     #[must_use]
     pub fn for_ttl(ttl: Duration) -> Self {
         Self::with_allowance(ttl, Duration::from_secs(1))

@@ -1,4 +1,4 @@
-//! [`Report`]: the verdict on a run, and what was counted.
+//! [`Report`]: the verdict on a run, with its violations and statistics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,50 +9,50 @@ use super::run::{Outcome, Run};
 use super::violation::{Law, Violation};
 use crate::{History, Op, Phase};
 
-/// What a run is worth.
+/// The result of checking a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum Verdict {
-    /// It exercised what it is about, and no law was broken.
+    /// The required faults took effect and no law was broken.
     Passed,
     /// A law was broken.
     Violated,
-    /// No law was broken, but the run did not exercise what it is about: it proves nothing.
+    /// No law was broken, but the required faults did not take effect: the run proves nothing.
     NotExercised,
 }
 
-/// What was found and counted.
+/// The violations and statistics of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// The broken laws, in the order of the laws.
     pub violations: Vec<Violation>,
-    /// Whether one of them is about more than being late.
+    /// Whether any violation is more than a missed time bound.
     pub safety_broken: bool,
     /// What the run did not exercise.
     pub not_exercised: Vec<String>,
-    /// The laws of which these metadata and histories tell nothing.
+    /// The laws for which the run has no evidence.
     pub undecided: Vec<Law>,
-    /// What happened.
+    /// The statistics.
     pub counts: Counts,
-    /// The worst change of leaders, by the old leader's last valid check.
+    /// The smallest gap between two leaders, measured from the old leader's last successful check.
     pub margin: Option<Margin>,
-    /// The worst one in which nobody gave up, by the old leader's deadline.
+    /// The smallest gap after an expired leadership, measured from the old leader's deadline.
     pub deadline_margin: Option<Margin>,
 }
 
-/// How much happened in a run.
+/// Statistics of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counts {
-    /// Starts of contenders and observers.
+    /// Candidate and observer processes started.
     pub processes: usize,
-    /// Campaigns begun.
+    /// Campaigns started.
     pub campaigns: usize,
-    /// Campaigns dropped before their end.
+    /// Campaigns dropped before they completed.
     pub cancelled: usize,
     /// Leaderships claimed.
     pub leaderships: usize,
-    /// Leaderships that another process than the one before claimed.
+    /// Changes of leader to a different process.
     pub takeovers: usize,
-    /// Leaderships that were lost, and not given up.
+    /// Leaderships lost involuntarily.
     pub lost: usize,
     /// Checks made.
     pub checks: usize,
@@ -60,13 +60,13 @@ pub struct Counts {
     pub units: usize,
     /// Units of work refused by the fence.
     pub fenced: usize,
-    /// Observations.
+    /// Observation streams opened.
     pub observations: usize,
-    /// What they saw.
+    /// Events that those streams delivered.
     pub seen: usize,
-    /// Looks into the service.
-    pub looks: usize,
-    /// Lines torn by a kill.
+    /// Snapshots of the service's records.
+    pub snapshots: usize,
+    /// Lines truncated by a kill.
     pub torn: usize,
     /// Faults by kind.
     pub faults: BTreeMap<String, usize>,
@@ -86,7 +86,7 @@ impl Report {
         }
     }
 
-    /// What the run is worth.
+    /// The overall verdict.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         if !self.violations.is_empty() {
@@ -110,7 +110,7 @@ impl Counts {
             lost: run.claims.iter().filter(|claim| claim.failed.is_some()).count(),
             observations: run.streams.len(),
             seen: run.streams.iter().map(|stream| stream.items.len()).sum(),
-            looks: run.snapshots.len(),
+            snapshots: run.snapshots.len(),
             torn: history.torn.len(),
             ..Self::default()
         };
@@ -122,14 +122,14 @@ impl Counts {
                 _ => {}
             }
         }
-        for trouble in &run.troubles {
-            *counts.faults.entry(trouble.fault.kind.clone()).or_default() += 1;
+        for injected in &run.faults {
+            *counts.faults.entry(injected.fault.kind.clone()).or_default() += 1;
         }
         counts
     }
 }
 
-/// The processes that neither campaigned nor observed: the harness.
+/// Counts the processes that neither campaigned nor observed, such as the harness.
 fn idle(run: &Run<'_>) -> usize {
     let is_idle = |process: &usize| {
         run.campaigns.iter().all(|campaign| campaign.process != *process)
@@ -144,19 +144,19 @@ impl fmt::Display for Margin {
     }
 }
 
-/// The narrowest change of leaders of a run.
+/// The gap between two consecutive leaders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Margin {
-    /// From the old leader's last valid check to the new leader's first: above zero, or they overlapped.
+    /// From the old leader's end to the new leader's first check. Positive unless they may have overlapped.
     pub nanos: i64,
     /// The old leader's token.
     pub old: u64,
-    /// The new leader's.
+    /// The new leader's token.
     pub new: u64,
 }
 
-/// The worst margin over all changes of leaders, and the worst over those in which nobody gave up and the old leader's
-/// *deadline* is what counts.
+/// The smallest margin over all changes of leader, and the smallest over those where the old leader's *deadline* ended
+/// its claim.
 fn worst_margins(run: &Run<'_>) -> (Option<Margin>, Option<Margin>) {
     let mut by_checks: Option<Margin> = None;
     let mut by_deadline: Option<Margin> = None;
@@ -192,7 +192,7 @@ impl fmt::Display for Report {
         let counts = &self.counts;
         let verdict = match self.verdict() {
             Verdict::Passed => "passed",
-            // `cargo xtask test` looks for these words, and takes nothing back that has them.
+            // `cargo xtask test` searches for these words, and never lets a retry excuse a failure that has them.
             Verdict::Violated if self.safety_broken => "VIOLATED: SAFETY BROKEN",
             Verdict::Violated => "VIOLATED",
             Verdict::NotExercised => "NOT EXERCISED: this run proves nothing",

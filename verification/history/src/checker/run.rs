@@ -1,25 +1,26 @@
-//! [`Run`]: the history of one election as the laws speak of it.
+//! [`Run`]: the events of one election, parsed into the processes, campaigns, claims and faults that the laws refer to.
+
+use std::collections::HashMap;
 
 use super::claim::{Builder, Claim};
-use super::clocks::Clocks;
+use super::clock_skew::Clocks;
 use super::metadata::Bounds;
-use super::parse;
-use crate::{Effect, Event, Fault, History, Op, View};
+use crate::{Effect, Event, Fault, History, Op, Phase, View};
 
-/// One start of one id.
+/// One incarnation of a process.
 #[derive(Clone, Debug)]
 pub struct Process {
     /// Its id.
     pub id: String,
-    /// The how-manieth start.
+    /// How many times this id has been started, counting this one.
     pub incarnation: u32,
     /// Its process id.
     pub pid: u32,
-    /// Its first and its last line.
+    /// The timestamps of its first and last event.
     pub lines: (u64, u64),
-    /// When it ended by itself, or the first and the last moment at which it can have been killed.
+    /// The bounds on its end: equal for a normal exit, an interval for a kill.
     pub ended: Option<(u64, u64)>,
-    /// When its coordinator was closed, and the service had confirmed it.
+    /// When the service confirmed the close of its coordinator.
     pub closed: Option<u64>,
 }
 
@@ -32,7 +33,7 @@ pub enum Outcome {
     Failed,
     /// Its future was dropped.
     Dropped,
-    /// Its process says nothing about its end.
+    /// Its process recorded no outcome.
     Open,
 }
 
@@ -41,46 +42,46 @@ pub enum Outcome {
 pub struct Campaign {
     /// The index of its process.
     pub process: usize,
-    /// Its number there.
+    /// Its number within that process.
     pub number: u64,
-    /// Before it began.
+    /// A lower bound on its start.
     pub began: u64,
     /// How it ended.
     pub outcome: Outcome,
-    /// When it had ended; if it is open, the end of its process or of the run.
+    /// An upper bound on its end. For an open campaign, the end of its process or of the run.
     pub ended: u64,
-    /// When the service had confirmed that its record is gone.
+    /// When the service confirmed the removal of its record.
     pub gone: Option<u64>,
 }
 
-/// One observation.
+/// One observation stream.
 #[derive(Clone, Debug)]
 pub struct Stream {
     /// The index of its process.
     pub process: usize,
-    /// Before it began.
+    /// A lower bound on its start.
     pub began: u64,
-    /// What was seen, and when at the latest.
+    /// The items, each with an upper bound on its delivery time.
     pub items: Vec<(u64, View)>,
-    /// The last moment at which it was surely followed.
+    /// The last time at which the stream was certainly still polled.
     pub ended: u64,
 }
 
-/// One fault, from before it began to when it was surely over.
+/// A fault and the interval that it covered.
 #[derive(Clone, Debug)]
-pub struct Trouble {
-    /// What it is.
+pub struct FaultSpan {
+    /// The fault.
     pub fault: Fault,
-    /// Before it began.
+    /// A lower bound on its start.
     pub began: u64,
-    /// It was surely active between these two.
+    /// The interval in which it was certainly active.
     pub active: Option<(u64, u64)>,
-    /// When it was surely over; the end of the run if nobody says so.
+    /// An upper bound on its end; the end of the run if none was recorded.
     pub over: u64,
 }
 
-impl Trouble {
-    /// The process that it struck, if it names one.
+impl FaultSpan {
+    /// The index of the target process, if the fault has one.
     #[must_use]
     pub fn process(&self, processes: &[Process]) -> Option<usize> {
         let distance = |process: &Process| {
@@ -89,48 +90,48 @@ impl Trouble {
         };
         let pid = self.fault.pid?;
         let found = processes.iter().enumerate().filter(|(_, process)| process.pid == pid);
-        // Of two that had one id, the one whose lines are around the moment.
+        // If a pid was reused, take the process whose events are closest in time.
         found.min_by_key(|(_, process)| distance(process)).map(|(index, _)| index)
     }
 }
 
-/// What the harness read in the service.
+/// The election's records as the harness read them from the service.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// Before the question.
+    /// Before the request.
     pub began: u64,
-    /// After the answer.
+    /// After the response.
     pub ended: u64,
-    /// The tokens, first come first.
+    /// The tokens, in queue order.
     pub tokens: Vec<u64>,
 }
 
 /// The history of one election.
 #[derive(Debug)]
 pub struct Run<'h> {
-    /// The events of the election, in the order of their stamps.
+    /// The events of the election, in timestamp order.
     pub events: Vec<&'h Event>,
     /// The index of the process of each event.
     pub writer: Vec<usize>,
     /// The processes.
     pub processes: Vec<Process>,
-    /// The campaigns, in the order of their begin.
+    /// The campaigns, in order of their start.
     pub campaigns: Vec<Campaign>,
     /// The claims, in the order of their tokens.
     pub claims: Vec<Claim>,
     /// The observations.
     pub streams: Vec<Stream>,
     /// The faults.
-    pub troubles: Vec<Trouble>,
-    /// The looks into the service.
+    pub faults: Vec<FaultSpan>,
+    /// The snapshots of the service's records.
     pub snapshots: Vec<Snapshot>,
-    /// The first and the last stamp.
+    /// The first and the last timestamp.
     pub span: (u64, u64),
 }
 
 impl<'h> Run<'h> {
-    /// Reads the events of an election, and the faults: all but those that name another election, because two elections
-    /// may have the same token.
+    /// Parses the events of `election`, and all faults except those that name another election (two elections can use
+    /// the same token).
     #[must_use]
     pub fn of(history: &'h History, election: &str) -> Self {
         let concerns = |event: &&Event| {
@@ -141,8 +142,8 @@ impl<'h> Run<'h> {
             events.first().map_or(0, |event| event.earliest()),
             events.last().map_or(0, |event| event.mono_ns),
         );
-        let troubles = parse::troubles(&events, span.1);
-        let (processes, writer) = parse::processes(&events, &troubles);
+        let faults = parse_faults(&events, span.1);
+        let (processes, writer) = parse_processes(&events, &faults);
         let clocks = Clocks::of(&events, &writer, processes.len());
         let mut claims = Builder::new(&clocks);
         for (index, (event, &process)) in events.iter().zip(&writer).enumerate() {
@@ -150,14 +151,14 @@ impl<'h> Run<'h> {
         }
         let mut claims = claims.build();
         for claim in &mut claims {
-            claim.stopped = parse::stopped(&processes, &troubles, claim);
+            claim.stopped = paused_until(&processes, &faults, claim);
         }
         Self {
-            campaigns: parse::campaigns(&events, &writer, &processes, span.1),
+            campaigns: parse_campaigns(&events, &writer, &processes, span.1),
             claims,
-            streams: parse::streams(&events, &writer, &processes),
-            snapshots: parse::snapshots(&events),
-            troubles,
+            streams: parse_streams(&events, &writer, &processes),
+            snapshots: parse_snapshots(&events),
+            faults,
             events,
             writer,
             processes,
@@ -165,73 +166,101 @@ impl<'h> Run<'h> {
         }
     }
 
-    /// `worker-2/1`: a process in a message.
+    /// Formats a process for a message: `worker-2/1`.
     #[must_use]
     pub fn name(&self, process: usize) -> String {
         let process = &self.processes[process];
         format!("{}/{}", process.id, process.incarnation)
     }
 
-    /// `12.345678 s`: a stamp in a message, from the beginning of the run.
+    /// Formats a timestamp for a message, relative to the start of the run: `12.345678 s`.
     #[must_use]
     pub fn at(&self, stamp: u64) -> String {
         let nanos = i128::from(stamp) - i128::from(self.span.0);
         format!("{:.6} s", nanos as f64 / 1e9)
     }
 
-    /// The campaign that a claim was won with.
-    pub(crate) fn campaign_of(&self, claim: &Claim) -> Option<&Campaign> {
-        let is_its =
-            |campaign: &&Campaign| campaign.process == claim.process && campaign.number == claim.campaign;
-        self.campaigns.iter().find(is_its)
+    /// Describes a claim for a message.
+    pub(super) fn describe(&self, claim: &Claim) -> String {
+        let end = match (claim.given_up, claim.failed) {
+            (_, Some(failure)) if failure.lapsed => {
+                format!("and its deadline had passed at the check at {}", self.at(failure.check.latest))
+            }
+            (_, Some(failure)) => format!("and learned of its end by {}", self.at(failure.check.latest)),
+            (Some(at), None) => format!("and gave up at {}", self.at(at)),
+            (None, None) => "and recorded nothing further".to_owned(),
+        };
+        format!(
+            "{} claimed with token {} from {} on, checked successfully until {}, had its deadline at {} {end}",
+            self.name(claim.process),
+            claim.token,
+            self.at(claim.start.latest),
+            self.at(claim.last_check.earliest),
+            self.at(claim.promised),
+        )
     }
 
-    /// The faults of administrators that may have taken this claim's record away. If one names the token, it did,
-    /// also when the claim begins only afterwards: the word that it was won may be slower than the removal. If one names
-    /// the process, it may have been any record of it that was there: none of a campaign that began later.
-    pub(crate) fn depositions(&self, claim: &Claim) -> impl Iterator<Item = &Trouble> {
+    /// The campaign that won `claim`.
+    pub(crate) fn campaign_of(&self, claim: &Claim) -> Option<&Campaign> {
+        let matches =
+            |campaign: &&Campaign| campaign.process == claim.process && campaign.number == claim.campaign;
+        self.campaigns.iter().find(matches)
+    }
+
+    /// The administrative faults that may have deleted this claim's record.
+    ///
+    /// A fault that names the token did, even if the claim started afterwards: the notification of the win can be
+    /// slower than the deletion. A fault that names the process may have deleted any record that the process had at the
+    /// time, but none of a later campaign.
+    pub(crate) fn depositions(&self, claim: &Claim) -> impl Iterator<Item = &FaultSpan> {
         let (token, from, until) = (claim.token, claim.start.earliest, claim.last_moment());
         let campaign = self.campaign_of(claim).map_or(from, |campaign| campaign.began);
-        self.troubles.iter().filter(move |trouble| {
-            trouble.fault.effect == Effect::Deposes
-                && trouble.began <= until
-                && match (trouble.fault.token, trouble.fault.pid) {
+        self.faults.iter().filter(move |injected| {
+            injected.fault.effect == Effect::Deposes
+                && injected.began <= until
+                && match (injected.fault.token, injected.fault.pid) {
                     (Some(deposed), _) if deposed == token => true,
                     (Some(_), None) => false,
-                    // Who waits in a Raft group has no token yet, and may get one at that very moment; and with a session
-                    // that is ended goes also what was won since the token was read.
+                    // A waiting candidate in a Raft group has no token yet and may get one at that moment. Ending a
+                    // session also removes whatever it won after the harness read the token.
                     (_, Some(_)) => {
-                        let done = trouble.active.map_or(trouble.over, |(since, _)| since);
-                        trouble.over >= from
+                        let done = injected.active.map_or(injected.over, |(since, _)| since);
+                        injected.over >= from
                             && done >= campaign
-                            && trouble.process(&self.processes) == Some(claim.process)
+                            && injected.process(&self.processes) == Some(claim.process)
                     }
-                    (None, None) => trouble.over >= from,
+                    (None, None) => injected.over >= from,
                 }
         })
     }
 
-    /// By when the owner of a record that was taken away claims no more: the word has `depose` to arrive. Another fault
-    /// that was active meanwhile may hold it up, and the renewals with it; then it is a TTL more.
-    pub(crate) fn told_by(&self, deposition: &Trouble, bounds: &Bounds) -> u64 {
-        let told = deposition.over + bounds.depose.as_nanos() as u64;
-        if self.is_joined(deposition, told) { told + bounds.ttl.as_nanos() as u64 } else { told }
+    /// The time by which the owner of a deleted record must have stopped claiming: the `depose` bound after the
+    /// deletion. A concurrent fault may block both the notification and the renewals, which adds one TTL.
+    pub(crate) fn notified_by(&self, deposition: &FaultSpan, bounds: &Bounds) -> u64 {
+        let notified = deposition.over + bounds.depose.as_nanos() as u64;
+        if self.overlaps_other_fault(deposition, notified) {
+            notified + bounds.ttl.as_nanos() as u64
+        } else {
+            notified
+        }
     }
 
-    /// Whether an administrator may have taken this claim's record away.
+    /// Whether an administrator may have deleted this claim's record.
     pub(crate) fn is_deposed(&self, claim: &Claim) -> bool {
         self.depositions(claim).next().is_some()
     }
 
-    /// Whether another fault was active between the begin of this one and `until`.
-    pub(crate) fn is_joined(&self, trouble: &Trouble, until: u64) -> bool {
-        self.troubles.iter().any(|other| {
-            other.fault.number != trouble.fault.number && other.began <= until && other.over >= trouble.began
+    /// Whether another fault was active between the start of this one and `until`.
+    pub(crate) fn overlaps_other_fault(&self, injected: &FaultSpan, until: u64) -> bool {
+        self.faults.iter().any(|other| {
+            other.fault.number != injected.fault.number
+                && other.began <= until
+                && other.over >= injected.began
         })
     }
 
-    /// When the record of a campaign has surely gone: when the service confirmed it, else `recovery` after the last
-    /// moment at which anybody held it.
+    /// The time by which a campaign's record must be gone: the service's confirmation, or else `recovery` after its
+    /// owner last held it.
     pub(crate) fn gone_by(&self, campaign: &Campaign, recovery: u64) -> u64 {
         if let Some(gone) = campaign.gone {
             return gone;
@@ -249,16 +278,179 @@ impl<'h> Run<'h> {
         held.saturating_add(recovery)
     }
 
-    /// From when on no fault was active, nor had been `recovery` before, up to `until`; `None` if there is no such moment.
+    /// The time `recovery` after the end of the last fault that started by `until`. `None` if that is later than
+    /// `until`.
     #[must_use]
     pub fn settled(&self, until: u64, recovery: u64) -> Option<u64> {
-        let troubles = self.troubles.iter().filter(|trouble| trouble.began <= until);
-        let settled = troubles.map(|trouble| trouble.over.saturating_add(recovery)).max().unwrap_or(0);
+        let faults = self.faults.iter().filter(|injected| injected.began <= until);
+        let settled = faults.map(|injected| injected.over.saturating_add(recovery)).max().unwrap_or(0);
         (settled <= until).then_some(settled)
     }
 
-    /// Whether no fault was active, nor had been `recovery` before, between the two moments.
+    /// Whether no fault was active from `recovery` before `from` up to `until`.
     pub(crate) fn is_quiet(&self, from: u64, until: u64, recovery: u64) -> bool {
-        !self.troubles.iter().any(|trouble| trouble.began <= until && trouble.over + recovery >= from)
+        !self.faults.iter().any(|injected| injected.began <= until && injected.over + recovery >= from)
     }
+}
+
+fn parse_processes(events: &[&Event], faults: &[FaultSpan]) -> (Vec<Process>, Vec<usize>) {
+    let mut index: HashMap<(&str, u32, u32), usize> = HashMap::new();
+    let mut processes: Vec<Process> = Vec::new();
+    let mut writer = Vec::with_capacity(events.len());
+    for event in events {
+        let process = *index.entry((&event.id, event.incarnation, event.pid)).or_insert_with(|| {
+            processes.push(Process {
+                id: event.id.clone(),
+                incarnation: event.incarnation,
+                pid: event.pid,
+                lines: (event.mono_ns, event.mono_ns),
+                ended: None,
+                closed: None,
+            });
+            processes.len() - 1
+        });
+        let at = event.mono_ns;
+        processes[process].lines.1 = at;
+        match (event.op, event.phase) {
+            // A process that has resigned and stopped campaigning (`Info`) has ended as far as the laws are concerned.
+            (Op::Run, Phase::Ok | Phase::Fail | Phase::Info) => {
+                processes[process].ended.get_or_insert((at, at));
+            }
+            (Op::Close, Phase::Ok) => processes[process].closed = Some(at),
+            _ => {}
+        }
+        writer.push(process);
+    }
+    for injected in faults.iter().filter(|injected| injected.fault.effect == Effect::Kills) {
+        if let Some(process) = injected.process(&processes) {
+            processes[process].ended.get_or_insert((injected.began, injected.over));
+        }
+    }
+    replaced(&mut processes);
+    (processes, writer)
+}
+
+/// A process with no recorded exit or kill had ended by the time the next incarnation of its id started.
+fn replaced(processes: &mut [Process]) {
+    let mut next: HashMap<(String, u32), u64> = HashMap::new();
+    for process in &*processes {
+        next.insert((process.id.clone(), process.incarnation), process.lines.0);
+    }
+    for process in processes {
+        let successor = next.get(&(process.id.clone(), process.incarnation + 1));
+        if let Some(begun) = successor {
+            process.ended.get_or_insert((process.lines.1, *begun));
+        }
+    }
+}
+
+/// A pause that starts this soon after a leader's last check leaves no room for a notification in between: leaders
+/// check every few milliseconds.
+const AT_ONCE: u64 = 20_000_000;
+
+/// If the leader was paused right after its last check, a lower bound on the end of that pause.
+fn paused_until(processes: &[Process], faults: &[FaultSpan], claim: &Claim) -> Option<u64> {
+    let pauses = faults.iter().filter(|injected| injected.fault.effect == Effect::Pauses);
+    let own = pauses.filter(|injected| injected.process(processes) == Some(claim.process));
+    let last = claim.last_check.latest;
+    let at_once = |(from, _): &(u64, u64)| (last..=last + AT_ONCE).contains(from);
+    own.filter_map(|injected| injected.active).find(at_once).map(|(_, until)| until)
+}
+
+fn parse_campaigns(events: &[&Event], writer: &[usize], processes: &[Process], end: u64) -> Vec<Campaign> {
+    let mut campaigns: Vec<Campaign> = Vec::new();
+    let mut open: HashMap<(usize, Option<u64>), usize> = HashMap::new();
+    let mut all: HashMap<(usize, Option<u64>), usize> = HashMap::new();
+    for (event, &process) in events.iter().zip(writer) {
+        let key = (process, event.number);
+        if (event.op, event.phase) == (Op::Resign, Phase::Ok)
+            && let Some(&index) = all.get(&key)
+        {
+            campaigns[index].gone = Some(event.mono_ns);
+        }
+        if event.op != Op::Campaign {
+            continue;
+        }
+        let outcome = match event.phase {
+            Phase::Invoke => {
+                open.insert(key, campaigns.len());
+                all.insert(key, campaigns.len());
+                campaigns.push(Campaign {
+                    process,
+                    number: event.number.unwrap_or_default(),
+                    began: event.mono_ns,
+                    outcome: Outcome::Open,
+                    ended: processes[process].ended.map_or(end, |(at, _)| at),
+                    gone: processes[process].closed,
+                });
+                continue;
+            }
+            Phase::Ok => Outcome::Won(event.token.unwrap_or_default()),
+            Phase::Fail => Outcome::Failed,
+            Phase::Info => Outcome::Dropped,
+        };
+        if let Some(index) = open.remove(&key) {
+            campaigns[index].outcome = outcome;
+            campaigns[index].ended = event.mono_ns;
+        }
+    }
+    campaigns
+}
+
+fn parse_streams(events: &[&Event], writer: &[usize], processes: &[Process]) -> Vec<Stream> {
+    let mut streams: Vec<Stream> = Vec::new();
+    let mut open: HashMap<(usize, Option<u64>), usize> = HashMap::new();
+    for (event, &process) in events.iter().zip(writer).filter(|(event, _)| event.op == Op::Observe) {
+        let key = (process, event.number);
+        if event.phase == Phase::Invoke {
+            open.insert(key, streams.len());
+            let ended = processes[process].lines.1;
+            streams.push(Stream { process, began: event.mono_ns, items: Vec::new(), ended });
+        } else if let Some(&index) = open.get(&key) {
+            match &event.view {
+                Some(view) => streams[index].items.push((event.mono_ns, view.clone())),
+                None => streams[index].ended = event.mono_ns,
+            }
+        }
+    }
+    streams
+}
+
+fn parse_faults(events: &[&Event], end: u64) -> Vec<FaultSpan> {
+    let mut faults: Vec<FaultSpan> = Vec::new();
+    let mut open: HashMap<(u32, u64), usize> = HashMap::new();
+    for event in events.iter().filter(|event| event.op == Op::Fault) {
+        let Some(fault) = &event.fault else { continue };
+        let new = faults.len();
+        let index = *open.entry((event.pid, fault.number)).or_insert(new);
+        if index == new {
+            faults.push(FaultSpan { fault: fault.clone(), began: event.mono_ns, active: None, over: end });
+        }
+        let injected = &mut faults[index];
+        // Later events carry what the harness learned after injecting the fault.
+        injected.fault.effect = fault.effect;
+        injected.fault.exercised = fault.exercised.or(injected.fault.exercised);
+        injected.fault.token = fault.token.or(injected.fault.token);
+        injected.fault.pid = fault.pid.or(injected.fault.pid);
+        match event.phase {
+            Phase::Invoke => {}
+            Phase::Info => {
+                let first = injected.active.map_or(event.mono_ns, |(first, _)| first);
+                injected.active = Some((first, event.mono_ns));
+            }
+            Phase::Ok | Phase::Fail => injected.over = event.mono_ns,
+        }
+    }
+    faults
+}
+
+fn parse_snapshots(events: &[&Event]) -> Vec<Snapshot> {
+    let snapshot = |event: &&Event| {
+        Some(Snapshot {
+            began: event.earliest(),
+            ended: event.mono_ns,
+            tokens: event.records.clone().filter(|_| event.op == Op::Records)?,
+        })
+    };
+    events.iter().filter_map(snapshot).collect()
 }

@@ -1,13 +1,13 @@
-//! [`Violation`]: a broken law, and what broke it.
+//! The laws ([`Law`]), and the evidence that one was broken ([`Violation`]).
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// The laws of a history: the contract of `Elector`, as far as outsiders can tell.
+/// The laws of a history: the externally observable part of the `Elector` contract.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub enum Law {
-    /// Claims never overlap in real time, and nobody leads before a deadline that the leader before was promised.
+    /// Claims never overlap in real time, and no leader starts before its predecessor's deadline.
     S1,
     /// Tokens strictly increase with claim start; none is reused.
     S2,
@@ -15,15 +15,15 @@ pub enum Law {
     S3,
     /// No check succeeds after the deadline, nor after a failure.
     S4,
-    /// What an observer sees is an in-order subsequence of the truth, and ends equal to it.
+    /// An observer sees an in-order subsequence of the true leaders, and eventually the current one.
     S5,
-    /// An observation begun after a claim was made reports nothing older.
+    /// An observation started after a claim reports nothing older.
     S6,
     /// With a quorum and a live candidate there is a claim within the bound.
     L1,
-    /// A waiter whose predecessor went is woken within the bound.
+    /// When a leader resigns, a waiting candidate is elected within the bound.
     L2,
-    /// Nothing is left behind.
+    /// No record is left behind.
     L3,
     /// Resign ends the leadership, once, and harms no successor.
     L4,
@@ -32,7 +32,7 @@ pub enum Law {
 }
 
 impl Law {
-    /// All of them.
+    /// Every law, in order.
     pub const ALL: [Self; 11] = [
         Self::S1,
         Self::S2,
@@ -47,8 +47,8 @@ impl Law {
         Self::L5,
     ];
 
-    /// Whether it is about nothing but what must never happen. The others say within what time something must, and a busy
-    /// machine can be late: S5 does both.
+    /// Whether the law is purely about safety. The others include a time bound, which a busy machine can miss; S5 has
+    /// both a safety part and a bound.
     pub(crate) const fn is_safety(self) -> bool {
         !matches!(self, Self::S5 | Self::L1 | Self::L2 | Self::L3)
     }
@@ -57,15 +57,17 @@ impl Law {
     #[must_use]
     pub const fn text(self) -> &'static str {
         match self {
-            Self::S1 => "claims never overlap in real time, and nobody leads before a promised deadline",
+            Self::S1 => {
+                "claims never overlap in real time, and no leader starts before its predecessor's deadline"
+            }
             Self::S2 => "tokens strictly increase with claim start; none is reused",
             Self::S3 => "the sink accepts no token below its maximum, and no unit of work twice",
             Self::S4 => "no check succeeds after the deadline, nor after a failure",
-            Self::S5 => "what an observer sees is an in-order subsequence of the truth, and ends equal to it",
-            Self::S6 => "an observation begun after a claim was made reports nothing older",
+            Self::S5 => "observers see leaders in order, and eventually the current one",
+            Self::S6 => "an observation started after a claim reports nothing older",
             Self::L1 => "with a quorum and a live candidate there is a claim within the bound",
-            Self::L2 => "a waiter whose predecessor went is woken within the bound",
-            Self::L3 => "nothing is left behind",
+            Self::L2 => "after a resignation a waiting candidate is elected within the bound",
+            Self::L3 => "no record is left behind",
             Self::L4 => "resign ends the leadership, once, and harms no successor",
             Self::L5 => "a candidate without a record never claims",
         }
@@ -78,16 +80,16 @@ impl fmt::Display for Law {
     }
 }
 
-/// A law that was broken: where, by whom, and the evidence in words.
+/// A broken law, with its evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Violation {
     /// The law.
     pub law: Law,
-    /// Who did what when, in the words of the contract.
+    /// What happened, for a human reader.
     pub message: String,
-    /// `CLOCK_MONOTONIC` where it begins.
+    /// The start of the violation, on `CLOCK_MONOTONIC`.
     pub from_ns: u64,
-    /// And where it ends.
+    /// The end of the violation.
     pub until_ns: u64,
 }
 

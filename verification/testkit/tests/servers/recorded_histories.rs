@@ -72,6 +72,6 @@ fn a_lease_that_is_kept_alive_is_revoked_by_a_leader_of_the_past() -> Result<()>
     assert_eq!(broken(&report, Law::L4).len(), 2, "{report}");
     let too_soon = broken(&report, Law::S1);
     assert_eq!(too_soon.len(), 2, "{report}");
-    assert!(too_soon.iter().all(|says| says.contains("had been promised")), "{report}");
+    assert!(too_soon.iter().all(|says| says.contains("before the deadline of")), "{report}");
     Ok(())
 }

@@ -1,24 +1,24 @@
-//! Tiny histories, written by hand: each law kept, and each law broken.
+//! Small hand-written histories that satisfy and break each law.
 
-mod exercise;
+mod clock_skew;
+mod fault_coverage;
 mod liveness;
 mod observers;
-mod picture;
-mod random;
+mod proptests;
 mod safety;
-mod story;
-mod time;
+mod scenario;
+mod timeline;
 
 use super::*;
-use story::Story;
+use scenario::Scenario;
 
-/// The laws that the story breaks.
-fn broken(story: &Story) -> Vec<Law> {
-    broken_with(story, &story.metadata())
+/// The laws that the history breaks.
+fn broken(scenario: &Scenario) -> Vec<Law> {
+    broken_with(scenario, &scenario.metadata())
 }
 
-fn broken_with(story: &Story, metadata: &RunMetadata) -> Vec<Law> {
-    let report = check(&story.history(), metadata);
+fn broken_with(scenario: &Scenario, metadata: &RunMetadata) -> Vec<Law> {
+    let report = check(&scenario.history(), metadata);
     let mut laws: Vec<Law> = report.violations.iter().map(|violation| violation.law).collect();
     laws.dedup();
     laws

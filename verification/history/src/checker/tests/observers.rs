@@ -1,133 +1,137 @@
 //! S5 and S6.
 
-use super::story::Of;
+use super::scenario::Candidacy;
 use super::*;
 use crate::{Effect, Fault, View};
 
-const A: Of = Of("a", 1, 5);
-const B: Of = Of("b", 1, 9);
+const A: Candidacy = Candidacy("a", 1, 5);
+const B: Candidacy = Candidacy("b", 1, 9);
 
 /// `a` leads from 1 to 2 s, then `b` from 2.01 to 3 s; both are gone after that.
-fn truth() -> Story {
-    let mut story = Story::default();
-    story.campaigns(A, 900).campaigns(B, 950).leads(A, 1000, 2000).resigns(A, 2001);
-    story.leads(B, 2010, 3000).resigns(B, 3001).ends("a", 3500).ends("b", 3500);
-    story
+fn truth() -> Scenario {
+    let mut scenario = Scenario::default();
+    scenario.campaigns(A, 900).campaigns(B, 950).leads(A, 1000, 2000).resigns(A, 2001);
+    scenario.leads(B, 2010, 3000).resigns(B, 3001).ends("a", 3500).ends("b", 3500);
+    scenario
 }
 
 #[test]
-fn the_truth_is_the_truth_also_with_states_left_out_and_outages() {
-    let mut story = truth();
-    story.observes("o", 1, 800).views("o", 1, 801, View::Vacant).sees("o", 1, 1001, A).sees("o", 1, 2012, B);
-    story.views("o", 1, 3003, View::Vacant).looks_away("o", 1, 9000);
-    // The first leader is left out, and an outage is reported.
-    story.observes("p", 1, 800).views("p", 1, 801, View::Vacant).sees("p", 1, 1002, A);
-    story.views("p", 1, 2500, View::Disconnected { last: Some(5) });
-    story.fault_on(Fault { kind: "cut".into(), ..Fault::default() }, 2400, 2700);
-    story.sees("p", 1, 2701, B).views("p", 1, 3003, View::Vacant).looks_away("p", 1, 9000);
-    assert_eq!(broken(&story), []);
+fn correct_observations_pass_even_with_an_outage() {
+    let mut scenario = truth();
+    scenario
+        .observes("o", 1, 800)
+        .views("o", 1, 801, View::Vacant)
+        .sees("o", 1, 1001, A)
+        .sees("o", 1, 2012, B);
+    scenario.views("o", 1, 3003, View::Vacant).stops_observing("o", 1, 9000);
+    // A second observer also reports an outage.
+    scenario.observes("p", 1, 800).views("p", 1, 801, View::Vacant).sees("p", 1, 1002, A);
+    scenario.views("p", 1, 2500, View::Disconnected { last: Some(5) });
+    scenario.fault_on(Fault { kind: "cut".into(), ..Fault::default() }, 2400, 2700);
+    scenario.sees("p", 1, 2701, B).views("p", 1, 3003, View::Vacant).stops_observing("p", 1, 9000);
+    assert_eq!(broken(&scenario), []);
 }
 
-/// What is said of the one law that the story breaks.
-fn complaint(story: &Story) -> String {
-    let report = check(&story.history(), &story.metadata());
+/// The messages of all violations. Panics if there is none.
+fn complaint(scenario: &Scenario) -> String {
+    let report = check(&scenario.history(), &scenario.metadata());
     let complaints: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
     assert!(!complaints.is_empty(), "nothing was found");
     complaints.join("\n")
 }
 
 #[test]
-fn s5_nothing_is_seen_in_another_order() {
-    let mut story = truth();
-    story.observes("o", 1, 800).sees("o", 1, 2012, B).sees("o", 1, 2013, A).looks_away("o", 1, 2014);
-    assert!(complaint(&story).contains("tokens never decrease along a stream"));
+fn s5_leaders_are_seen_in_order() {
+    let mut scenario = truth();
+    scenario.observes("o", 1, 800).sees("o", 1, 2012, B).sees("o", 1, 2013, A).stops_observing("o", 1, 2014);
+    assert!(complaint(&scenario).contains("tokens never decrease along a stream"));
 
-    let mut story = truth();
-    story.observes("o", 1, 800).sees("o", 1, 1100, A).views("o", 1, 2005, View::Vacant);
-    story.sees("o", 1, 2006, A).looks_away("o", 1, 2007);
-    assert!(complaint(&story).contains("an end is final"));
+    let mut scenario = truth();
+    scenario.observes("o", 1, 800).sees("o", 1, 1100, A).views("o", 1, 2005, View::Vacant);
+    scenario.sees("o", 1, 2006, A).stops_observing("o", 1, 2007);
+    assert!(complaint(&scenario).contains("an end is final"));
 }
 
 #[test]
-fn s5_nothing_is_seen_that_is_not() {
-    let early = Of("c", 1, 5);
+fn s5_only_true_states_are_seen() {
+    let early = Candidacy("c", 1, 5);
     for (at, who, message) in [
-        (1100, Of("stranger", 1, 5), "nobody campaigned with"),
-        (1100, Of("a", 2, 5), "nobody campaigned with"),
-        (1100, Of("a", 1, 4), "who won with token 5"),
+        (1100, Candidacy("stranger", 1, 5), "no campaign used"),
+        (1100, Candidacy("a", 2, 5), "no campaign used"),
+        (1100, Candidacy("a", 1, 4), "it won with token 5"),
         (1100, B, "though token 5 still led"),
-        (1100, early, "who began to campaign only at"),
+        (1100, early, "its campaign started only at"),
     ] {
-        let mut story = truth();
-        story.campaigns(early, 1200).cancels(early, 1201);
-        story.observes("o", 1, 800).sees("o", 1, at, who).looks_away("o", 1, at + 1);
-        assert!(complaint(&story).contains(message), "{who:?}: {}", complaint(&story));
+        let mut scenario = truth();
+        scenario.campaigns(early, 1200).cancels(early, 1201);
+        scenario.observes("o", 1, 800).sees("o", 1, at, who).stops_observing("o", 1, at + 1);
+        assert!(complaint(&scenario).contains(message), "{who:?}: {}", complaint(&scenario));
     }
-    let mut story = truth();
-    story
+    let mut scenario = truth();
+    scenario
         .observes("o", 1, 800)
         .sees("o", 1, 1100, A)
         .views("o", 1, 1200, View::Vacant)
-        .looks_away("o", 1, 1201);
-    assert!(complaint(&story).contains("a vacancy, though token 5 still led"));
+        .stops_observing("o", 1, 1201);
+    assert!(complaint(&scenario).contains("a vacancy, though token 5 still led"));
 }
 
 #[test]
 fn s5_the_newest_state_is_delivered() {
-    // From 1 s on `a` leads; half a second later it must have been seen.
+    // `a` leads from 1 s on, so the observer must see it by 1.5 s.
     for (seen, law) in [(1400, vec![]), (1700, vec![Law::S5])] {
-        let mut story = truth();
-        story
+        let mut scenario = truth();
+        scenario
             .observes("o", 1, 990)
             .views("o", 1, 991, View::Vacant)
             .sees("o", 1, seen, A)
-            .looks_away("o", 1, 1900);
-        assert_eq!(broken(&story), law, "seen at {seen}");
+            .stops_observing("o", 1, 1900);
+        assert_eq!(broken(&scenario), law, "seen at {seen}");
     }
-    // The last vacancy: it was confirmed at 3.002 s.
+    // The final vacancy, confirmed by the service at 3.002 s.
     for (until, law) in [(3450, vec![]), (3600, vec![Law::S5])] {
-        let mut story = truth();
-        story.observes("o", 1, 2100).sees("o", 1, 2101, B).looks_away("o", 1, until);
-        assert_eq!(broken(&story), law, "looked until {until}");
+        let mut scenario = truth();
+        scenario.observes("o", 1, 2100).sees("o", 1, 2101, B).stops_observing("o", 1, until);
+        assert_eq!(broken(&scenario), law, "looked until {until}");
     }
 }
 
 #[test]
-fn s5_a_fault_is_an_excuse_until_it_has_been_over_for_the_bound() {
-    let mut story = truth();
-    story.observes("o", 1, 990).views("o", 1, 991, View::Vacant).looks_away("o", 1, 1900);
-    assert_eq!(broken(&story), [Law::S5]);
-    story.fault("cut", Effect::Disturbs, "o", 995, 1850);
-    assert_eq!(broken(&story), []);
+fn s5_a_recent_fault_excuses_late_delivery() {
+    let mut scenario = truth();
+    scenario.observes("o", 1, 990).views("o", 1, 991, View::Vacant).stops_observing("o", 1, 1900);
+    assert_eq!(broken(&scenario), [Law::S5]);
+    scenario.fault("cut", Effect::Disturbs, "o", 995, 1850);
+    assert_eq!(broken(&scenario), []);
 }
 
 #[test]
 fn s6_an_observation_begun_after_a_claim_reports_nothing_older() {
-    let mut story = truth();
-    story.observes("o", 1, 2500).sees("o", 1, 2501, A).looks_away("o", 1, 2502);
-    assert!(broken(&story).contains(&Law::S6));
+    let mut scenario = truth();
+    scenario.observes("o", 1, 2500).sees("o", 1, 2501, A).stops_observing("o", 1, 2502);
+    assert!(broken(&scenario).contains(&Law::S6));
 
-    let mut story = truth();
-    story.observes("o", 1, 2500).views("o", 1, 2501, View::Vacant).looks_away("o", 1, 2502);
-    assert_eq!(broken(&story), [Law::S6], "a vacancy is older than the claim, too");
+    let mut scenario = truth();
+    scenario.observes("o", 1, 2500).views("o", 1, 2501, View::Vacant).stops_observing("o", 1, 2502);
+    assert_eq!(broken(&scenario), [Law::S6], "a vacancy is older than the claim, too");
 
-    // Begun before the claim was: the older state was present then.
-    let mut story = truth();
-    story.observes("o", 1, 1999).sees("o", 1, 2020, A).looks_away("o", 1, 2021);
-    assert_eq!(broken(&story), []);
+    // The observation started before the claim, when the older state was still current.
+    let mut scenario = truth();
+    scenario.observes("o", 1, 1999).sees("o", 1, 2020, A).stops_observing("o", 1, 2021);
+    assert_eq!(broken(&scenario), []);
 }
 
 #[test]
-fn late_news_breaks_no_safety_and_false_news_does() {
-    let report = |story: &Story| check(&story.history(), &story.metadata());
+fn only_wrong_observations_break_safety_and_late_ones_do_not() {
+    let report = |scenario: &Scenario| check(&scenario.history(), &scenario.metadata());
     let mut late = truth();
-    late.observes("o", 1, 800).looks_away("o", 1, 9000);
+    late.observes("o", 1, 800).stops_observing("o", 1, 9000);
     let mut lied = truth();
-    lied.observes("o", 1, 800).sees("o", 1, 2012, B).sees("o", 1, 2013, A).looks_away("o", 1, 2014);
+    lied.observes("o", 1, 800).sees("o", 1, 2012, B).sees("o", 1, 2013, A).stops_observing("o", 1, 2014);
     let mut older = truth();
-    older.observes("o", 1, 2500).sees("o", 1, 2501, A).looks_away("o", 1, 2502);
-    for (story, safety_broken) in [(late, false), (lied, true), (older, true)] {
-        let report = report(&story);
+    older.observes("o", 1, 2500).sees("o", 1, 2501, A).stops_observing("o", 1, 2502);
+    for (scenario, safety_broken) in [(late, false), (lied, true), (older, true)] {
+        let report = report(&scenario);
         assert_eq!((report.verdict(), report.safety_broken), (Verdict::Violated, safety_broken), "{report}");
         assert_eq!(report.to_string().contains("SAFETY BROKEN"), safety_broken);
     }

@@ -1,21 +1,20 @@
-//! The timeline: what a run looks like, as SVG.
+//! Draws a run as an SVG timeline.
 //!
 //! | drawn | means |
 //! | --- | --- |
 //! | dark bar with a number | a claim with that token, from its first to its last successful check |
-//! | hatched bar after it | its promise: up to its deadline, or until it was given up or known to be lost |
+//! | hatched bar after it | the rest of the claim: until its deadline, its release or its known loss |
 //! | thin line | a campaign that waits |
 //! | box in an observer's lane | what it sees: a token, `–` for a vacancy, `?` for no service |
 //! | dotted band | a fault, with its kind above |
 //! | dashed frame | the violation |
 //!
-//! Nothing depends on colour. Every shape carries a `<title>` that says all about it.
+//! The picture is readable without colour. Every shape has a `<title>` with its details.
 
 mod svg;
 
 use super::claim::Claim;
-use super::run::{Outcome, Run, Stream, Trouble};
-use super::s1::describe;
+use super::run::{FaultSpan, Outcome, Run, Stream};
 use super::violation::Violation;
 use crate::{History, View};
 use svg::{Canvas, Scale};
@@ -38,7 +37,7 @@ pub fn render_all(history: &History, election: &str) -> String {
     draw(&run, run.span, None)
 }
 
-/// One process to a lane; the starts of one id share it.
+/// The lane names: one per candidate or observer id, shared by all its incarnations.
 fn lanes(run: &Run<'_>) -> Vec<String> {
     let active = |process: usize| {
         run.campaigns.iter().any(|campaign| campaign.process == process)
@@ -57,8 +56,8 @@ fn draw(run: &Run<'_>, window: (u64, u64), violation: Option<&Violation>) -> Str
     let lanes = lanes(run);
     let mut canvas = Canvas::new(Scale::new(run.span.0, window), lanes.len());
     let lane = |process: usize| lanes.iter().position(|id| *id == run.processes[process].id);
-    for trouble in &run.troubles {
-        fault(&mut canvas, run, trouble);
+    for injected in &run.faults {
+        fault(&mut canvas, run, injected);
     }
     for (index, id) in lanes.iter().enumerate() {
         canvas.lane(index, id);
@@ -93,7 +92,7 @@ fn draw(run: &Run<'_>, window: (u64, u64), violation: Option<&Violation>) -> Str
 }
 
 fn claim(canvas: &mut Canvas, run: &Run<'_>, claim: &Claim, lane: usize) {
-    let title = describe(run, claim);
+    let title = run.describe(claim);
     let checked = claim.last_check.earliest.max(claim.start.latest);
     canvas.bar(lane, "promise", checked, claim.sure_end(), "", &title);
     canvas.bar(lane, "claim", claim.start.latest, checked, &claim.token.to_string(), &title);
@@ -112,9 +111,14 @@ fn stream(canvas: &mut Canvas, run: &Run<'_>, stream: &Stream, lane: usize) {
     }
 }
 
-fn fault(canvas: &mut Canvas, run: &Run<'_>, trouble: &Trouble) {
-    let fault = &trouble.fault;
-    let title =
-        format!("{} {} from {} to {}", fault.kind, fault.target, run.at(trouble.began), run.at(trouble.over));
-    canvas.band(trouble.began, trouble.over, &fault.kind, &title);
+fn fault(canvas: &mut Canvas, run: &Run<'_>, injected: &FaultSpan) {
+    let fault = &injected.fault;
+    let title = format!(
+        "{} {} from {} to {}",
+        fault.kind,
+        fault.target,
+        run.at(injected.began),
+        run.at(injected.over)
+    );
+    canvas.band(injected.began, injected.over, &fault.kind, &title);
 }

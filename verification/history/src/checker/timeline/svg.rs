@@ -7,9 +7,9 @@ const WIDTH: f64 = 1400.0;
 const TOP: f64 = 96.0;
 const LANE: f64 = 40.0;
 const BAR: f64 = 24.0;
-/// What is narrower is still seen.
-const LEAST: f64 = 1.5;
-/// The letters of the text below that fit in one line.
+/// The minimum width of a shape, so that short intervals stay visible.
+const MIN_WIDTH: f64 = 1.5;
+/// Characters per line of the caption.
 const COLUMNS: usize = 190;
 
 const STYLE: &str = "
@@ -30,7 +30,7 @@ const PATTERNS: &str = r##"<defs>
 <pattern id="dots" width="7" height="7" patternUnits="userSpaceOnUse"><circle cx="2" cy="2" r="1.1" fill="#b35900"/></pattern>
 </defs>"##;
 
-/// From stamps to places.
+/// Maps timestamps to x coordinates.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scale {
     origin: u64,
@@ -39,7 +39,7 @@ pub(super) struct Scale {
 }
 
 impl Scale {
-    /// A window of a run that began at `origin`.
+    /// A scale for a window of a run that started at `origin`.
     pub(super) fn new(origin: u64, (from, until): (u64, u64)) -> Self {
         Self { origin, from, until: until.max(from + 1) }
     }
@@ -49,15 +49,15 @@ impl Scale {
         LABELS + part * (WIDTH - LABELS)
     }
 
-    /// Place and width of what lasts from one stamp to another; `None` outside of the window.
+    /// The x coordinate and width of an interval; `None` if it lies outside the window.
     fn span(self, from: u64, until: u64) -> Option<(f64, f64)> {
         (from <= self.until && until >= self.from).then(|| {
             let x = self.x(from);
-            (x, (self.x(until.max(from)) - x).max(LEAST))
+            (x, (self.x(until.max(from)) - x).max(MIN_WIDTH))
         })
     }
 
-    /// Stamps for the axis, with seconds from the origin, some ten of them at round places.
+    /// About ten axis ticks at round times, labelled in seconds since the origin.
     fn ticks(self) -> Vec<(u64, String)> {
         let lasts = (self.until - self.from) as f64 / 1e9;
         let rough = lasts / 10.0;
@@ -74,14 +74,14 @@ impl Scale {
     }
 }
 
-/// An SVG in the making.
+/// An SVG under construction.
 pub(super) struct Canvas {
     scale: Scale,
     lanes: usize,
     body: String,
-    /// The text below.
+    /// The caption.
     message: String,
-    /// Where the label of the last fault ends, so that labels do not lie on each other.
+    /// For each row of fault labels, where its last label ends, so that labels do not overlap.
     labels: [f64; 4],
 }
 
@@ -94,7 +94,7 @@ impl Canvas {
         TOP + self.lanes as f64 * LANE
     }
 
-    /// Writing into a string does not fail.
+    /// Appends a line. Writing to a `String` cannot fail.
     fn put(&mut self, what: impl Display) {
         let _ = writeln!(self.body, "{what}");
     }
@@ -129,7 +129,7 @@ impl Canvas {
         ));
     }
 
-    /// A bar in a lane, with a text if there is room.
+    /// A bar in a lane, labelled if the text fits.
     pub(super) fn bar(&mut self, lane: usize, class: &str, from: u64, until: u64, text: &str, title: &str) {
         let Some((x, width)) = self.scale.span(from, until) else { return };
         let y = TOP + lane as f64 * LANE + (LANE - BAR) / 2.0;
@@ -144,14 +144,14 @@ impl Canvas {
         let Some((x, width)) = self.scale.span(from, until) else { return };
         let height = self.bottom() - TOP + 12.0;
         self.rect("fault", (x, TOP - 12.0), (width, height), title);
-        // In the first row that is free there, else the label is in the title only.
+        // Use the first free row. If there is none, the label appears only in the title.
         if let Some(row) = self.labels.iter().position(|end| *end <= x) {
             self.labels[row] = x + label.chars().count() as f64 * 7.0 + 6.0;
             self.text("fault-text", (x, TOP - 18.0 - 14.0 * row as f64), "start", label);
         }
     }
 
-    /// A frame across all lanes, explained below.
+    /// A frame across all lanes, with `message` as the caption.
     pub(super) fn frame(&mut self, from: u64, until: u64, message: &str) {
         if let Some((x, width)) = self.scale.span(from, until) {
             let height = self.bottom() - TOP + 8.0;
@@ -187,7 +187,7 @@ impl Canvas {
     }
 }
 
-/// What XML allows, in a text or an attribute.
+/// Escapes text for an XML element or attribute.
 fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -197,7 +197,7 @@ fn escape(text: &str) -> String {
             '>' => escaped.push_str("&gt;"),
             '"' => escaped.push_str("&quot;"),
             '\t' | '\n' => escaped.push(' '),
-            // Not even escaped ones are allowed.
+            // XML forbids these even when escaped.
             letter if letter.is_control() || matches!(letter, '\u{fffe}' | '\u{ffff}') => {
                 escaped.push('\u{fffd}')
             }

@@ -1,4 +1,5 @@
-//! [`RecordingElector`]: what a candidate does, recorded: by a worker process, or by one that is simulated.
+//! [`RecordingElector`]: an [`Elector`] wrapper that records what a candidate does, in a worker process or in the
+//! simulation.
 
 use std::{
     fmt,
@@ -22,12 +23,12 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::{Event, Op, Phase, Recorder, Stamp};
 
-/// Takes the events of one process.
+/// A destination for the events of one process.
 pub trait Record: Send + Sync {
-    /// Stamps the event and keeps it.
+    /// Timestamps the event and stores it.
     fn record(&self, event: Event) -> Result<()>;
 
-    /// `CLOCK_MONOTONIC`, as in stamps.
+    /// The current `CLOCK_MONOTONIC` time, on the same clock as the timestamps.
     fn now_ns(&self) -> u64;
 }
 
@@ -41,19 +42,19 @@ impl Record for Recorder {
     }
 }
 
-/// How a leadership is given up.
+/// How a test candidate ends its leadership.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Leave {
-    /// By a resignation.
+    /// It resigns.
     Resign,
-    /// By a drop.
+    /// It drops the leadership.
     Drop,
-    /// It is not.
+    /// It keeps leading.
     Stay,
 }
 
 impl Leave {
-    /// With these probabilities it is given up by a resignation, or by a drop.
+    /// Picks `Resign` and `Drop` with the given probabilities, and `Stay` otherwise.
     pub fn draw(rng: &mut impl Rng, resign: f64, drop: f64) -> Self {
         match rng.random_range(0.0..1.0) {
             drawn if drawn < resign => Self::Resign,
@@ -63,7 +64,7 @@ impl Leave {
     }
 }
 
-/// The event with the reason that it failed for.
+/// Adds the error to the event as its `reason` and `note`.
 #[must_use]
 pub fn failed(error: &Error, event: Event) -> Event {
     let fenced = Fenced::cause_of(error).is_some();
@@ -71,20 +72,21 @@ pub fn failed(error: &Error, event: Event) -> Event {
     Event { reason: Some(reason), note: Some(error.to_string()), ..event }
 }
 
-/// A leadership whose every check is recorded.
+/// A leadership handle that records every check.
 #[derive(Clone)]
 pub struct RecordedHandle {
-    /// The leadership.
+    /// The wrapped handle.
     pub leadership: LeadershipHandle,
     recorder: Arc<dyn Record>,
     campaign: u64,
 }
 
 impl RecordedHandle {
-    /// Checks, and records the clock before and the deadline after it: a renewal in between makes that a later one.
+    /// Checks the leadership and records the result. The clock is read before the check and the deadline after it, so a
+    /// concurrent renewal can only make the recorded deadline later.
     ///
     /// # Errors
-    /// When it cannot be recorded.
+    /// If the event cannot be recorded.
     pub fn check(&self) -> Result<Result<FencingToken, Loss>> {
         let began = self.recorder.now_ns();
         let clock = self.leadership.now();
@@ -100,10 +102,11 @@ impl RecordedHandle {
         Ok(checked)
     }
 
-    /// Checks at that pace until `end`, and returns what that gives; `None` if the leadership was lost before.
+    /// Checks every `check_every` until `end` completes, and returns its output. `None` if the leadership is lost
+    /// first.
     ///
     /// # Errors
-    /// When a check or the loss cannot be recorded.
+    /// If a check or the loss cannot be recorded.
     pub async fn hold<T>(&self, check_every: Duration, end: impl Future<Output = T>) -> Result<Option<T>> {
         let (mut lost, mut end) = (pin!(self.leadership.lost().fuse()), pin!(end));
         let mut is_lost = false;
@@ -122,10 +125,10 @@ impl RecordedHandle {
         }
     }
 
-    /// Does a unit of work that a fence guards, and records what became of it.
+    /// Records the start or the outcome of a fenced unit of work.
     ///
     /// # Errors
-    /// When it cannot be recorded.
+    /// If the event cannot be recorded.
     pub fn record_unit(&self, unit: u64, phase: Phase, error: Option<&Error>) -> Result<()> {
         let event = Event { unit: Some(unit), ..self.event(Op::Unit, phase) };
         self.recorder.record(error.map_or(event.clone(), |error| failed(error, event)))
@@ -144,9 +147,9 @@ pub struct RecordingElector<'a> {
     recorder: Arc<dyn Record>,
     /// `<id>/<incarnation>`.
     id: &'a str,
-    /// How long a resignation may take.
+    /// The timeout of a resignation.
     resign_within: Duration,
-    /// Counts campaigns, of which there is one at a time.
+    /// The number of campaigns so far. Only one runs at a time.
     campaigns: AtomicU64,
     state: Mutex<State>,
 }
@@ -160,7 +163,8 @@ enum State {
 }
 
 impl<'a> RecordingElector<'a> {
-    /// Of the process `<id>/<incarnation>`. A resignation that takes longer is recorded as one that hangs.
+    /// Wraps the elector of process `id` (`<id>/<incarnation>`). A resignation that exceeds `resign_within` is recorded
+    /// as hanging.
     pub fn new(
         elector: &'a dyn Elector,
         recorder: Arc<dyn Record>,
@@ -170,37 +174,38 @@ impl<'a> RecordingElector<'a> {
         Self { elector, recorder, id, resign_within, campaigns: AtomicU64::new(0), state: Mutex::default() }
     }
 
-    /// The leadership that the last campaign won.
+    /// Wraps the leadership that the latest campaign won.
     #[must_use]
     pub fn recorded(&self, leadership: LeadershipHandle) -> RecordedHandle {
         let campaign = self.campaigns.load(Ordering::SeqCst);
         RecordedHandle { leadership, recorder: Arc::clone(&self.recorder), campaign }
     }
 
-    /// True from the win to the resignation.
+    /// Whether the candidate has won and not yet resigned.
     #[must_use]
     pub fn leads(&self) -> bool {
         matches!(*self.state(), State::Leading(_))
     }
 
-    /// Drops a campaign, a leadership or `lead`, and records what ends with it.
+    /// Drops a campaign future, a leadership or a `lead` future, and records the campaign or leadership that ends with
+    /// it.
     ///
     /// # Errors
-    /// When it cannot be recorded.
+    /// If an event cannot be recorded.
     pub fn abandon<F>(&self, future: F, why: &str) -> Result<()> {
         let state = std::mem::take(&mut *self.state());
         match state {
             State::Idle => drop(future),
             State::Campaigning => {
                 drop(future);
-                // Its record is being withdrawn in the background.
+                // The campaign's record is withdrawn in the background.
                 self.recorder.record(Event { reason: Some(why.into()), ..self.event(Phase::Info) })?;
             }
             State::Leading(handle) => {
                 self.recorder.record(handle.event(Op::Drop, Phase::Invoke))?;
                 drop(future);
                 self.recorder.record(handle.event(Op::Drop, Phase::Ok))?;
-                // It must fail, which the checker judges.
+                // This check must fail; the history checker verifies that.
                 let _ = handle.check()?;
             }
         }
@@ -212,7 +217,7 @@ impl<'a> RecordingElector<'a> {
     }
 
     fn record(&self, event: Event) -> election_core::Result<()> {
-        self.recorder.record(event).map_err(unwritten)
+        self.recorder.record(event).map_err(recording_error)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -220,8 +225,8 @@ impl<'a> RecordingElector<'a> {
     }
 }
 
-/// A history that cannot be written proves nothing: it ends the process, as an error that is not retried.
-fn unwritten(error: anyhow::Error) -> Error {
+/// An incomplete history proves nothing, so a failed write becomes a non-retryable error, which ends the process.
+fn recording_error(error: anyhow::Error) -> Error {
     Error::new(Kind::InvalidConfig, Operation::Campaign).message(format!("{error:#}"))
 }
 
@@ -255,16 +260,16 @@ impl Elector for RecordingElector<'_> {
         ended
     }
 
-    /// From its begin on every check must fail, which the checker judges.
+    /// Every check must fail once the resignation has started; the history checker verifies that.
     async fn resign(&self, leadership: Leadership) -> election_core::Result<()> {
         let handle = self.recorded(leadership.handle());
-        // Dropped, it resigns nevertheless: there is nothing more to record.
+        // If this future is dropped the resignation still happens, so `abandon` has nothing to record.
         *self.state() = State::Idle;
         self.record(handle.event(Op::Resign, Phase::Invoke))?;
         let mut resign = pin!(self.elector.resign(leadership));
         let early = resign.as_mut().now_or_never();
         self.record(handle.event(Op::Resign, Phase::Info))?;
-        let _ = handle.check().map_err(unwritten)?;
+        let _ = handle.check().map_err(recording_error)?;
         let resigned = match early {
             Some(resigned) => Some(resigned),
             None => timeout(self.resign_within, resign).await.ok(),

@@ -1,31 +1,29 @@
-//! S5: what an observer sees is an in-order subsequence of the truth, and ends equal to it.
-//!
-//! The true sequence is that of the records, of which a history knows the winners' tokens, and, by the values, whose campaign a
-//! record belongs to: also that of one who was killed, or dropped his campaign, before he learned that he had won.
+//! The laws of observers, S5 and S6: leaders are delivered in order and in time, and a new stream starts up to date.
 
 use std::collections::HashMap;
 
-use super::{
-    claim::Claim,
-    metadata::RunMetadata,
-    run::{Campaign, Outcome, Run, Stream},
-    s1::describe,
-    violation::{Law, Violation},
-};
+use super::claim::Claim;
+use super::metadata::RunMetadata;
+use super::run::{Campaign, Outcome, Run, Stream};
+use super::violation::{Law, Violation};
 use crate::View;
 
-/// Whether an observer was told what never was; to be told late is another thing.
-pub(super) fn lied(run: &Run<'_>) -> bool {
+/// Whether an observer was given wrong information, as opposed to late information.
+pub(super) fn saw_wrong_state(run: &Run<'_>) -> bool {
     !misreported(run).is_empty()
 }
 
-pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
+/// S5: an observer sees an in-order subsequence of the true leaders, and eventually the current one.
+///
+/// The true sequence is that of the records. A history gives the winners' tokens, and a record's value identifies its
+/// campaign, even if the candidate was killed or cancelled before it learned of its win.
+pub(super) fn ordered_delivery(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let mut violations = misreported(run);
     violations.extend(undelivered(run, metadata));
     violations
 }
 
-/// Nothing is seen that was not, and nothing in another order.
+/// Finds items that never were true or are out of order.
 fn misreported(run: &Run<'_>) -> Vec<Violation> {
     let truth = Truth::of(run);
     let mut violations = Vec::new();
@@ -36,7 +34,7 @@ fn misreported(run: &Run<'_>) -> Vec<Violation> {
             let complaint = match view {
                 View::Elected { value, token, .. } => truth
                     .backwards(run, *token, seen, vacant_since)
-                    .or_else(|| truth.nobody(run, value, *token, *at))
+                    .or_else(|| truth.unknown_campaign(run, value, *token, *at))
                     .or_else(|| truth.older_still_leads(run, *token, *at)),
                 View::Vacant => seen.and_then(|token| truth.still_leads(run, token, *at)),
                 View::Disconnected { .. } => None,
@@ -50,14 +48,14 @@ fn misreported(run: &Run<'_>) -> Vec<Violation> {
                 View::Disconnected { .. } => {}
             }
             if let Some(complaint) = complaint {
-                violations.push(violation(run, stream, *at, &complaint));
+                violations.push(stream_violation(run, stream, *at, &complaint));
             }
         }
     }
     violations
 }
 
-fn violation(run: &Run<'_>, stream: &Stream, at: u64, complaint: &str) -> Violation {
+fn stream_violation(run: &Run<'_>, stream: &Stream, at: u64, complaint: &str) -> Violation {
     let who = run.name(stream.process);
     let message = format!("the observer {who} saw at {} {complaint}", run.at(at));
     Violation {
@@ -68,11 +66,11 @@ fn violation(run: &Run<'_>, stream: &Stream, at: u64, complaint: &str) -> Violat
     }
 }
 
-/// Who campaigned with what, and who led.
+/// The campaigns and claims that really happened.
 struct Truth<'r> {
-    /// From a candidate's value to its campaign.
+    /// The index of each campaign, by candidate value.
     campaigns: HashMap<String, usize>,
-    /// From a token to its claim.
+    /// Each claim, by token.
     claims: HashMap<u64, &'r Claim>,
 }
 
@@ -96,42 +94,45 @@ impl<'r> Truth<'r> {
         Some(format!("token {token} come back after a vacancy at {}: an end is final", run.at(vacant)))
     }
 
-    /// The leader that was seen is no campaign of this run, or not the one who won that token.
-    fn nobody(&self, run: &Run<'_>, value: &str, token: u64, at: u64) -> Option<String> {
+    /// Complains if the reported leader matches no campaign of this run, or its campaign won a different token.
+    fn unknown_campaign(&self, run: &Run<'_>, value: &str, token: u64, at: u64) -> Option<String> {
         let Some(campaign) = self.campaigns.get(value).map(|&index| &run.campaigns[index]) else {
-            return Some(format!("{value:?} lead with token {token}, a value that nobody campaigned with"));
+            return Some(format!("{value:?} lead with token {token}, a value that no campaign used"));
         };
         if campaign.began > at {
-            return Some(format!("{value:?} lead, who began to campaign only at {}", run.at(campaign.began)));
+            return Some(format!(
+                "{value:?} lead, but its campaign started only at {}",
+                run.at(campaign.began)
+            ));
         }
         match campaign.outcome {
             Outcome::Won(won) if won != token => {
-                Some(format!("{value:?} lead with token {token}, who won with token {won}"))
+                Some(format!("{value:?} lead with token {token}, but it won with token {won}"))
             }
             _ => None,
         }
     }
 
-    /// A vacancy after a leader whose claim had surely not ended.
+    /// Complains about a vacancy reported while the previous leader's claim certainly held.
     fn still_leads(&self, run: &Run<'_>, token: u64, at: u64) -> Option<String> {
         let claim = self.claims.get(&token).filter(|claim| claim.sure_end() >= at)?;
         let is_true = run.is_deposed(claim);
-        (!is_true).then(|| format!("a vacancy, though token {token} still led: {}", describe(run, claim)))
+        (!is_true).then(|| format!("a vacancy, though token {token} still led: {}", run.describe(claim)))
     }
 
-    /// A leader, though one with a lower token had surely not ended: his record is ahead in the queue.
+    /// Complains about a leader reported while a claim with a lower token, and so an earlier record, certainly held.
     fn older_still_leads(&self, run: &Run<'_>, token: u64, at: u64) -> Option<String> {
         let older = run.claims.partition_point(|claim| claim.token < token);
         // Claims do not overlap (S1), so only the last of them can still hold.
         let claim = run.claims[..older].last().filter(|claim| claim.sure_end() >= at)?;
         let is_true = run.is_deposed(claim);
         (!is_true).then(|| {
-            format!("token {token} lead, though token {} still led: {}", claim.token, describe(run, claim))
+            format!("token {token} lead, though token {} still led: {}", claim.token, run.describe(claim))
         })
     }
 }
 
-/// The newest state is always delivered, within the bound, when no fault is in the way.
+/// Finds states not delivered within the bound although no fault was active.
 fn undelivered(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let observe = metadata.bounds.observe.as_nanos() as u64;
     let recovery = metadata.bounds.takeover.as_nanos() as u64;
@@ -163,25 +164,25 @@ fn undelivered(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
                 violations.push(Violation { law: Law::S5, message, from_ns, until_ns: at });
             }
         }
-        violations.extend(no_end(run, metadata, stream));
+        violations.extend(missing_vacancy(run, metadata, stream));
     }
     violations
 }
 
-/// Who saw, at a moment between the two, something else than that token.
+/// The first time in the interval at which the stream showed something other than `token`, and what it showed.
 fn other_than(stream: &Stream, token: u64, from: u64, until: u64) -> Option<(u64, String)> {
     let after = stream.items.partition_point(|(at, _)| *at <= from);
     let is_it = |view: &View| matches!(view, View::Elected { token: seen, .. } if *seen == token);
     match after.checked_sub(1).map(|last| &stream.items[last].1) {
         None => return Some((from, "nothing".to_owned())),
-        Some(view) if !is_it(view) => return Some((from, word(view))),
+        Some(view) if !is_it(view) => return Some((from, describe_view(view))),
         Some(_) => {}
     }
     let later = stream.items[after..].iter().take_while(|(at, _)| *at <= until);
-    later.filter(|(_, view)| !is_it(view)).map(|(at, view)| (*at, word(view))).next()
+    later.filter(|(_, view)| !is_it(view)).map(|(at, view)| (*at, describe_view(view))).next()
 }
 
-fn word(view: &View) -> String {
+fn describe_view(view: &View) -> String {
     match view {
         View::Elected { id, token, .. } => format!("{id} lead with token {token}"),
         View::Vacant => "a vacancy".to_owned(),
@@ -189,8 +190,8 @@ fn word(view: &View) -> String {
     }
 }
 
-/// When all campaigns had surely gone some time before the end of the stream, it ends with a vacancy.
-fn no_end(run: &Run<'_>, metadata: &RunMetadata, stream: &Stream) -> Option<Violation> {
+/// A stream that outlives all records by the bound must end with a vacancy.
+fn missing_vacancy(run: &Run<'_>, metadata: &RunMetadata, stream: &Stream) -> Option<Violation> {
     let recovery = metadata.bounds.takeover.as_nanos() as u64;
     let gone = run.campaigns.iter().filter(|campaign| campaign.began <= stream.ended);
     let gone = gone.map(|campaign| run.gone_by(campaign, recovery)).max()?;
@@ -207,8 +208,40 @@ fn no_end(run: &Run<'_>, metadata: &RunMetadata, stream: &Stream) -> Option<Viol
         "the observer {} ended at {} with {}, though all campaigns had ended by {}: it never saw the vacancy",
         run.name(stream.process),
         run.at(stream.ended),
-        last.map_or("nothing".to_owned(), word),
+        last.map_or("nothing".to_owned(), describe_view),
         run.at(gone),
     );
     Some(Violation { law: Law::S5, message, from_ns: gone, until_ns: stream.ended })
+}
+
+/// S6: an observation started after a claim never reports an older leader as current, nor a vacancy while the claim
+/// holds.
+pub(super) fn no_stale_start(run: &Run<'_>) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for stream in &run.streams {
+        let made = run.claims.iter().filter(|claim| claim.start.latest < stream.began);
+        let Some(newest) = made.max_by_key(|claim| claim.token) else { continue };
+        for (at, view) in &stream.items {
+            let saw = match view {
+                View::Elected { token, .. } if *token < newest.token => format!("the older token {token}"),
+                View::Elected { .. } => break,
+                View::Vacant if still_leads(run, newest, *at) => "a vacancy".to_owned(),
+                View::Vacant | View::Disconnected { .. } => continue,
+            };
+            let message = format!(
+                "the observation of {} that began at {} reported {saw} as present at {}, though {}",
+                run.name(stream.process),
+                run.at(stream.began),
+                run.at(*at),
+                run.describe(newest),
+            );
+            let from_ns = newest.start.latest.min(stream.began);
+            violations.push(Violation { law: Law::S6, message, from_ns, until_ns: *at });
+        }
+    }
+    violations
+}
+
+fn still_leads(run: &Run<'_>, claim: &Claim, at: u64) -> bool {
+    claim.sure_end() >= at && !run.is_deposed(claim)
 }
