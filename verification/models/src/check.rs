@@ -1,12 +1,12 @@
-//! How a model is run.
+//! Runs the model checker: on a correct algorithm ([`holds`]) and on a naive variant ([`breaks`]).
 
 use std::fmt::Debug;
 use std::hash::Hash;
 
 use stateright::{Checker, HasDiscoveries, Model};
 
-/// Asserts that every property holds in all states that can be reached, of which there must be at least `floor`: a
-/// model that was cut short by mistake proves nothing. What should happen sometimes must have happened.
+/// Asserts that every `always` property holds in all reachable states and every `sometimes` property in at least one.
+/// Requires at least `floor` states, because a model that is accidentally cut short proves nothing.
 pub(crate) fn holds<M>(name: &str, model: M, floor: usize)
 where
     M: Model + Send + Sync + 'static,
@@ -20,7 +20,7 @@ where
     assert!(states >= floor, "{name}: only {states} states were reached, expected {floor} or more");
 }
 
-/// Asserts that a naive variant is caught breaking `property`, and prints a shortest way to get there.
+/// Asserts that a naive variant breaks `property`, and prints a shortest counterexample.
 pub(crate) fn breaks<M>(name: &str, model: M, property: &'static str)
 where
     M: Model + Clone + Send + Sync + 'static,
@@ -29,8 +29,8 @@ where
 {
     let mut found = None;
     let mut below = usize::MAX;
-    // The checker keeps the last counterexample of those that it meets in one go: ask for a shorter one until there
-    // is none. One thread, so that it goes by depth.
+    // The checker keeps the last counterexample of a batch, so lower the depth limit until it finds none. A single
+    // thread searches strictly by depth.
     loop {
         let wanted = HasDiscoveries::AnyOf([property].into());
         let checker = model.clone().checker().threads(1).target_max_depth(below).finish_when(wanted);

@@ -1,22 +1,21 @@
-//! Models of the recipes, checked exhaustively with stateright.
+//! Models of the election algorithms, checked exhaustively with stateright.
 //!
-//! | model | what it is about |
+//! | model | subject |
 //! | --- | --- |
-//! | `deadline` | `election-core`: the deadline of a session, under drifting clocks, pauses, slow answers |
-//! | `etcd_proof`, `zk_proof`, `raft_proof` | what each backend takes for a proven renewal: while the deadline lasts, the session's record stands, whatever leaders and followers of the service do |
-//! | `etcd`, `zk` | what each backend does in the queue: join, wait, win, resign, cancel, with answers that are lost, requests that come late, and sessions that expire |
+//! | `deadline` | a session's deadline under clock drift, pauses and slow responses |
+//! | `etcd_renewal`, `zk_renewal`, `raft_renewal` | each backend's proof of renewal: the session's record exists until the deadline, whatever the servers do |
+//! | `etcd_queue`, `zk_queue` | each backend's queue: join, wait, win, resign and cancel, with lost responses, late requests and expiring sessions |
 //!
-//! The proofs are about one session and about time; the queues are about three candidates and know no time. What
-//! joins them is one sentence, which the first show and the second assume: *a session does not expire before its
-//! deadline has passed here*. A queue's model lets the deadline pass at any moment, and the session expire at any
-//! later one.
+//! The renewal models have one session and a clock; the queue models have three candidates and no clock. The former
+//! prove what the latter assume: *the service does not expire a session before the client's deadline has passed*. A
+//! queue model lets the deadline pass at any step, and the session expire at any later step.
 //!
-//! No action is ever forced, unless a model says so: a process may stand still between any two of its actions, for
-//! as long as the others like. So every pause, of clients and of servers, is in the models, without being counted.
+//! Unless a model says otherwise, no action is forced: a process may stall between any two of its actions for any
+//! length of time. That covers all pauses of clients and servers without modelling them explicitly.
 //!
-//! Each model has a list of *naive variants*: recipes that are used in the world, or were tempting. The recipe must
-//! hold in every state that can be reached; each variant must be caught, and its shortest counterexample is printed
-//! (`cargo test -p models -- --nocapture`). So the models can fail.
+//! Each model also has *naive variants*: algorithms that are in common use, or tempting. The real algorithm must hold
+//! in every reachable state. Each variant must fail, which shows that the model can detect the defect; `cargo test -p
+//! models -- --nocapture` prints the shortest counterexamples.
 #![forbid(unsafe_code)]
 
 #[cfg(test)]
@@ -24,12 +23,12 @@ mod check;
 #[cfg(test)]
 mod deadline;
 #[cfg(test)]
-mod etcd;
+mod etcd_queue;
 #[cfg(test)]
-mod etcd_proof;
+mod etcd_renewal;
 #[cfg(test)]
-mod raft_proof;
+mod raft_renewal;
 #[cfg(test)]
-mod zk;
+mod zk_queue;
 #[cfg(test)]
-mod zk_proof;
+mod zk_renewal;

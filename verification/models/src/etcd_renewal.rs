@@ -1,30 +1,33 @@
-//! What the etcd backend takes for a proven renewal, `backend-etcd/src/session.rs`; and why it is no keep-alive.
+//! Model of the etcd backend's proof of renewal (`backend-etcd/src/session.rs`), and why a keep-alive is not one.
 //!
-//! One session with one record, on a cluster whose leader may be deposed once without noticing: it goes on answering
-//! keep-alives, and what it revokes is revoked in the whole cluster (etcd #15247).
+//! One session with one record, on a cluster whose leader may be deposed once without noticing. The deposed leader
+//! keeps answering keep-alives, and its revocations apply to the whole cluster (etcd #15247).
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Begin` | `Sessions`: a renewal is due, `sent` is read |
-//! | `AtLeader`, `AtDeposed` | the keep-alive is answered by the newest leader, or by the deposed one |
-//! | `Verify`, `Commit`, `Verified` | a comparison of the record is sent, committed, answered with a term |
-//! | `Grant`, `Move`, `Moved` | `replace_lease`: the new lease, the guarded move of the record, its answer |
-//! | `Revoke` | `revoke`: the old lease is given up |
-//! | `GiveUp` | an attempt times out; what it has done stays done |
+//! | `Begin` | a renewal is due; `sent` is read |
+//! | `AtLeader`, `AtDeposed` | the current or the deposed leader answers the keep-alive |
+//! | `Verify`, `Commit`, `Verified` | a comparison of the record is sent, committed, and answered with a term |
+//! | `Grant`, `Move`, `Moved` | `replace_lease`: grant a new lease, move the record with a guard, get the response |
+//! | `Revoke` | the old lease is revoked |
+//! | `GiveUp` | an attempt times out; its effects so far remain |
 
-mod properties;
+use stateright::{Model, Property};
+
+use crate::check::{breaks, holds};
 
 const TTL: u8 = 3;
 const LEASES: usize = 4;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Proof {
-    /// The answer to a keep-alive is proof enough.
+    /// A keep-alive response counts as proof.
     KeepAliveTrusted,
-    /// So is that answer, if the record is compared afterwards, in the same term. It would be, were no deposed leader obeyed.
+    /// A keep-alive response counts if a comparison of the record follows in the same term. This would be safe if a
+    /// deposed leader could not revoke leases.
     KeepAliveCompared,
     Swap,
-    /// The new lease is proof, before the record is on it.
+    /// Granting the new lease counts as proof, before the record is attached to it.
     SwapProvenByGrant,
     /// The deadline counts from the move.
     SwapCountsFromMove,
@@ -37,9 +40,9 @@ struct EtcdProof(Proof);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Lease {
-    /// Until the newest leader lets it expire.
+    /// The time until the current leader expires it.
     left: u8,
-    /// The same by the deposed leader's count, if it knows the lease.
+    /// The same at the deposed leader, if that knows the lease.
     deposed: Option<u8>,
 }
 
@@ -58,19 +61,19 @@ enum Renewal {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
-    /// Of the newest leader; the deposed one has term 1.
+    /// The current leader's term. The deposed leader has term 1.
     term: u8,
     leases: [Option<Lease>; LEASES],
-    /// The lease that the session uses, by number; each is used once.
+    /// The index of the session's current lease. Each lease is used once.
     present: u8,
-    /// The lease that the record hangs on.
+    /// The lease that the record is attached to.
     record: Option<u8>,
-    /// The claim's time that is left.
+    /// The time until the client's deadline.
     left: u8,
     renewal: Renewal,
     /// Old leases that are being revoked.
     revoking: [bool; LEASES],
-    /// What the run has shown.
+    /// Bookkeeping for a `sometimes` property.
     proven_after_failover: bool,
 }
 
@@ -119,7 +122,7 @@ impl State {
         }
     }
 
-    /// `SessionState::prove`: not after the deadline.
+    /// `SessionState::prove`, which has no effect after the deadline.
     fn prove(&mut self, age: u8) {
         if self.left > 0 {
             self.left = self.left.max(TTL - age);
@@ -155,14 +158,14 @@ impl EtcdProof {
                 return Some(());
             }
             (Action::Verify, Renewal::Answered { age, term }) => Renewal::Verifying { age, term },
-            // Only the newest leader commits; the record is compared when the entry is applied.
+            // Only the current leader commits; the record is compared when the entry is applied.
             (Action::Commit, Renewal::Verifying { age, term }) => {
                 if state.record.is_none() {
                     state.left = 0;
                 }
                 Renewal::Committed { age, term, since: state.term }
             }
-            // The member that was asked knows the term of the commit, or a later one by now.
+            // The responding member reports the term of the commit or a later one.
             (Action::Verified { seen }, Renewal::Committed { age, term, since }) => {
                 if !(since..=state.term).contains(&seen) {
                     return None;
@@ -197,7 +200,7 @@ impl EtcdProof {
             }
             (Action::Move, Renewal::Granted { age }) => Renewal::Moving { age },
             (Action::Moved, Renewal::Moving { age }) => {
-                // The move fails if its lease has gone, and finds out if the record has.
+                // The move fails if its lease is gone, and detects a deleted record.
                 state.leases[state.present as usize]?;
                 match &mut state.record {
                     Some(on) => *on = state.present,
@@ -215,8 +218,8 @@ impl EtcdProof {
         Some(())
     }
 
-    /// What the servers do by themselves.
-    fn outside(&self, state: &mut State, action: Action) -> Option<()> {
+    /// The actions of the servers.
+    fn environment_action(&self, state: &mut State, action: Action) -> Option<()> {
         match action {
             Action::Tick => state.tick(),
             Action::Failover if state.term == 1 => {
@@ -235,4 +238,88 @@ impl EtcdProof {
         }
         Some(())
     }
+}
+
+impl Model for EtcdProof {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        let mut leases = [None; LEASES];
+        leases[0] = Some(Lease { left: TTL, deposed: None });
+        vec![State {
+            term: 1,
+            leases,
+            present: 0,
+            record: Some(0),
+            left: TTL,
+            renewal: Renewal::None,
+            revoking: [false; LEASES],
+            proven_after_failover: false,
+        }]
+    }
+
+    fn actions(&self, _: &State, actions: &mut Vec<Action>) {
+        use Action::*;
+        actions.extend([Tick, Failover, Begin, AtLeader, AtDeposed, Verify, Commit]);
+        actions.extend([Verified { seen: 1 }, Verified { seen: 2 }, Grant, Move, Moved, Prove, GiveUp]);
+        (0..LEASES as u8)
+            .for_each(|lease| actions.extend([Revoke(lease), Expire(lease), DeposedRevokes(lease)]));
+    }
+
+    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+        let mut state = last.clone();
+        match action {
+            Action::Begin => {
+                if state.renewal != Renewal::None || state.left == 0 {
+                    return None;
+                }
+                state.renewal =
+                    if self.swaps() { Renewal::Granting { age: 0 } } else { Renewal::KeepAlive { age: 0 } };
+            }
+            Action::GiveUp => {
+                if std::mem::replace(&mut state.renewal, Renewal::None) == Renewal::None {
+                    return None;
+                }
+            }
+            Action::Tick
+            | Action::Failover
+            | Action::Revoke(_)
+            | Action::Expire(_)
+            | Action::DeposedRevokes(_) => self.environment_action(&mut state, action)?,
+            _ if self.swaps() => self.swap(&mut state, action)?,
+            _ => self.keep_alive(&mut state, action)?,
+        }
+        Some(state)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(S1, |_: &Self, state: &State| state.left == 0 || state.record.is_some()),
+            Property::sometimes("a renewal proven after a failover", |_: &Self, state: &State| {
+                state.proven_after_failover
+            }),
+            Property::sometimes("a session that expires", |_: &Self, state: &State| state.record.is_none()),
+            Property::sometimes("a record that outlives the claim", |_: &Self, state: &State| {
+                state.left == 0 && state.record.is_some()
+            }),
+        ]
+    }
+}
+
+const S1: &str = "S1: the record exists until the deadline";
+
+#[test]
+fn the_proof_holds() {
+    holds("etcd, swap", EtcdProof(Proof::Swap), 50_000);
+}
+
+#[test]
+fn naive_proofs_are_caught() {
+    let naive = |name, proof| breaks(name, EtcdProof(proof), S1);
+    naive("etcd, keep-alive answers trusted", Proof::KeepAliveTrusted);
+    naive("etcd, keep-alive answers and a comparison trusted", Proof::KeepAliveCompared);
+    naive("etcd, a granted lease taken for proof", Proof::SwapProvenByGrant);
+    naive("etcd, the deadline counted from the move", Proof::SwapCountsFromMove);
+    naive("etcd, the old lease revoked first", Proof::SwapRevokesFirst);
 }
