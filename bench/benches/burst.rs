@@ -1,4 +1,4 @@
-//! Thousands of elections at once: how long until one process leads all of them, when it starts and after an outage.
+//! The time until one process leads thousands of elections: at startup, and after an outage.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ fn burst(suite: &mut Suite) {
         let environment = suite.environment(setting, true);
         let cases = suite.cases_or_expensive(&[(1_000, false)], &[(10_000, false), (10_000, true)]);
         for (elections, outage) in cases {
-            // The link to the memory of this process, or to its own member, cannot be cut.
+            // The in-memory backend and an embedded member have no link to cut.
             if outage && !matches!(setting.backend, Backend::Etcd | Backend::Zk) {
                 continue;
             }
@@ -50,7 +50,7 @@ impl Burst {
         Ok(Self { electors: (0..elections).map(elector).collect::<Result<_>>()?, link })
     }
 
-    /// The time until all are led, from the start or from the end of an outage.
+    /// The time until every election is won, from the start or from the end of the outage.
     async fn lead_all(&mut self, outage: bool) -> Result<Duration> {
         let (leading, stop) = (Arc::new(watch::Sender::new(0)), watch::Sender::new(false));
         let mut start = clock::now_ns();
@@ -83,7 +83,7 @@ async fn lead(
 ) -> Result<()> {
     while !*stop.borrow() {
         let led = elector.lead(Candidate::new("bench")?, async |_| {
-            let _leads = Leads::begin(&leading);
+            let _leads = LeadingGuard::begin(&leading);
             let _ = stop.wait_for(|stop| *stop).await;
         });
         match led.await {
@@ -94,17 +94,17 @@ async fn lead(
     Ok(())
 }
 
-/// Counts a leadership while its work lasts.
-struct Leads<'a>(&'a watch::Sender<usize>);
+/// Counts a leadership for as long as its work runs.
+struct LeadingGuard<'a>(&'a watch::Sender<usize>);
 
-impl<'a> Leads<'a> {
+impl<'a> LeadingGuard<'a> {
     fn begin(leading: &'a watch::Sender<usize>) -> Self {
         leading.send_modify(|count| *count += 1);
         Self(leading)
     }
 }
 
-impl Drop for Leads<'_> {
+impl Drop for LeadingGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }

@@ -1,4 +1,4 @@
-//! `Leadership::check()`, which a leader calls before every act. Its limit is one reading of the clock.
+//! `Leadership::check()`, which a leader calls before every action. Its baseline is one clock read.
 
 use std::{hint::black_box, sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ fn check(suite: &mut Suite) {
                 let time = timed(iters, || {
                     black_box(leadership.check().is_ok());
                 });
-                // A check that fails is faster than one that does not: then the figure would be worth nothing.
+                // A failing check is faster, and would invalidate the measurement.
                 leadership.check()?;
                 Ok(time)
             },
@@ -38,8 +38,8 @@ fn check(suite: &mut Suite) {
 }
 
 async fn lead(environment: &Environment) -> Result<(Leadership, Arc<dyn Coordinator>)> {
-    let home = environment.home().await?;
-    Ok((home.elector("check")?.campaign(Candidate::new("bench")?).await?, home))
+    let local = environment.local().await?;
+    Ok((local.elector("check")?.campaign(Candidate::new("bench")?).await?, local))
 }
 
 fn timed(iters: u64, mut act: impl FnMut()) -> Duration {

@@ -1,13 +1,13 @@
-//! Campaign, win, resign, again and again: candidates on elections of their own, on one session.
+//! Throughput of campaign and resign. The candidates share a session, and each has its own election.
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use bench::{
+    baseline::Create,
     clock,
     competitor::HashicorpRaft,
-    environment::{Setting, is_here, settings},
-    raw::Create,
+    environment::{Setting, is_available, settings},
     suite::{Figure, Goal, Suite, run},
 };
 use election::{Candidate, Coordinator, Elector};
@@ -19,7 +19,7 @@ fn main() {
 }
 
 fn cycle(suite: &mut Suite) {
-    let has_competitor = is_here(Backend::Raft) && HashicorpRaft::is_here();
+    let has_competitor = is_available(Backend::Raft) && HashicorpRaft::is_available();
     let settings = settings(&suite.servers());
     for setting in settings.into_iter().flat_map(|setting| [Some(setting), setting.diskless()]).flatten() {
         let environment = suite.environment(setting, true);
@@ -28,7 +28,7 @@ fn cycle(suite: &mut Suite) {
             let goal = match setting.backend {
                 Backend::Memory => None,
                 Backend::Etcd | Backend::Zk => Some(Goal::AtLeastOfRaw(0.9)),
-                Backend::Raft => Some(beat(setting, candidates)),
+                Backend::Raft => Some(competitor_goal(setting, candidates)),
             };
             let mut figure = Figure::new(setting, format!("{candidates}{case}"), goal);
             figure.elements = candidates as u64;
@@ -48,26 +48,26 @@ fn cycle(suite: &mut Suite) {
                     }
                 }
                 Backend::Etcd | Backend::Zk => {
-                    // What our request costs by itself.
+                    // The cost of the backend's own create request, without the library.
                     suite.compare_with(Some(format!("asking-{setting}")), raw(), async move |raw, iters| {
                         raw.rounds(Create::Asking, candidates, iters).await
                     });
                 }
             }
-            // Candidates of our own group share commits: the bare disk is a limit for one only.
+            // Candidates on embedded Raft share commits, so the bare disk is a baseline only for a single candidate.
             if setting.backend != Backend::Memory && !(setting.is_embedded() && candidates > 1) {
                 suite.compare_with(None, raw(), async move |raw, iters| {
                     raw.rounds(Create::Plain, candidates, iters).await
                 });
             }
-            let own = async || electors(&*environment.get().await?.home().await?, candidates);
+            let own = async || electors(&*environment.get().await?.local().await?, candidates);
             suite.measure(&figure, own, async |electors, iters| rounds(electors, iters).await);
             if setting.is_embedded() && [1, 64].contains(&candidates) && !setting.diskless {
                 let figure = Figure { case: format!("{candidates} in a client"), goal: None, ..figure };
                 let of_client = async || {
                     let environment = environment.get().await?;
-                    environment.home().await?;
-                    electors(&*environment.away().await?, candidates)
+                    environment.local().await?;
+                    electors(&*environment.remote().await?, candidates)
                 };
                 suite.measure(&figure, of_client, async |electors, iters| rounds(electors, iters).await);
             }
@@ -75,8 +75,8 @@ fn cycle(suite: &mut Suite) {
     }
 }
 
-/// Never slower; and group commit shows where there are many, if there is something to commit to.
-fn beat(setting: Setting, candidates: usize) -> Goal {
+/// The goal against hashicorp/raft: never slower, and clearly faster with a disk, where group commit helps.
+fn competitor_goal(setting: Setting, candidates: usize) -> Goal {
     Goal::AtLeastOfCompetitor(match candidates {
         1 if !setting.diskless => 1.5,
         64 if !setting.diskless => 5.0,

@@ -1,7 +1,7 @@
-//! The leader's process fails: from that moment to the one at which another process leads.
+//! The time from a failure of the leader's process until another process leads.
 //!
-//! One iteration is one failover. The process is replaced before the next one. The faults are spread evenly over the
-//! session's TTL, and so over the beat in which it is renewed, and over that in which servers look for expired sessions.
+//! One iteration is one failover, after which the process is replaced. The faults are spread evenly over the session's
+//! TTL, and so over the renewal interval and the servers' expiry scan.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn failover(suite: &mut Suite) {
             }
             let apart = fault == Fault::Cut && setting.is_embedded();
             let Some(setting) = (if apart { setting.apart() } else { Some(setting) }) else { continue };
-            // Anew for each: what a fault leaves behind must not touch the next.
+            // Fresh servers for each fault, so that one cannot affect the next.
             let environment = suite.environment(setting, false);
             let ttl = setting.ttl().as_millis();
             let ttl = if ttl < 1000 { format!("{ttl} ms") } else { format!("{} s", ttl / 1000) };
@@ -31,7 +31,7 @@ fn failover(suite: &mut Suite) {
             if fault == Fault::Exit {
                 figure.time = Duration::from_secs(10);
             } else {
-                // Half a TTL for each sample: less than a takeover lasts, so that each is one, and none hides in a mean.
+                // Budget half a TTL per sample. That is less than one takeover, so no sample is a mean of several.
                 figure.samples = if setting.ttl() < Duration::from_secs(1) { 30 } else { 10 };
                 figure.time = setting.ttl() / 2 * u32::try_from(figure.samples).unwrap_or(10);
             }
@@ -54,7 +54,7 @@ fn matrix(suite: &Suite) -> Vec<Setting> {
         if setting.is_embedded() {
             setting.servers = setting.servers.max(3);
         }
-        // A smoke run, on a machine that may be busy, takes the patient ones; a quick one, those that fail fast.
+        // A smoke run may be on a busy machine and uses default timeouts; a quick run uses the short ones.
         let both = match suite.pace() {
             Pace::Smoke => &[setting][..],
             Pace::Quick => &[setting.fast()][..],
@@ -69,9 +69,9 @@ fn matrix(suite: &Suite) -> Vec<Setting> {
     matrix
 }
 
-/// The TTL, and what the service adds: etcd scans for expired leases every 500 ms, ZooKeeper rounds up to a tick. No
-/// takeover may take longer, but with tuned etcd and ZooKeeper, where the half of them may. A clean exit waits for
-/// nothing: its goal is that of a handover, whose raw limit is measured there.
+/// The TTL plus the service's own delay: etcd scans for expired leases every 500 ms, and ZooKeeper rounds up to a tick.
+/// The goal applies to every takeover, or to the median on tuned etcd and ZooKeeper. A clean exit has no goal here: it
+/// is a handover, which has its own bench.
 fn goal(setting: Setting, fault: Fault) -> Option<Goal> {
     if fault == Fault::Exit {
         return None;

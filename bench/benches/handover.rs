@@ -1,4 +1,4 @@
-//! A leader resigns while a candidate on another session waits: from the call to the moment that one leads.
+//! The time from a leader's `resign` call until a waiting candidate on another session leads.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ fn main() {
 fn handover(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
         let environment = suite.environment(setting, true);
-        // A follower that has only just queued must not be slower: on etcd a watch from a revision that has
-        // passed waits for a loop of 100 ms.
+        // A candidate that has only just queued must not be slower: etcd serves a watch from a past revision only every
+        // 100 ms.
         for &millis in suite.cases(&[150, 30]) {
             let mut figure = Figure::new(setting, format!("queued {millis} ms ago"), Goal::AtMostOfRaw(1.5));
             figure.samples = 20;
@@ -34,6 +34,6 @@ fn handover(suite: &mut Suite) {
 }
 
 async fn pair(environment: &Environment) -> Result<Pair> {
-    let (home, away) = (environment.home().await?, environment.away().await?);
-    Pair::start([home.elector("handover")?, away.elector("handover")?]).await
+    let (local, remote) = (environment.local().await?, environment.remote().await?);
+    Pair::start([local.elector("handover")?, remote.elector("handover")?]).await
 }

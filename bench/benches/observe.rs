@@ -1,4 +1,4 @@
-//! A leader resigns, the next one leads: from the call to the moment the last observer on a third session knows.
+//! The time from a leader's `resign` call until the last observer, on a third session, sees the next leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,11 +12,11 @@ use futures::StreamExt;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
-/// Long enough for a follower to be in the queue.
+/// Long enough for the next candidate to join the queue.
 const QUEUED_FOR: Duration = Duration::from_millis(30);
 
-/// Longer than any observer takes: a leader whose session was lost before all knew it is never seen by the rest.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for observers. If a leader loses its session early, some observers never see it.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn main() {
     run("observe", env!("CARGO_BIN_EXE_driver"), observe);
@@ -46,8 +46,8 @@ struct Seen {
     at: u64,
 }
 
-/// How long it took until the last observer knew: since the call of the old leader, and since the first of them knew.
-struct Known {
+/// The time until the last observer saw the new leader: since `resign`, and since the first observer saw it.
+struct Latency {
     since_resigned: Duration,
     since_first: Duration,
 }
@@ -63,9 +63,9 @@ struct Observers {
 
 impl Observers {
     async fn start(environment: &Environment, count: usize) -> Result<Self> {
-        let (home, away, coordinator) =
-            (environment.home().await?, environment.away().await?, environment.away().await?);
-        let pair = Pair::start([home.elector("observe")?, away.elector("observe")?]).await?;
+        let (local, remote, coordinator) =
+            (environment.local().await?, environment.remote().await?, environment.remote().await?);
+        let pair = Pair::start([local.elector("observe")?, remote.elector("observe")?]).await?;
         let (sender, seen) = unbounded_channel();
         let elector = coordinator.elector("observe")?;
         let observers = (0..count).map(|_| observer(elector.clone(), sender.clone())).collect();
@@ -77,7 +77,7 @@ impl Observers {
     }
 
     /// One handover.
-    async fn change(&mut self) -> Result<Known> {
+    async fn change(&mut self) -> Result<Latency> {
         let handover = self.pair.hand_over(QUEUED_FOR).await?;
         let (mut left, mut first, mut last) = (self.count, u64::MAX, 0);
         while left > 0 {
@@ -87,15 +87,15 @@ impl Observers {
                 (first, last) = (first.min(seen.at), last.max(seen.at));
             }
         }
-        Ok(Known {
+        Ok(Latency {
             since_resigned: Duration::from_nanos(last.saturating_sub(handover.resigned)),
             since_first: Duration::from_nanos(last - first),
         })
     }
 
     async fn next(&mut self) -> Result<Seen> {
-        let seen = tokio::time::timeout(PATIENCE, self.seen.recv()).await;
-        seen.with_context(|| format!("not every observer knew within {PATIENCE:?}"))?
+        let seen = tokio::time::timeout(TIMEOUT, self.seen.recv()).await;
+        seen.with_context(|| format!("not every observer saw the leader within {TIMEOUT:?}"))?
             .context("the observers have ended")
     }
 }

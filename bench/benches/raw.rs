@@ -1,7 +1,7 @@
-//! The machine itself: a durable append, a round trip over loopback, a committed write of a log of three. The raw
-//! limits of etcd and ZooKeeper are measured beside each bench, on the servers of that bench.
+//! Baselines of the machine: a durable append, a loopback round trip, and a commit on three logs. The baselines of etcd
+//! and ZooKeeper are measured with each bench, on that bench's servers.
 
-use bench::raw::{Loopback, RawDisk};
+use bench::baseline::{Loopback, RawDisk};
 use bench::suite::{Figure, Suite, run};
 use testkit::WorkDir;
 

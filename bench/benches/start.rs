@@ -1,4 +1,4 @@
-//! From the start of a process to its leadership. A Raft group is formed anew each time, from empty folders.
+//! The time from process start to leadership. A Raft group is bootstrapped from empty directories each time.
 
 use std::{path::Path, time::Duration};
 
@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 use bench::{
     clock,
     competitor::GoEtcd,
-    environment::{Environment, Setting, is_here, settings},
-    process::Driver,
+    driver_process::Driver,
+    environment::{Environment, Setting, is_available, settings},
     suite::{Figure, Goal, LazyEnvironment, Suite, run},
 };
 use testkit::Backend;
@@ -17,7 +17,7 @@ fn main() {
 }
 
 fn start(suite: &mut Suite) {
-    let has_competitor = is_here(Backend::Etcd) && GoEtcd::is_here();
+    let has_competitor = is_available(Backend::Etcd) && GoEtcd::is_available();
     for setting in settings(&suite.servers()) {
         if setting.backend == Backend::Memory {
             continue;
@@ -42,8 +42,8 @@ fn start(suite: &mut Suite) {
     }
 }
 
-/// A single embedded node within 50 ms, a fresh group within the longest election time of its profile and 100 ms. The
-/// client of etcd is there no later than one in Go.
+/// A single Raft node within 50 ms; a new group within its profile's longest election timeout plus 100 ms. On etcd, no
+/// slower than the Go client.
 fn goal(setting: Setting) -> Option<Goal> {
     match (setting.backend, setting.servers) {
         (Backend::Etcd, _) => Some(Goal::AtLeastOfCompetitor(1.0)),
@@ -65,7 +65,7 @@ async fn start_in(environment: &Environment, processes: usize) -> Result<Duratio
     start_all(environment.driver(), (0..processes).map(|i| environment.candidate(i, "start")).collect()).await
 }
 
-/// Starts a process with each of these arguments at once; the first of them campaigns.
+/// Starts one process per argument list, all at once, and times the first one's campaign.
 async fn start_all(program: &Path, args: Vec<Vec<String>>) -> Result<Duration> {
     let start = clock::now_ns();
     let drivers = args.iter().map(|args| Driver::start(program, args));

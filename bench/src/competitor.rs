@@ -1,6 +1,6 @@
-//! Other implementations, measured beside ours in the same run: hashicorp/raft with BoltDB, and the elections of etcd's
-//! own client in Go. `bench/peers` has their programs, built with the Go and the packages of the distribution, if they
-//! are there.
+//! Other implementations that are measured in the same run: hashicorp/raft with BoltDB, and the election recipe of
+//! etcd's Go client. Their programs are in `bench/competitors`, and are built with the distribution's Go packages if
+//! those are installed.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,53 +12,48 @@ use anyhow::{Context, Result, ensure};
 use testkit::{WorkDir, ports::Port};
 
 use crate::{
+    driver_process::Driver,
     environment::{Environment, Setting},
-    process::Driver,
-    suite::output,
 };
 
 /// Where Debian and Ubuntu keep the sources of Go packages.
 const PACKAGES: &str = "/usr/share/gocode";
 
-/// A program in Go.
-struct Peer {
+/// A competitor's Go program.
+struct GoProgram {
     name: &'static str,
     source: &'static str,
-    /// The library, and the distribution's package of it.
+    /// The library's source directory, and the distribution package that provides it.
     library: &'static str,
     package: &'static str,
 }
 
-const RAFT: Peer = Peer {
+const RAFT: GoProgram = GoProgram {
     name: "hashicorp/raft",
-    source: concat!(env!("CARGO_MANIFEST_DIR"), "/peers/hashicorp"),
+    source: concat!(env!("CARGO_MANIFEST_DIR"), "/competitors/hashicorp"),
     library: "src/github.com/hashicorp/raft-boltdb",
     package: "golang-github-hashicorp-raft-boltdb-dev",
 };
 
-const ETCD: Peer = Peer {
+const ETCD: GoProgram = GoProgram {
     name: "etcd's client in Go",
-    source: concat!(env!("CARGO_MANIFEST_DIR"), "/peers/etcd"),
+    source: concat!(env!("CARGO_MANIFEST_DIR"), "/competitors/etcd"),
     library: "src/go.etcd.io/etcd/clientv3/concurrency",
     package: "golang-etcd-server-dev",
 };
 
-/// The packages of the distribution that the programs are built from, those that are here, with their versions.
-pub(crate) fn versions() -> impl Iterator<Item = String> {
-    let packages = ["golang-go", "golang-github-hashicorp-raft-dev", RAFT.package, ETCD.package];
-    packages
-        .into_iter()
-        .filter_map(|package| output("dpkg-query", &["-W", "-f", "${Package} ${Version}", package]))
-}
+/// The distribution packages that the competitors are built from.
+pub(crate) const DEBIAN_PACKAGES: [&str; 4] =
+    ["golang-go", "golang-github-hashicorp-raft-dev", RAFT.package, ETCD.package];
 
-impl Peer {
-    /// Whether it can be built here; where it cannot, a line on the terminal says what it takes.
-    fn is_here(&self) -> bool {
+impl GoProgram {
+    /// Whether it can be built on this machine. If not, prints what to install.
+    fn is_available(&self) -> bool {
         let library = Path::new(PACKAGES).join(self.library).is_dir();
         let here = library && Command::new("go").arg("version").output().is_ok();
         if !here {
             let Self { name, package, .. } = self;
-            eprintln!("{name} is not measured beside ours; it takes: apt-get install golang-go {package}");
+            eprintln!("{name} is skipped; to measure it, run: apt-get install golang-go {package}");
         }
         here
     }
@@ -66,7 +61,7 @@ impl Peer {
     fn build(&self, folder: &Path) -> Result<PathBuf> {
         let program = folder.join("peer");
         let mut go = Command::new("go");
-        // The distribution's packages are found by the older way of looking; nothing is fetched.
+        // GOPATH mode finds the distribution's packages and downloads nothing.
         go.envs([("GO111MODULE", "off"), ("GOPATH", PACKAGES)]).env("GOCACHE", folder.join("cache"));
         let output = go.args(["build", "-o"]).arg(&program).arg(".").current_dir(self.source).output()?;
         ensure!(output.status.success(), "{}: {}", self.source, String::from_utf8_lossy(&output.stderr));
@@ -74,7 +69,7 @@ impl Peer {
     }
 }
 
-/// Candidates on our etcd as Go services have them.
+/// A candidate that uses etcd's Go client.
 #[derive(Debug)]
 pub struct GoEtcd {
     program: PathBuf,
@@ -82,13 +77,13 @@ pub struct GoEtcd {
 }
 
 impl GoEtcd {
-    /// Whether it can be built here; where it cannot, a line on the terminal says what it takes.
+    /// Whether it can be built on this machine. If not, prints what to install.
     #[must_use]
-    pub fn is_here() -> bool {
-        ETCD.is_here()
+    pub fn is_available() -> bool {
+        ETCD.is_available()
     }
 
-    /// Its subject in the figures.
+    /// Its name in the results.
     #[must_use]
     pub fn subject(setting: Setting) -> String {
         format!("go-etcd-{}", setting.servers)
@@ -97,7 +92,7 @@ impl GoEtcd {
     /// Builds it.
     ///
     /// # Errors
-    /// When that fails; the message has what the compiler said.
+    /// If the build fails; the message has the compiler's output.
     pub fn build() -> Result<Self> {
         let folder = WorkDir::new("competitor-")?;
         Ok(Self { program: ETCD.build(folder.path())?, _folder: folder })
@@ -116,33 +111,33 @@ impl GoEtcd {
     }
 }
 
-/// A group of hashicorp/raft: a process a member, the first of which leads.
+/// A hashicorp/raft cluster with one process per member. The first member leads.
 #[derive(Debug)]
 pub struct HashicorpRaft {
-    // The processes before their folder: fields are dropped in this order.
+    // Fields drop in order: the processes must end before their directory is removed.
     members: Vec<Driver>,
     _ports: Vec<Port>,
     _folder: WorkDir,
 }
 
 impl HashicorpRaft {
-    /// Whether it can be built here; where it cannot, a line on the terminal says what it takes.
+    /// Whether it can be built on this machine. If not, prints what to install.
     #[must_use]
-    pub fn is_here() -> bool {
-        RAFT.is_here()
+    pub fn is_available() -> bool {
+        RAFT.is_available()
     }
 
-    /// Its subject in the figures.
+    /// Its name in the results.
     #[must_use]
     pub fn subject(setting: Setting) -> String {
         format!("hashicorp-raft-{}", setting.servers)
     }
 
-    /// Builds it, starts as many members, and waits until the first leads. Without a disk they keep their logs in the
-    /// library's own store in memory.
+    /// Builds the program, starts the members and waits until the first leads. In a diskless setting they use the
+    /// library's in-memory store.
     ///
     /// # Errors
-    /// When it cannot be built, or does not start; the message has what the compiler or the member said.
+    /// If the build or the start fails; the message has the output of the compiler or the member.
     pub async fn start(setting: Setting) -> Result<Self> {
         let members = setting.servers;
         let folder = WorkDir::new("competitor-")?;
@@ -160,7 +155,7 @@ impl HashicorpRaft {
         Ok(Self { members, _ports: ports, _folder: folder })
     }
 
-    /// How long it takes until each candidate has acquired and released an election of its own `iters` times.
+    /// The time for each candidate to acquire and release its own election `iters` times.
     ///
     /// # Errors
     /// When the leader fails.
@@ -177,8 +172,11 @@ mod tests {
 
     #[tokio::test]
     async fn three_members_acquire_and_release() {
-        assert!(HashicorpRaft::is_here() || !testkit::need::is_ci(), "under CI it may not be missing");
-        if HashicorpRaft::is_here() {
+        assert!(
+            HashicorpRaft::is_available() || !testkit::need::is_ci(),
+            "hashicorp/raft is required under CI"
+        );
+        if HashicorpRaft::is_available() {
             let setting = Setting::new(testkit::Backend::Raft, 3);
             for setting in [Some(setting), setting.diskless()].into_iter().flatten() {
                 let mut group = HashicorpRaft::start(setting).await.unwrap();

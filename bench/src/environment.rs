@@ -1,7 +1,7 @@
-//! [`Environment`]: what is measured on: a backend, its servers, and the raw limit of those.
+//! [`Environment`]: the running servers of a bench, with coordinators, counters and the baseline for them.
 
 mod counters;
-mod group;
+mod raft_group;
 mod setting;
 
 use std::{
@@ -17,28 +17,28 @@ use testkit::{Backend, READY_WITHIN, etcd::Etcd, net::NetworkFault, proxy::Proxy
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::{
-    process::Driver,
-    raw::{self, Create, Raw},
+    baseline::{self, Create, Raw},
+    driver_process::Driver,
 };
 pub use counters::Counters;
-use group::Group;
-pub use setting::{Setting, is_here, settings};
+use raft_group::Group;
+pub use setting::{Setting, is_available, settings};
 
-/// How many campaigns are under way at a time: enough to share commits, not enough to overrun a server.
-pub const AT_A_TIME: usize = 256;
+/// The number of concurrent campaigns: enough to share commits, not enough to overload a server.
+pub const CONCURRENCY: usize = 256;
 
 /// The running servers of one [`Setting`], ended when dropped.
 pub struct Environment {
     setting: Setting,
     driver: PathBuf,
     ttl: Duration,
-    /// The address of the server that leads, where etcd or ZooKeeper has one. Clients talk to that one, ours and those of
-    /// the raw limit: a server that does not lead passes writes on, and which one a client finds is chance.
+    /// The address of the etcd or ZooKeeper leader. All clients, including the baseline's, connect to it: a follower
+    /// forwards writes, so a random choice of server would add noise.
     leader: String,
-    /// What it has cost to read the counters so far.
+    /// The accumulated cost of reading the counters.
     readings: Mutex<Counters>,
-    // Before the servers: fields are dropped in this order.
-    home: OnceCell<Arc<dyn Coordinator>>,
+    // Fields drop in order: the coordinator before the servers.
+    local: OnceCell<Arc<dyn Coordinator>>,
     servers: Running,
 }
 
@@ -72,12 +72,12 @@ impl Environment {
             ttl: setting.ttl(),
             leader,
             readings: Mutex::new(Counters::default().or_zero()),
-            home: OnceCell::new(),
+            local: OnceCell::new(),
             servers,
         })
     }
 
-    /// Has the servers do some work, where they get faster by it: a JVM compiles what it runs often.
+    /// Warms up ZooKeeper's JIT compiler. The other servers need no warm-up.
     pub(crate) async fn warm_up(&self) -> Result<()> {
         if self.setting.backend == Backend::Zk {
             let mut raw = self.raw().await?;
@@ -88,7 +88,7 @@ impl Environment {
         Ok(())
     }
 
-    /// What this is.
+    /// The setting that the servers run with.
     #[must_use]
     pub fn setting(&self) -> Setting {
         self.setting
@@ -106,9 +106,9 @@ impl Environment {
         self.ttl
     }
 
-    /// The same with sessions that a busy machine does not lose: for what is not about their end.
+    /// Uses a TTL long enough for a busy machine, for benches that do not measure session expiry.
     #[must_use]
-    pub fn patient(self) -> Self {
+    pub fn with_long_ttl(self) -> Self {
         Self { ttl: Duration::from_secs(10), ..self }
     }
 
@@ -116,33 +116,32 @@ impl Environment {
     ///
     /// # Errors
     /// When it cannot connect.
-    pub async fn home(&self) -> Result<Arc<dyn Coordinator>> {
+    pub async fn local(&self) -> Result<Arc<dyn Coordinator>> {
         let connect = || async {
             match &self.servers {
                 Running::Raft(group) => {
                     group.embed(&self.driver, self.ttl, |i| self.candidate(i, "members")).await
                 }
-                _ => self.away().await,
+                _ => self.remote().await,
             }
         };
-        self.home.get_or_try_init(connect).await.cloned()
+        self.local.get_or_try_init(connect).await.cloned()
     }
 
-    /// Between two samples: the Raft leader of an embedded group is this process again, if that was too busy with
-    /// something else to stay it.
+    /// Moves Raft leadership back to this process if it was lost. Call it between samples.
     ///
     /// # Errors
     /// When the group has no leader.
-    pub async fn settle(&self) -> Result<()> {
+    pub async fn reclaim_raft_leadership(&self) -> Result<()> {
         match &self.servers {
-            Running::Raft(group) if self.home.initialized() => {
+            Running::Raft(group) if self.local.initialized() => {
                 group.lead_from_here(&self.driver, self.ttl, |i| self.candidate(i, "members")).await
             }
             _ => Ok(()),
         }
     }
 
-    /// The place of the Raft leader among the members of an embedded group, from 0; `None` on other backends.
+    /// The index of an embedded group's Raft leader, from 0; `None` on other backends.
     ///
     /// # Errors
     /// When the group has no leader.
@@ -157,18 +156,18 @@ impl Environment {
     ///
     /// # Errors
     /// When it cannot connect.
-    pub async fn away(&self) -> Result<Arc<dyn Coordinator>> {
+    pub async fn remote(&self) -> Result<Arc<dyn Coordinator>> {
         self.connect(&self.leader).await
     }
 
-    /// The same behind a link that can be cut. A process that is a member itself, or its own service, has no such link.
+    /// A coordinator behind a link that can be cut. Embedded Raft and the in-memory backend have no such link.
     ///
     /// # Errors
     /// When it cannot connect.
     pub async fn link(&self) -> Result<Link> {
         match &self.servers {
             Running::Memory(_) | Running::Raft(_) => {
-                Ok(Link { coordinator: self.home().await?, proxy: None })
+                Ok(Link { coordinator: self.local().await?, proxy: None })
             }
             Running::Etcd(_) | Running::Zk(_) => {
                 let proxy = Proxy::to(&self.leader).await?;
@@ -188,23 +187,23 @@ impl Environment {
         Ok(election::connect(&url).await?)
     }
 
-    /// The raw limit of the same servers.
+    /// The baseline on the same servers.
     ///
     /// # Errors
     /// When it cannot connect; always on memory, which has none.
     pub async fn raw(&self) -> Result<Box<dyn Raw>> {
         match &self.servers {
-            Running::Memory(_) => bail!("memory has no raw limit"),
-            Running::Etcd(_) => raw::etcd(&self.leader).await,
-            Running::Zk(_) => raw::zk(&self.leader).await,
+            Running::Memory(_) => bail!("memory has no baseline"),
+            Running::Etcd(_) => baseline::etcd(&self.leader).await,
+            Running::Zk(_) => baseline::zk(&self.leader).await,
             Running::Raft(group) => Ok(Box::new(group.raw()?)),
         }
     }
 
-    /// What they have done so far, without what it takes to tell.
+    /// The servers' counters so far, minus the cost of reading them.
     ///
     /// # Errors
-    /// When a server does not tell.
+    /// If a server does not respond.
     pub async fn counters(&self) -> Result<Counters> {
         let pids: Vec<u32> = match &self.servers {
             Running::Memory(_) => Vec::new(),
@@ -217,11 +216,11 @@ impl Environment {
         let counted = match &self.servers {
             Running::Etcd(etcd) => counters::of_etcd(etcd).await?,
             Running::Zk(zk) => {
-                // Each is asked by one packet, which it counts.
+                // Each server counts the `mntr` request as one packet.
                 packets = zk.nodes() as f64;
                 counters::of_zk(zk).await?
             }
-            Running::Raft(group) if self.home.initialized() => {
+            Running::Raft(group) if self.local.initialized() => {
                 (Some(group.progress(self.ttl).await?.1 as f64), Some(group.flushes().await? as f64))
             }
             Running::Memory(_) | Running::Raft(_) => (None, None),
@@ -232,20 +231,20 @@ impl Environment {
         Ok(now)
     }
 
-    /// What they are.
+    /// The servers' version and settings.
     ///
     /// # Errors
-    /// When a server does not tell.
-    pub async fn facts(&self) -> Result<Servers> {
+    /// If a server does not report its version.
+    pub async fn describe(&self) -> Result<Servers> {
         let software = match &self.servers {
             Running::Memory(_) => "memory of the process".to_owned(),
             Running::Etcd(etcd) => {
                 let metrics = etcd.metrics(0).await?;
                 let version = version(&metrics, "server_version=\"", '"');
-                format!("etcd {}", version.context("etcd's metrics do not tell its version")?)
+                format!("etcd {}", version.context("etcd's metrics have no version")?)
             }
             Running::Zk(zk) => {
-                // A server without an ensemble does not tell.
+                // A server reports no version until it has joined its ensemble.
                 let told = || async {
                     let answer = zk.four_letter_word(0, "srvr").await?;
                     Ok(version(&answer, "version: ", '-').map(str::to_owned))
@@ -258,7 +257,7 @@ impl Environment {
         Ok(Servers { software, count: self.setting.servers, flags, settings })
     }
 
-    /// The clients' addresses of the servers; of an embedded group, those of its members.
+    /// The servers' client addresses, or the addresses of an embedded group's members.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         match &self.servers {
@@ -269,7 +268,7 @@ impl Environment {
         }
     }
 
-    /// Starts a `driver` as the `i`-th candidate: a member of an embedded group where that lives.
+    /// Starts a `driver` as the `i`-th candidate; for an embedded group, on the host of member `i`.
     pub(crate) fn start_candidate(&self, i: usize, args: &[String]) -> Result<Driver> {
         match &self.servers {
             Running::Raft(group) => group.start(&self.driver, i, args),
@@ -277,7 +276,7 @@ impl Environment {
         }
     }
 
-    /// Cuts the member `i` of an embedded group off from the others, until that fault is ended.
+    /// Partitions member `i` of an embedded group from the others, until the returned fault is ended.
     ///
     /// # Errors
     /// When there is no such group, or its members are not [apart](Setting::apart).
@@ -294,8 +293,8 @@ impl Environment {
         self.driver_args("candidate", i, election, &self.endpoints())
     }
 
-    /// The arguments of a `driver` that reaches the servers at these addresses: their own, or those of proxies. (A member
-    /// of an embedded group has no others.)
+    /// The arguments of a `driver` that reaches the servers at `endpoints`, which may be proxies. A member of an
+    /// embedded group ignores `endpoints`.
     #[must_use]
     pub fn driver_args(&self, verb: &str, i: usize, election: &str, endpoints: &[String]) -> Vec<String> {
         let (ttl, id) = (self.ttl.as_millis().to_string(), i.to_string());
@@ -310,16 +309,16 @@ impl Environment {
     }
 }
 
-/// What a reader must know of the servers to judge a figure.
+/// A description of the servers, stored with each result.
 #[derive(Clone, Debug, Serialize)]
 pub struct Servers {
     /// Name and version, e.g. `etcd 3.4.23`.
     pub software: String,
-    /// How many.
+    /// The number of servers.
     pub count: usize,
-    /// Their settings that matter here; everything else is as it comes.
+    /// The relevant server flags; all others have their defaults.
     pub flags: &'static str,
-    /// Ours.
+    /// This library's settings.
     pub settings: String,
 }
 
@@ -338,7 +337,7 @@ impl Link {
         }
     }
 
-    /// Mends it.
+    /// Restores the link.
     ///
     /// # Errors
     /// As [`Proxy::heal`].
@@ -350,7 +349,7 @@ impl Link {
     }
 }
 
-/// What stands between `before` and `after`.
+/// The text between `before` and `after`.
 fn version<'a>(text: &'a str, before: &str, after: char) -> Option<&'a str> {
     let (_, rest) = text.split_once(before)?;
     rest.split_once(after).map(|(version, _)| version)

@@ -1,7 +1,7 @@
-//! [`Footprint`]: what this process holds: bytes, tasks, open files, threads. [`Rounds`] say whether it stays the same while
-//! elections are won, waited for, observed, cancelled and given back.
+//! [`Footprint`]: the memory, tasks, open files and threads of this process. [`Sessions::round`] measures it while
+//! elections are won, waited for, observed, cancelled and resigned, and [`Rounds`] checks it for leaks.
 
-mod verdict;
+mod leak_check;
 
 use std::{fmt, fs, ops::Range, sync::Arc, time::Duration};
 
@@ -12,20 +12,20 @@ use peak_alloc::PeakAlloc;
 use tokio::{runtime::Handle, sync::oneshot, task::JoinSet};
 
 use crate::environment::Environment;
-pub use verdict::Rounds;
+pub use leak_check::Rounds;
 
-/// Counts every byte that is allocated and not given back. The programs that look at it install it:
-/// `#[global_allocator] static HEAP: PeakAlloc = memory::HEAP;`.
+/// Counts live heap bytes. A program that measures its footprint must install it:
+/// `#[global_allocator] static HEAP: PeakAlloc = footprint::HEAP;`.
 pub static HEAP: PeakAlloc = PeakAlloc;
 
-/// A look at this process.
+/// A snapshot of this process's resource use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Footprint {
-    /// Bytes that Rust code has allocated and not given back; 0 if the program has not installed [`HEAP`].
+    /// Live heap bytes allocated by Rust code; 0 unless [`HEAP`] is installed.
     pub heap: i64,
-    /// Pages that are in memory, in bytes. The allocator keeps some that it does not need.
+    /// The resident set in bytes, including pages that the allocator has cached.
     pub resident: i64,
-    /// Tasks of the runtime that have not ended.
+    /// Live tasks of the runtime.
     pub tasks: i64,
     /// Open file descriptors.
     pub files: i64,
@@ -34,10 +34,10 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// Of now. On a runtime.
+    /// The current footprint. Must be called on a tokio runtime.
     ///
     /// # Errors
-    /// When the kernel does not tell.
+    /// If `/proc` cannot be read.
     pub fn now() -> Result<Self> {
         let status = fs::read_to_string("/proc/self/status")?;
         let field = |name: &str| {
@@ -49,25 +49,25 @@ impl Footprint {
             heap: i64::try_from(HEAP.current_usage())?,
             resident: field("VmRSS")? * 1024,
             tasks: i64::try_from(Handle::current().metrics().num_alive_tasks())?,
-            // The one that reads the folder is in it.
+            // Exclude the descriptor used to list the directory.
             files: i64::try_from(fs::read_dir("/proc/self/fd")?.count())? - 1,
             threads: field("Threads")?,
         })
     }
 }
 
-/// How long the process may take to come to rest.
+/// The timeout for the process to become idle.
 const REST_WITHIN: Duration = Duration::from_secs(60);
 
-/// How often it is looked at, and how many looks in a row must see the same.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-const LOOKS: u32 = 5;
+/// The polling interval, and how many consecutive polls must agree for the process to count as idle.
+const POLL_EVERY: Duration = Duration::from_millis(50);
+const STABLE_POLLS: u32 = 5;
 
-/// What a renewal under way may have allocated between two looks.
-const STILL: i64 = 16 * 1024;
+/// The heap change tolerated between two polls, for a renewal in flight.
+const HEAP_TOLERANCE: i64 = 16 * 1024;
 
-/// Rounds in which caches warm up, twice as large as those that count: a connection keeps room for the most requests
-/// that ever waited at once, and a chance meeting of many of them would be a leak by its looks.
+/// Warm-up rounds, run at twice the load. A connection keeps buffers for its peak of concurrent requests, so a later,
+/// higher peak would look like a leak.
 const WARM_UP: usize = 2;
 
 /// How much is done in a round.
@@ -75,19 +75,19 @@ const WARM_UP: usize = 2;
 pub struct Load {
     /// Elections that are held.
     pub elections: usize,
-    /// Candidates that wait in the first of those.
+    /// Waiting candidates, one in each of the first elections.
     pub waiters: usize,
-    /// Observers of the first of them.
+    /// Observers of the first election.
     pub observers: usize,
-    /// Campaigns and resignations that are under way at a time.
-    pub at_a_time: usize,
+    /// Concurrent campaigns and resignations.
+    pub concurrency: usize,
 }
 
 impl Load {
     fn twice(self) -> Self {
-        let [elections, waiters, observers, at_a_time] =
-            [self.elections, self.waiters, self.observers, self.at_a_time].map(|count| 2 * count);
-        Self { elections, waiters, observers, at_a_time }
+        let [elections, waiters, observers, concurrency] =
+            [self.elections, self.waiters, self.observers, self.concurrency].map(|count| 2 * count);
+        Self { elections, waiters, observers, concurrency }
     }
 }
 
@@ -98,29 +98,29 @@ impl fmt::Display for Load {
     }
 }
 
-/// What a round has seen.
+/// The footprints measured during one round.
 #[derive(Clone, Copy, Debug)]
 pub struct Round {
-    /// What it did.
+    /// The round's load.
     pub load: Load,
-    /// Before anything.
+    /// At the start.
     pub rest: Footprint,
     /// With every election held.
     pub held: Footprint,
-    /// The same, and candidates waiting.
+    /// With waiting candidates added.
     pub waiting: Footprint,
-    /// The same, and observers.
+    /// With observers added.
     pub observing: Footprint,
-    /// At rest, with one more session in which one election is held.
+    /// Idle again, with one extra session that holds one election.
     pub session: Footprint,
     /// At the end.
     pub after: Footprint,
 }
 
-/// A process with two coordinators, as they last for its life.
+/// Two coordinators that live for the whole run.
 pub struct Sessions {
-    home: Arc<dyn Coordinator>,
-    away: Arc<dyn Coordinator>,
+    local: Arc<dyn Coordinator>,
+    remote: Arc<dyn Coordinator>,
 }
 
 impl Sessions {
@@ -129,34 +129,34 @@ impl Sessions {
     /// # Errors
     /// When that fails.
     pub async fn new(environment: &Environment, load: Load) -> Result<Self> {
-        let sessions = Self { home: environment.home().await?, away: environment.away().await? };
+        let sessions = Self { local: environment.local().await?, remote: environment.remote().await? };
         for _ in 0..WARM_UP {
             sessions.round(environment, load.twice()).await?;
         }
         Ok(sessions)
     }
 
-    /// Everything once.
+    /// Runs one round.
     ///
     /// # Errors
-    /// When the service fails, or the process does not come to rest.
+    /// When the service fails, or the process does not become idle.
     pub async fn round(&self, environment: &Environment, load: Load) -> Result<Round> {
         let rest = at_rest().await?;
-        let leaderships = win(&*self.home, load).await?;
+        let leaderships = win(&*self.local, load).await?;
         let held = at_rest().await?;
-        // Some are elected and resign, the others give up.
-        let patient = self.queue(0..load.waiters / 2)?;
-        let impatient = self.queue(load.waiters / 2..load.waiters)?;
+        // Half of the candidates are elected and resign; the others are cancelled.
+        let resigning = self.queue(0..load.waiters / 2)?;
+        let cancelled = self.queue(load.waiters / 2..load.waiters)?;
         let waiting = at_rest().await?;
         let observers = self.observe(load.observers).await?;
         let observing = at_rest().await?;
-        drop((observers, impatient));
-        give_back(leaderships, load.at_a_time).await?;
-        patient.join_all().await.into_iter().collect::<Result<()>>()?;
+        drop((observers, cancelled));
+        release(leaderships, load.concurrency).await?;
+        resigning.join_all().await.into_iter().collect::<Result<()>>()?;
         let base = at_rest().await?;
         let session = session(environment).await?;
         let session = Footprint {
-            // Counted from the process at rest, which this round may have left a little larger.
+            // Relative to the idle process, which this round may have left slightly larger.
             heap: session.heap - base.heap + rest.heap,
             ..session
         };
@@ -164,11 +164,11 @@ impl Sessions {
         Ok(Round { load, rest, held, waiting, observing, session, after })
     }
 
-    /// Candidates of the other coordinator, behind the leaders of the first elections.
+    /// Queues a candidate of the second coordinator in each of these elections.
     fn queue(&self, elections: Range<usize>) -> Result<JoinSet<Result<()>>> {
         let mut waiters = JoinSet::new();
         for i in elections {
-            let elector = self.away.elector(&name(i))?;
+            let elector = self.remote.elector(&name(i))?;
             waiters.spawn(async move {
                 elector.campaign(Candidate::new("waiter")?).await?.resign().await?;
                 Ok(())
@@ -177,9 +177,9 @@ impl Sessions {
         Ok(waiters)
     }
 
-    /// Observers that know the present leader.
+    /// Starts observers and waits until each has seen the leader.
     async fn observe(&self, observers: usize) -> Result<JoinSet<()>> {
-        let elector = self.away.elector(&name(0))?;
+        let elector = self.remote.elector(&name(0))?;
         let mut tasks = JoinSet::new();
         let first = (0..observers).map(|_| {
             let mut events = elector.observe();
@@ -187,7 +187,7 @@ impl Sessions {
             tasks.spawn(async move {
                 let mut sender = Some(sender);
                 while let Some(event) = events.next().await {
-                    // The first may be `Disconnected`, on a busy machine.
+                    // On a busy machine the first event may be `Disconnected`.
                     if let Ok(LeaderEvent::Elected(_)) = event
                         && let Some(sender) = sender.take()
                     {
@@ -211,25 +211,25 @@ async fn win(coordinator: &dyn Coordinator, load: Load) -> Result<Vec<Leadership
         let elector: Arc<dyn Elector> = coordinator.elector(&name(i))?;
         elector.campaign(Candidate::new("leader")?).await
     };
-    Ok(stream::iter(0..load.elections).map(campaign).buffer_unordered(load.at_a_time).try_collect().await?)
+    Ok(stream::iter(0..load.elections).map(campaign).buffer_unordered(load.concurrency).try_collect().await?)
 }
 
-/// Some leaders resign, the others drop their leadership.
-async fn give_back(leaderships: Vec<Leadership>, at_a_time: usize) -> Result<()> {
-    let give_back = async |(i, leadership): (usize, Leadership)| {
+/// Resigns half of the leaderships and drops the others.
+async fn release(leaderships: Vec<Leadership>, concurrency: usize) -> Result<()> {
+    let release = async |(i, leadership): (usize, Leadership)| {
         if i % 2 == 0 {
             return leadership.resign().await;
         }
         drop(leadership);
         Ok(())
     };
-    let all = stream::iter(leaderships.into_iter().enumerate()).map(give_back);
-    Ok(all.buffer_unordered(at_a_time).try_collect().await?)
+    let all = stream::iter(leaderships.into_iter().enumerate()).map(release);
+    Ok(all.buffer_unordered(concurrency).try_collect().await?)
 }
 
-/// A session that comes, leads once, and goes.
+/// The footprint with one extra session that holds one election.
 async fn session(environment: &Environment) -> Result<Footprint> {
-    let coordinator = environment.away().await?;
+    let coordinator = environment.remote().await?;
     let leadership = coordinator.elector("soak-session")?.campaign(Candidate::new("visitor")?).await?;
     let footprint = at_rest().await?;
     leadership.resign().await?;
@@ -237,20 +237,21 @@ async fn session(environment: &Environment) -> Result<Footprint> {
     Ok(footprint)
 }
 
-/// The process once nothing changes any more.
+/// Waits until the footprint is stable, and returns it.
 async fn at_rest() -> Result<Footprint> {
     let (mut last, mut same) = (Footprint::now()?, 0);
-    for _ in 0..REST_WITHIN.as_millis() / LOOK_EVERY.as_millis() {
-        tokio::time::sleep(LOOK_EVERY).await;
+    for _ in 0..REST_WITHIN.as_millis() / POLL_EVERY.as_millis() {
+        tokio::time::sleep(POLL_EVERY).await;
         let now = Footprint::now()?;
-        let still =
-            now.tasks == last.tasks && now.files == last.files && (now.heap - last.heap).abs() < STILL;
+        let still = now.tasks == last.tasks
+            && now.files == last.files
+            && (now.heap - last.heap).abs() < HEAP_TOLERANCE;
         same = if still { same + 1 } else { 0 };
         last = now;
-        // Sooner it would be the state between two steps of the same work.
-        if same >= LOOKS {
+        // Fewer polls could catch a pause between two steps of background work.
+        if same >= STABLE_POLLS {
             return Ok(now);
         }
     }
-    bail!("the process did not come to rest within {REST_WITHIN:?}: {last:?}")
+    bail!("the process did not become idle within {REST_WITHIN:?}: {last:?}")
 }

@@ -10,7 +10,7 @@ use crate::clock;
 
 type Campaign = JoinHandle<election::Result<(Leadership, u64)>>;
 
-/// One leads, the other waits in the queue.
+/// A leader and a waiting candidate.
 pub struct Pair {
     electors: [Arc<dyn Elector>; 2],
     /// `None` only after a failure.
@@ -43,14 +43,14 @@ impl Pair {
         Ok(Self { electors, leader: Some(leader), follower, queued })
     }
 
-    /// Hands over, but not before the follower has queued for so long. Then the one that led queues again.
+    /// Waits until the follower has queued for `queued_for`, then hands over. The old leader queues again.
     ///
     /// # Errors
     /// When a campaign or the resignation fails.
     pub async fn hand_over(&mut self, queued_for: Duration) -> Result<Handover> {
         tokio::time::sleep(queued_for.saturating_sub(clock::since(self.queued))).await;
         let leader = self.leader.take().context("an earlier handover failed")?;
-        // On a task, as the campaigns are: all three are scheduled alike.
+        // Spawned like the campaigns, so that all three are scheduled alike.
         let resigning = tokio::spawn(async move {
             let resigned = clock::now_ns();
             leader.resign().await.map(|()| resigned)
@@ -66,7 +66,7 @@ impl Pair {
     }
 }
 
-/// Campaigns on a task of its own, and says when the campaign returned.
+/// Spawns a campaign, which also returns the time of its win.
 fn campaign(elector: &Arc<dyn Elector>) -> Campaign {
     let elector = elector.clone();
     tokio::spawn(async move {

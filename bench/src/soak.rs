@@ -1,4 +1,4 @@
-//! `cargo xtask soak`: elections come and go for so long, and the process must hold no more at the end than at the beginning.
+//! `cargo xtask soak`: a long run of elections that fails if the process's footprint grows.
 
 use std::{path::Path, time::Duration};
 
@@ -8,17 +8,17 @@ use testkit::Backend;
 
 use crate::{
     clock,
-    environment::{AT_A_TIME, Environment, Setting, is_here},
+    environment::{CONCURRENCY, Environment, Setting, is_available},
     footprint::{Load, Rounds, Sessions},
 };
 
-/// How often a line says where the run stands.
+/// The interval between progress lines.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 /// How many rounds may fail.
-const MOST_LOST: usize = 10;
+const MAX_FAILED_ROUNDS: usize = 10;
 
-/// Elections come and go for so long, and the process must hold no more at the end than at the beginning.
+/// Runs elections for a long time and checks that the process leaks nothing.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask soak", bin_name = "cargo xtask soak")]
 pub struct Args {
@@ -43,10 +43,10 @@ pub struct Args {
 }
 
 impl Args {
-    /// What it runs on.
+    /// Validates the arguments and returns the setting to run on.
     fn setting(&self) -> Result<Setting> {
         let Self { backend, minutes, servers, elections, waiters, .. } = self;
-        ensure!(is_here(*backend), "{backend} is not installed, or not built in");
+        ensure!(is_available(*backend), "{backend} is not installed, or not built in");
         ensure!((0.0..=10_000.0).contains(minutes), "--minutes is {minutes}: give 0 to 10000");
         ensure!([1, 3].contains(servers), "--servers is {servers}: give 1 or 3");
         ensure!(*elections > 0, "--elections is 0: give at least 1");
@@ -58,26 +58,26 @@ impl Args {
     }
 }
 
-/// Runs until the time is over; the verdict is printed, and an error if it is a bad one.
+/// Runs the soak test and prints its verdict.
 ///
 /// # Errors
 /// When something leaks, a limit is exceeded, or the service fails.
 pub async fn run(args: &Args, driver: &Path) -> Result<()> {
-    let environment = Environment::start(args.setting()?, driver).await?.patient();
+    let environment = Environment::start(args.setting()?, driver).await?.with_long_ttl();
     let Args { elections, waiters, observers, .. } = *args;
-    let load = Load { elections, waiters, observers, at_a_time: AT_A_TIME };
+    let load = Load { elections, waiters, observers, concurrency: CONCURRENCY };
     let duration = Duration::from_secs_f64(args.minutes * 60.0);
-    println!("{}, {load}", environment.facts().await?.software);
+    println!("{}, {load}", environment.describe().await?.software);
     let sessions = Sessions::new(&environment, load).await?;
     let mut rounds = Rounds::default();
     let (start, mut reported, mut lost) = (clock::now_ns(), 0, 0);
     while rounds.is_too_short() || clock::since(start) < duration {
         match sessions.round(&environment, load).await {
             Ok(round) => rounds.add(round),
-            // On a machine that is busy enough a session is lost some time: that is no leak, and the round is no measure.
-            Err(error) if lost < MOST_LOST && is_passing(&error) => {
+            // A busy machine occasionally loses a session. That is no leak, so discard the round.
+            Err(error) if lost < MAX_FAILED_ROUNDS && is_transient(&error) => {
                 lost += 1;
-                println!("a round is left out: {error:#}");
+                println!("round discarded: {error:#}");
                 continue;
             }
             Err(error) => return Err(error),
@@ -93,7 +93,7 @@ pub async fn run(args: &Args, driver: &Path) -> Result<()> {
     rounds.verdict(args.backend)
 }
 
-fn is_passing(error: &anyhow::Error) -> bool {
+fn is_transient(error: &anyhow::Error) -> bool {
     error.downcast_ref::<election::Error>().is_some_and(election::Error::is_retryable)
 }
 
@@ -102,8 +102,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_the_reason() {
-        for (line, says) in [
+    fn invalid_arguments_are_rejected_with_a_reason() {
+        for (line, expected) in [
             ("--minutes=-1", "0 to 10000"),
             ("--servers 2", "1 or 3"),
             ("--elections 0 --waiters 0", "at least 1"),
@@ -111,7 +111,7 @@ mod tests {
         ] {
             let line = format!("soak --backend memory {line}");
             let refusal = Args::parse_from(line.split(' ')).setting().unwrap_err().to_string();
-            assert!(refusal.contains(says), "{line}: {refusal}");
+            assert!(refusal.contains(expected), "{line}: {refusal}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! [`Suite`]: the benches of one target, run by criterion. What is compared with a figure is sampled by turns with it, because
-//! the speed of a shared machine changes from one second to the next.
+//! [`Suite`]: runs the benches of one target with criterion. Samples of a figure alternate with those of its baseline
+//! and competitor, because the speed of a shared machine changes from second to second.
 
 mod record;
 mod samples;
@@ -24,36 +24,9 @@ use crate::{
     clock,
     environment::{Counters, Environment, Setting},
 };
-pub(crate) use record::output;
 use record::{Context, Cost, Record};
-pub use record::{Goal, Held};
+pub use record::{Figure, Goal, Held};
 use samples::{Sample, Samples};
-
-/// One figure of a suite.
-#[derive(Clone, Debug)]
-pub struct Figure {
-    /// Whose figure it is, e.g. `etcd-3`.
-    pub subject: String,
-    /// Under which circumstances, e.g. the number of candidates.
-    pub case: String,
-    /// What it should be.
-    pub goal: Option<Goal>,
-    /// How many elections, or candidates, one iteration serves.
-    pub elements: u64,
-    /// How many samples are taken, at least 10.
-    pub samples: usize,
-    /// About how long taking them may last.
-    pub time: Duration,
-}
-
-impl Figure {
-    /// A figure with criterion's least number of samples.
-    #[must_use]
-    pub fn new(subject: impl ToString, case: impl ToString, goal: impl Into<Option<Goal>>) -> Self {
-        let (subject, case, goal) = (subject.to_string(), case.to_string(), goal.into());
-        Self { subject, case, goal, elements: 1, samples: 10, time: Duration::from_secs(5) }
-    }
-}
 
 /// How much is measured: chosen by how cargo was called, and by `BENCH_QUICK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +40,7 @@ pub enum Pace {
 }
 
 impl Pace {
-    /// As criterion itself decides: only `cargo bench` says `--bench`.
+    /// Decides as criterion does: only `cargo bench` passes `--bench`.
     fn of(args: impl Iterator<Item = String>, quick: bool) -> Self {
         let args: Vec<String> = args.collect();
         let has = |flag: &str| args.iter().any(|arg| arg == flag);
@@ -79,11 +52,11 @@ impl Pace {
     }
 }
 
-/// The servers of some figures, started when the first of them that criterion selects needs them.
+/// An [`Environment`] that starts only when a figure selected by criterion needs it.
 pub struct LazyEnvironment {
     setting: Setting,
     driver: PathBuf,
-    is_patient: bool,
+    long_ttl: bool,
     pace: Pace,
     running: OnceCell<Environment>,
 }
@@ -99,12 +72,12 @@ impl LazyEnvironment {
             if self.pace != Pace::Smoke {
                 environment.warm_up().await?;
             }
-            Ok(if self.is_patient { environment.patient() } else { environment })
+            Ok(if self.long_ttl { environment.with_long_ttl() } else { environment })
         };
         self.running.get_or_try_init(start).await
     }
 
-    /// What they will be.
+    /// The setting that the servers will run with.
     #[must_use]
     pub fn setting(&self) -> Setting {
         self.setting
@@ -116,19 +89,19 @@ impl LazyEnvironment {
         &self.driver
     }
 
-    /// What its servers have done so far; nothing if there are none. A server that does not tell is no reason to
-    /// throw a measurement away.
+    /// The servers' counters. `None` if they are not running or do not respond, which is no reason to discard a
+    /// measurement.
     async fn counters(&self) -> Option<Counters> {
         self.running.get()?.counters().await.ok()
     }
 }
 
-/// Takes so many iterations, and says how long they took.
+/// Runs a number of iterations and returns their total time.
 type TakeSample = dyn FnMut(&Runtime, u64) -> Result<Duration>;
 
-/// What a figure is compared with: the raw limit, or another implementation.
-struct Other {
-    /// `None` of the raw limit.
+/// What a figure is compared with: the baseline or a competitor.
+struct Comparison {
+    /// `None` for the baseline.
     name: Option<String>,
     sample: Box<TakeSample>,
 }
@@ -144,21 +117,21 @@ pub struct Suite {
     pace: Pace,
     context: Context,
     begun: (u64, usize),
-    /// The one that was asked for last: the figures that follow are measured on it.
+    /// The most recently created environment, on which the following figures are measured.
     environment: Weak<LazyEnvironment>,
     held: Rc<Cell<Option<Held>>>,
     /// What the next figure is compared with.
-    others: Vec<Other>,
-    /// What could not be measured.
+    others: Vec<Comparison>,
+    /// The figures that failed.
     failed: Vec<String>,
 }
 
-/// Runs the benches of `body` as criterion's command line says. `driver` is the path of the binary `driver`, which only
-/// cargo knows.
+/// Runs the benches of `body` according to criterion's command line. `driver` is the path of the `driver` binary, which
+/// only cargo knows.
 ///
 /// # Panics
-/// In a smoke run: at the end, with the names of what could not be measured. Else they are only told: cargo would not go on
-/// with the other benches, and one figure that fails does not cost the others.
+/// At the end of a smoke run, if a figure failed. Other runs only print the failures, because a panic would stop cargo
+/// from running the remaining benches.
 pub fn run(name: &'static str, driver: &str, body: impl FnOnce(&mut Suite)) {
     let quick = env::var_os("BENCH_QUICK").is_some_and(|value| !value.is_empty() && value != "0");
     let (home, pace) = (home(), Pace::of(env::args(), quick));
@@ -170,12 +143,12 @@ pub fn run(name: &'static str, driver: &str, body: impl FnOnce(&mut Suite)) {
     drop(suite);
     if !failed.is_empty() {
         assert!(pace != Pace::Smoke, "not measured: {failed}");
-        eprintln!("not measured, and to be tried again with `--bench {name}`: {failed}");
+        eprintln!("not measured; retry with `--bench {name}`: {failed}");
     }
 }
 
-/// Criterion itself looks at `CRITERION_HOME` and `CARGO_TARGET_DIR`; the target folder of this program, which it would ask
-/// cargo for, is where this program lies.
+/// Criterion's output directory. Honours `CRITERION_HOME` and `CARGO_TARGET_DIR` as criterion does, but otherwise
+/// derives the target directory from this program's path instead of asking cargo.
 fn home() -> PathBuf {
     if let Some(home) = env::var_os("CRITERION_HOME") {
         return home.into();
@@ -229,7 +202,7 @@ impl Suite {
         if self.pace == Pace::Smoke { &cases[..1] } else { cases }
     }
 
-    /// All of these cases, and the expensive ones if there is time.
+    /// [`cases`](Self::cases), plus the expensive ones in a full run.
     #[must_use]
     pub fn cases_or_expensive<T: Copy>(&self, cases: &[T], expensive: &[T]) -> Vec<T> {
         let more = if self.pace == Pace::Full { expensive } else { &[] };
@@ -242,24 +215,24 @@ impl Suite {
         self.pace
     }
 
-    /// Servers for the figures that follow. With `is_patient` sessions last longer than a busy machine may stall: see
-    /// [`Environment::patient`].
+    /// Sets the servers for the following figures. With `long_ttl`, sessions outlast the stalls of a busy machine:
+    /// see [`Environment::with_long_ttl`].
     #[must_use]
-    pub fn environment(&mut self, setting: Setting, is_patient: bool) -> Rc<LazyEnvironment> {
+    pub fn environment(&mut self, setting: Setting, long_ttl: bool) -> Rc<LazyEnvironment> {
         let (driver, pace, running) = (self.driver.clone(), self.pace, OnceCell::new());
-        let environment = Rc::new(LazyEnvironment { setting, driver, is_patient, pace, running });
+        let environment = Rc::new(LazyEnvironment { setting, driver, long_ttl, pace, running });
         self.environment = Rc::downgrade(&environment);
         environment
     }
 
-    /// Where a bench puts what is held while it sets up: it belongs to the figure that is measured then.
+    /// A slot for a bench's setup to store the idle cost of held elections, which is attached to the current figure.
     #[must_use]
     pub fn held(&self) -> Rc<Cell<Option<Held>>> {
         self.held.clone()
     }
 
-    /// Compares the next figure with its raw limit: a deletion that somebody else is told of, after such a `rest`. In
-    /// memory there is none, and so no goal.
+    /// Compares the next figure with the baseline's delete notification, each after a pause of `rest`. The in-memory
+    /// backend has no baseline, so its goal is removed.
     pub fn compare_with_raw_pushes(
         &mut self,
         figure: &mut Figure,
@@ -275,8 +248,8 @@ impl Suite {
         self.compare_with(None, raw, async move |raw, iters| raw.pushes(iters, rest).await);
     }
 
-    /// Compares the next figure with another implementation, or without a name with the raw limit. `setup` and `routine`
-    /// are as those of [`measure`](Self::measure).
+    /// Compares the next figure with a competitor, or with the baseline if `name` is `None`. `setup` and `routine` are
+    /// as in [`measure`](Self::measure).
     pub fn compare_with<S: 'static>(
         &mut self,
         name: Option<String>,
@@ -293,13 +266,13 @@ impl Suite {
                 routine(state, iters).await
             })
         };
-        self.others.push(Other { name, sample: Box::new(sample) });
+        self.others.push(Comparison { name, sample: Box::new(sample) });
     }
 
     /// Measures one figure, if criterion's command line selects it.
     ///
-    /// `setup` is not measured. `routine` does its work as often as it is told and returns how long that took,
-    /// without what it had to prepare and to wait for in between.
+    /// `setup` is not measured. `routine` runs the given number of iterations and returns their time, excluding any
+    /// preparation and waiting in between.
     ///
     /// # Panics
     /// When the result cannot be written.
@@ -312,7 +285,7 @@ impl Suite {
         self.sample(figure, setup, async |state, iters, _| routine(state, iters).await);
     }
 
-    /// The same where one operation follows the other: `one` says how long each took, so that the slowest are known, too.
+    /// Like [`measure`](Self::measure) for sequential operations: `one` times each, which also gives percentiles.
     ///
     /// # Panics
     /// As [`measure`](Self::measure).
@@ -330,7 +303,7 @@ impl Suite {
         });
     }
 
-    /// Has criterion measure a figure, if it selects it, and takes as many samples of the others.
+    /// Runs a figure through criterion, if selected, and takes a matching sample of each comparison after every sample.
     fn sample<S>(
         &mut self,
         figure: &Figure,
@@ -341,10 +314,10 @@ impl Suite {
         let what = format!("{name}/{}/{}", figure.subject, figure.case);
         let counters = || async { environment.as_ref()?.counters().await };
         let (mut state, mut others) = (None, std::mem::take(&mut self.others));
-        // What was counted around each sample, and for how many operations.
+        // The counters are read around each sample and summed, along with the number of operations.
         let (mut samples, mut operations, mut spent) = (Samples::default(), 0, None);
         let mut group = self.criterion.benchmark_group(name);
-        // Flat: every sample is as long as the others, so no sample measures the start of 64 tasks alone.
+        // Flat sampling makes all samples equally long, so none is dominated by spawning its tasks.
         group.sampling_mode(SamplingMode::Flat).warm_up_time(Duration::from_secs(1));
         let (count, time) = match self.pace {
             Pace::Quick => (10, figure.time / 3),
@@ -353,18 +326,18 @@ impl Suite {
         group.sample_size(count).measurement_time(time);
         group.throughput(Throughput::Elements(figure.elements));
         let mut bench = |bencher: &mut Bencher<'_, WallTime>| {
-            // Outside of `iter_custom`: criterion plans its samples by how long that takes.
+            // Set up outside `iter_custom`, whose duration criterion uses to plan the samples.
             if state.is_none() {
                 let (started, figures) = &mut self.begun;
                 *figures += 1;
                 let seconds = clock::since(*started).as_secs();
-                // On the standard error, as criterion's own remarks: its output stays what its tools expect.
+                // Use standard error, so that standard output stays what criterion's tools expect.
                 eprintln!("[{name} {}:{:02}, figure {figures}] {what}", seconds / 60, seconds % 60);
                 state = Some(or_panic(&what, runtime.block_on(set_up(&setup))));
             }
             let Some(state) = &mut state else { return };
             if let Some(running) = environment.as_ref().and_then(|environment| environment.running.get()) {
-                or_panic(&what, runtime.block_on(running.settle()));
+                or_panic(&what, runtime.block_on(running.reclaim_raft_leadership()));
             }
             let (before, mut each, mut taken) = (runtime.block_on(counters()), Vec::new(), None);
             bencher.iter_custom(|iters| {
@@ -383,7 +356,7 @@ impl Suite {
             samples.0.push(Sample { iters, time, each, others: others.collect() });
         };
         let id = BenchmarkId::new(&figure.subject, &figure.case);
-        // The panic's own message is on the terminal by now.
+        // The panic hook has already printed the message.
         let measure = AssertUnwindSafe(|| {
             group.bench_function(id, &mut bench);
         });
@@ -392,7 +365,7 @@ impl Suite {
         let (is_selected, held) = (state.is_some(), self.held.take());
         let names: Vec<Option<String>> = others.iter_mut().map(|other| other.name.take()).collect();
         {
-            // Connections want to be closed within the runtime.
+            // Connections must be dropped inside the runtime.
             let _context = runtime.enter();
             drop((state, others));
         }
@@ -404,7 +377,7 @@ impl Suite {
             return;
         }
         if failed {
-            // A figure of an earlier run must not stand for it.
+            // Remove the result of an earlier run, which could be mistaken for this one.
             return or_panic(&what, record::remove(&self.home, name, figure));
         }
         samples.keep_last(count);
@@ -412,7 +385,7 @@ impl Suite {
         record.quick = self.pace == Pace::Quick;
         record.cost = spent.map(|spent| Cost { operations, spent, held });
         let running = environment.as_ref().and_then(|environment| environment.running.get());
-        record.servers = running.and_then(|running| runtime.block_on(running.facts()).ok());
+        record.servers = running.and_then(|running| runtime.block_on(running.describe()).ok());
         println!("{what}: {record}");
         or_panic(&what, record.write(&self.home));
         for (i, name) in names.iter().enumerate() {
@@ -423,18 +396,18 @@ impl Suite {
     }
 }
 
-/// Servers that have just started may drop who comes first: then once more.
+/// Runs `setup`, retrying once: servers that have just started may drop their first client.
 async fn set_up<S>(setup: &impl AsyncFn() -> Result<S>) -> Result<S> {
     match setup().await {
         Ok(state) => Ok(state),
         Err(error) => {
-            eprintln!("once more, after: {error:#}");
+            eprintln!("retrying after: {error:#}");
             setup().await
         }
     }
 }
 
-/// Criterion's closures return no errors.
+/// Panics on error, because criterion's closures cannot return one.
 fn or_panic<T>(what: &str, result: Result<T>) -> T {
     result.unwrap_or_else(|error| panic!("{what}: {error:#}"))
 }
@@ -454,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_that_fails_is_named_and_forgotten_and_the_others_are_measured() {
+    fn a_failed_figure_is_reported_and_removed_and_the_others_still_run() {
         let folder = testkit::WorkDir::new("suite-").unwrap();
         let home = folder.path().to_owned();
         let criterion = Criterion::default().without_plots().output_directory(&home);
@@ -480,7 +453,7 @@ mod tests {
         assert!(figure.contains(r#""times_competitor": 0.5"#), "{figure}");
         assert!(home.join("test/other/first/figure.json").is_file());
         assert_eq!(measure("first", true), ["test/memory/first"]);
-        assert!(!file("first").exists(), "an earlier figure stands for one that failed");
+        assert!(!file("first").exists(), "a stale result was kept for a failed figure");
         assert_eq!(measure("second", false).len(), 1);
         assert!(file("second").is_file());
     }

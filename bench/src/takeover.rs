@@ -1,4 +1,4 @@
-//! A leader fails, and another process takes over: each candidate is a process of its own.
+//! [`Candidates`]: candidate processes whose leader is made to fail, to time the takeover.
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::{select_all, try_join_all};
 use testkit::{net::NetworkFault, proxy::Proxy};
 
-use crate::{clock, environment::Environment, process::Driver};
+use crate::{clock, driver_process::Driver, environment::Environment};
 
 /// How long a candidate gets to enter the queue: far more than a round trip.
 const SETTLE: Duration = Duration::from_millis(300);
@@ -14,7 +14,7 @@ const SETTLE: Duration = Duration::from_millis(300);
 /// The golden ratio: the fractions of its multiples fill an interval evenly, however few they are.
 const GOLDEN: f64 = 0.618_033_988_75;
 
-/// How often a takeover is tried.
+/// The maximum number of attempts at one takeover.
 const ATTEMPTS: u32 = 10;
 
 /// What happens to the leader's process.
@@ -22,12 +22,12 @@ const ATTEMPTS: u32 = 10;
 pub enum Fault {
     /// SIGKILL: the kernel closes its connections.
     Crash,
-    /// The same in an embedded group, whose Raft leader is another member: nobody else's leadership is touched.
+    /// SIGKILL in an embedded group whose Raft leader is another member, so no Raft election is needed.
     CrashAside,
-    /// SIGSTOP: its connections stay open and say nothing.
+    /// SIGSTOP: its connections stay open but silent.
     Pause,
-    /// Its links to all servers swallow every byte, both ways: a proxy's doing. A member of an embedded group has links
-    /// to its peers only, and a firewall does it, whose rules take some milliseconds: they count.
+    /// Its links drop every byte in both directions, through a proxy. A member of an embedded group is cut off by
+    /// firewall rules instead; the milliseconds needed to install them are included in the time.
     Cut,
     /// It resigns, closes its session and ends.
     Exit,
@@ -50,11 +50,11 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A leader's process in front, and behind it those that wait.
+/// The candidate processes: the leader first, then those that wait.
 pub struct Candidates {
     fault: Fault,
     candidates: VecDeque<Candidate>,
-    /// How many faults there were.
+    /// The number of faults injected so far.
     faults: u32,
 }
 
@@ -62,9 +62,9 @@ pub struct Candidates {
 struct Candidate {
     id: usize,
     driver: Driver,
-    /// Between it and the servers; none unless a link is to be cut.
+    /// Proxies to the servers; empty unless the fault is `Cut`.
     links: Vec<Proxy>,
-    /// Around its host, once that is cut off.
+    /// The partition around its host, once it is cut off.
     partition: Option<NetworkFault>,
 }
 
@@ -86,7 +86,7 @@ impl Candidate {
         self.driver.send(&format!("campaign {}", self.id))
     }
 
-    /// Makes it fail; what is left of it ends after the takeover.
+    /// Injects the fault. Returns the process if it must still be ended after the takeover.
     async fn fail(mut self, environment: &Environment, fault: Fault) -> Result<Option<Self>> {
         match fault {
             Fault::Crash | Fault::CrashAside => drop(self.driver.kill()?),
@@ -101,26 +101,26 @@ impl Candidate {
         Ok(Some(self))
     }
 
-    /// Ends it, and then the partition around its host, which must have kept something from it if this was a takeover.
+    /// Kills the process and heals its partition, which must have dropped a packet if the takeover is to count.
     fn end(self, was_takeover: bool) -> Result<()> {
         self.driver.kill()?;
         if let Some(partition) = self.partition {
             let dropped = partition.end()?;
-            ensure!(dropped > 0 || !was_takeover, "the links were cut, and nobody sent anything");
+            ensure!(dropped > 0 || !was_takeover, "the partition dropped no packet");
         }
         Ok(())
     }
 }
 
 impl Candidates {
-    /// Starts the processes; one leads when this returns. Of an embedded group, all members are candidates.
+    /// Starts the processes and waits until one leads. In an embedded group every member is a candidate.
     ///
     /// # Errors
     /// When a process cannot be started, or does not lead.
     pub async fn start(environment: &Environment, fault: Fault) -> Result<Self> {
         let setting = environment.setting();
         let count = if setting.is_embedded() { setting.servers } else { 2 };
-        // All at once: a Raft group is formed by a majority of its members.
+        // Start them concurrently: a Raft group needs a majority to form.
         let starts = (0..count).map(|id| Candidate::start(environment, id, fault));
         let mut candidates = VecDeque::from(try_join_all(starts).await?);
         for candidate in &mut candidates {
@@ -135,32 +135,32 @@ impl Candidates {
 
     /// One takeover: from the fault to the moment another process leads.
     ///
-    /// On a machine too busy to renew its sessions the leader may be lost before it fails: that run did not exercise
-    /// the fault, so it is repeated and not counted.
+    /// On an overloaded machine the leader may lose its session before the fault. Such an attempt is repeated and not
+    /// counted.
     ///
     /// # Errors
-    /// When nobody takes over, or no leader lasts until it fails.
+    /// If no candidate takes over, or no leader lasts until the fault.
     pub async fn takeover(&mut self, environment: &Environment) -> Result<Duration> {
         for _ in 0..ATTEMPTS {
             if let Some(time) = self.attempt(environment).await? {
                 return Ok(time);
             }
-            eprintln!("{}: the leader was lost before that; once more", self.fault);
+            eprintln!("{}: the leadership was lost before the fault; retrying", self.fault);
         }
         bail!("no leader lasted until it failed, {ATTEMPTS} times: this machine is too busy for such a TTL")
     }
 
-    /// In an embedded group the process that fails is the Raft leader, too, unless the fault is to be beside that one. Another one that
-    /// leads resigns until that is so.
-    async fn lead_where_it_fails(&mut self, environment: &Environment) -> Result<()> {
-        while let Some(place) = environment.raft_leader().await? {
+    /// In an embedded group, makes leaders resign until the election's leader is also the Raft leader, or for
+    /// `CrashAside` until it is not.
+    async fn position_leader(&mut self, environment: &Environment) -> Result<()> {
+        while let Some(raft_leader) = environment.raft_leader().await? {
             let mut leader = self.candidates.pop_front().context("no process")?;
-            if (leader.id == place) != (self.fault == Fault::CrashAside) {
+            if (leader.id == raft_leader) != (self.fault == Fault::CrashAside) {
                 self.candidates.push_front(leader);
                 break;
             }
             leader.driver.send("resign")?;
-            // An error if it has lost the leadership by now: then it leads no more, either.
+            // An error means that it had already lost the leadership, which is just as good.
             leader.driver.event("resigned").await.ok();
             self.next_leads().await?;
             leader.driver.send(&format!("campaign {}", leader.id))?;
@@ -169,8 +169,8 @@ impl Candidates {
         Ok(())
     }
 
-    /// Puts in front who leads next, and returns since when. It can be any of them: one whose session was lost meanwhile
-    /// went to the end of the queue.
+    /// Waits for the next leader, moves it to the front and returns the time of its win. Any candidate can be next,
+    /// because one that lost its session has rejoined at the end of the queue.
     async fn next_leads(&mut self) -> Result<u64> {
         let followers = self.candidates.iter_mut().map(|candidate| Box::pin(candidate.driver.leads()));
         let (led, next, _) = select_all(followers).await;
@@ -180,9 +180,9 @@ impl Candidates {
 
     /// `None` if the leader had lost its leadership before the fault.
     async fn attempt(&mut self, environment: &Environment) -> Result<Option<Duration>> {
-        self.lead_where_it_fails(environment).await?;
-        // The takeover before came at a beat of the servers, which look for expired sessions now and then: by the clock all
-        // faults would come at the same few moments of that beat.
+        self.position_leader(environment).await?;
+        // The previous takeover happened on the servers' periodic expiry scan. With a fixed delay, every fault would
+        // hit the same phase of that period.
         self.faults += 1;
         let phase = (f64::from(self.faults) * GOLDEN).fract();
         tokio::time::sleep(SETTLE + environment.ttl().mul_f64(phase)).await;
@@ -191,7 +191,7 @@ impl Candidates {
         let (id, failed) = (leader.id, clock::now_ns());
         let remains = leader.fail(environment, self.fault).await?;
         let led = self.next_leads().await?;
-        // The server can be slower to notice a loss than the leader, and faster.
+        // Discard the attempt if the leader had noticed a loss, or a successor was elected, before the fault.
         let took = led.checked_sub(failed).filter(|_| !lost);
         remains.map_or(Ok(()), |remains| remains.end(took.is_some()))?;
         // A Raft member comes back on the same port and folder.

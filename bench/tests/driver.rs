@@ -1,19 +1,19 @@
-//! Every verb of the driver, on every backend: what is said, in what order, and that nothing is left behind.
+//! Runs every verb of the driver on every backend, and checks its events and their order.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use bench::environment::{Environment, Setting, is_here};
-use bench::process::Driver;
+use bench::driver_process::Driver;
+use bench::environment::{Environment, Setting, is_available};
 use serde_json::Value;
 use testkit::Backend;
 
-/// Of every session.
+/// The TTL of every session.
 const TTL: Duration = Duration::from_secs(4);
 
 /// The backend's servers; `None` if they are not installed (on a laptop: see [`testkit::need`]).
 async fn environment(backend: Backend, servers: usize) -> Option<Environment> {
-    if !is_here(backend) {
+    if !is_available(backend) {
         return None;
     }
     let setting = Setting::new(backend, servers);
@@ -22,7 +22,7 @@ async fn environment(backend: Backend, servers: usize) -> Option<Environment> {
 
 fn start(environment: &Environment, verb: &str, i: usize, more: &[&str]) -> Result<Driver> {
     let mut args = environment.driver_args(verb, i, "e", &environment.endpoints());
-    // Not the smallest: here a busy machine must not cost anybody the leadership.
+    // A longer TTL than the minimum, so that a busy machine does not lose a leadership.
     let ttl = args.iter().position(|arg| arg == "--ttl-ms").context("no TTL")?;
     args[ttl + 1] = TTL.as_millis().to_string();
     args.extend(more.iter().map(|&arg| arg.to_owned()));
@@ -37,7 +37,7 @@ fn numbers(event: &Value, field: &str) -> usize {
     event[field].as_array().unwrap_or_else(|| panic!("no {field} in {event}")).len()
 }
 
-/// Campaigns for both forms of the verb `cycle`.
+/// Checks the result of `cycle`, as a verb or as a command.
 fn check_cycles(result: &Value, candidates: u64) {
     assert_eq!(number(result, "candidates"), candidates);
     assert_eq!(number(result, "elapsed_ns"), 3_000_000_000);
@@ -57,7 +57,7 @@ async fn cycle(environment: &Environment) -> Result<()> {
 
 async fn candidate(environment: &Environment) -> Result<()> {
     let mut worker = start(environment, "candidate", 0, &[])?;
-    // Before it is ready.
+    // Commands are accepted before `ready`.
     worker.send("campaign a value")?;
     assert_eq!(worker.event("ready").await?["id"], "0");
     let leader = worker.event("leader").await?;
@@ -77,7 +77,7 @@ async fn candidate(environment: &Environment) -> Result<()> {
     worker.send("check")?;
     loop {
         let check = worker.event("check").await?;
-        // Samples of the time before are still on the way.
+        // Skip samples taken before the resignation.
         if number(&check, "t") > number(&resigned, "t") {
             assert_eq!((&check["ok"], number(&check, "valid_for_ns")), (&false.into(), 0));
             break;
@@ -95,7 +95,7 @@ async fn candidate(environment: &Environment) -> Result<()> {
 async fn observer(environment: &Environment) -> Result<()> {
     let mut observer = start(environment, "observer", 0, &["--observers", "10"])?;
     observer.event("ready").await?;
-    // The memory of a process has no other processes.
+    // The in-memory backend cannot be shared with another process.
     if environment.setting().backend != Backend::Memory {
         let mut leader = start(environment, "candidate", 0, &[])?;
         for value in ["first", "second"] {
@@ -163,7 +163,7 @@ async fn a_group_of_drivers() -> Result<()> {
     }
     members[0].send("campaign a")?;
     let first = members[0].event("leader").await?;
-    // Not of the leader itself: there the notice may come before the `leader` that was awaited.
+    // Skip the leader, whose notice may have come before the `leader` event and been consumed.
     for member in &mut members[1..] {
         assert_eq!(member.event("notice").await?["val"], "a");
     }
@@ -174,14 +174,14 @@ async fn a_group_of_drivers() -> Result<()> {
     members[0].kill()?;
     let second = members[1].event("leader").await?;
     assert!(number(&second, "token") > number(&first, "token"));
-    // The same member, the same folder.
+    // Restart the same member on the same data directory.
     members[0] = start(&environment, "candidate", 0, &["--observers", "2"])?;
     assert_eq!(members[0].event("notice").await?["val"], "b");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_command_line_that_makes_no_sense_is_an_error_event() -> Result<()> {
+async fn an_invalid_command_line_yields_an_error_event() -> Result<()> {
     let driver = env!("CARGO_BIN_EXE_driver").as_ref();
     let args = "raft cycle --endpoints 127.0.0.1:1 --election e --data-dir d".split(' ').map(str::to_owned);
     let mut worker = Driver::start(driver, &args.collect::<Vec<_>>())?;

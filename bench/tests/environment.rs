@@ -1,6 +1,6 @@
-//! What the benches run on: every fault ends in a takeover, and what an embedded group does is counted.
+//! Tests of the bench environment: every fault leads to a takeover, and an embedded group's work is counted.
 
-use bench::environment::{Environment, Setting, is_here};
+use bench::environment::{Environment, Setting, is_available};
 use bench::takeover::{Candidates, Fault};
 use election::Candidate;
 use testkit::Backend;
@@ -9,8 +9,8 @@ async fn start(setting: Setting) -> Environment {
     Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap()
 }
 
-/// What waits for a session to expire takes half its TTL at least; what does not, less than that. A machine that stands still
-/// for a moment makes one look like the other, but not three times.
+/// A takeover that waits for a session to expire takes at least half the TTL, and a clean exit takes less. A stall of
+/// the machine can blur that, so there are three attempts.
 async fn ends_in_a_takeover(environment: &Environment, fault: Fault) {
     let mut candidates = Candidates::start(environment, fault).await.unwrap();
     let mut times = Vec::new();
@@ -24,10 +24,10 @@ async fn ends_in_a_takeover(environment: &Environment, fault: Fault) {
     panic!("{fault}: {times:?}");
 }
 
-/// On etcd, whose sessions are the shortest that a busy machine keeps alive.
+/// Runs on etcd, whose minimum TTL is the shortest that a busy machine can keep alive.
 #[tokio::test]
 async fn every_fault_ends_in_a_takeover() {
-    if !is_here(Backend::Etcd) {
+    if !is_available(Backend::Etcd) {
         return;
     }
     let environment = start(Setting::new(Backend::Etcd, 1)).await;
@@ -39,19 +39,19 @@ async fn every_fault_ends_in_a_takeover() {
 #[tokio::test]
 async fn a_member_that_is_cut_off_is_taken_over() {
     let setting = Setting::new(Backend::Raft, 3);
-    if let Some(apart) = setting.apart().filter(|_| is_here(Backend::Raft)) {
+    if let Some(apart) = setting.apart().filter(|_| is_available(Backend::Raft)) {
         ends_in_a_takeover(&start(apart).await, Fault::Cut).await;
     }
 }
 
-/// Of three members two have to flush an entry before it counts; the third may do so later, or several at once.
+/// Two of three members must flush each entry before it commits; the third may lag or batch.
 #[tokio::test]
 async fn entries_and_flushes_of_an_embedded_group_are_counted() {
-    if !is_here(Backend::Raft) {
+    if !is_available(Backend::Raft) {
         return;
     }
-    let environment = start(Setting::new(Backend::Raft, 3)).await.patient();
-    let elector = environment.home().await.unwrap().elector("counted").unwrap();
+    let environment = start(Setting::new(Backend::Raft, 3)).await.with_long_ttl();
+    let elector = environment.local().await.unwrap().elector("counted").unwrap();
     let before = environment.counters().await.unwrap();
     for _ in 0..10 {
         let leadership = elector.campaign(Candidate::new("one").unwrap()).await.unwrap();

@@ -1,5 +1,5 @@
-//! `driver BACKEND VERB …`: one process of a backend, for any outside program. See [`bench::driver`]. What the backend logs
-//! goes to standard error: errors, or what `RUST_LOG` says.
+//! `driver BACKEND VERB …`: runs one process of a backend under the control of another program. See [`bench::driver`].
+//! Logs go to standard error, filtered by `RUST_LOG` (errors only by default).
 
 use std::io::{IsTerminal, stderr};
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use tracing_subscriber::EnvFilter;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    bench::process::bind_to_parent();
+    bench::driver_process::bind_to_parent();
     let filter = EnvFilter::from_default_env();
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
     log.with_ansi(stderr().is_terminal()).init();

@@ -12,7 +12,7 @@ static HEAP: PeakAlloc = bench::footprint::HEAP;
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    // Beside this program: cargo has built both.
+    // Cargo builds `driver` into the same directory as this program.
     let driver = std::env::current_exe().map(|program| program.with_file_name("driver")).unwrap_or_default();
     match run(&args, &driver).await {
         Ok(()) => ExitCode::SUCCESS,

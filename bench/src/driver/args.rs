@@ -11,7 +11,7 @@ use testkit::Backend;
 #[derive(Clone, Debug, Parser)]
 #[command(name = "driver")]
 pub struct Args {
-    /// The backend: a node of a Raft group, or a client of one, if it is raft.
+    /// The backend. With raft, the process is a member of a group or a client of one.
     pub backend: Backend,
     /// What to do with it.
     pub verb: Verb,
@@ -33,20 +33,20 @@ pub struct Args {
     /// How long to run before measuring (cycle).
     #[arg(long, default_value_t = 1.0)]
     pub warmup: f64,
-    /// The candidate's id; for raft the place of this node in the endpoints, from 0.
+    /// The candidate's id; for a raft member, its index in the endpoints, from 0.
     #[arg(long, default_value = "0")]
     pub id: String,
-    /// How many observers; one for the verb `observer`, none for a raft node, if not given.
+    /// How many observers. Defaults to 1 for the verb `observer`, and to 0 for `candidate`.
     #[arg(long)]
     pub observers: Option<usize>,
     /// How many elections (idle).
     #[arg(long, default_value_t = 1)]
     pub elections: usize,
-    /// The folder of this raft node, kept over restarts; without it the process is a client of the group.
+    /// This raft member's data directory, kept across restarts. Without it the process is a client of the group.
     #[arg(long)]
     pub data_dir: Option<PathBuf>,
-    /// The folder with `ca.pem` and this raft node's `node-1.pem` and `node-1.key` (the number is its place, from 1), or a
-    /// client's `client.pem` and `client.key`; without it the process speaks plaintext.
+    /// The directory with `ca.pem` and either a member's `node-N.pem` and `node-N.key` (N is its index plus 1) or a
+    /// client's `client.pem` and `client.key`. Without it the process uses plaintext.
     #[arg(long)]
     pub tls_dir: Option<PathBuf>,
 }
@@ -54,9 +54,9 @@ pub struct Args {
 /// What a driver process does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Verb {
-    /// Candidates on elections of their own win and resign for some seconds.
+    /// Candidates repeatedly campaign and resign, each in its own election.
     Cycle,
-    /// One candidate under command.
+    /// One candidate, controlled through standard input.
     Candidate,
     /// Observers of one election.
     Observer,
@@ -67,10 +67,10 @@ pub enum Verb {
 }
 
 impl Args {
-    /// Refuses what makes no sense together.
+    /// Rejects invalid combinations of arguments.
     ///
     /// # Errors
-    /// When it does not.
+    /// If an argument is missing or out of range.
     pub fn validate(&self) -> Result<()> {
         let raft = self.backend == Backend::Raft;
         ensure!(
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_of_the_protocol_is_understood() {
+    fn the_documented_command_line_parses() {
         let line = "driver etcd cycle --endpoints h:1,h:2 --election e --ttl-ms 2000 --candidates 8 --seconds 3 --warmup 0.5";
         let args = Args::try_parse_from(line.split(' ')).unwrap();
         assert_eq!((args.backend, args.verb), (Backend::Etcd, Verb::Cycle));
@@ -112,8 +112,8 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_the_reason() {
-        for (line, says) in [
+    fn invalid_arguments_are_rejected_with_a_reason() {
+        for (line, expected) in [
             ("driver raft cycle --endpoints h:1 --election e --data-dir d", "candidate only"),
             ("driver zk cycle --election e", "--endpoints"),
             ("driver memory herd --election e --candidates 0", "at least 1"),
@@ -124,7 +124,7 @@ mod tests {
                 Ok(args) => args.validate().unwrap_err().to_string(),
                 Err(error) => error.to_string(),
             };
-            assert!(refusal.contains(says), "{line}: {refusal}");
+            assert!(refusal.contains(expected), "{line}: {refusal}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `candidate`: one candidate under command; for Raft also a member of the group.
+//! The verb `candidate`: one candidate controlled by commands. With Raft it can also be a member of the group.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,37 +12,37 @@ use super::args::Args;
 use super::event::{Event, Output};
 use super::input::{Command, Input};
 use super::observer::Observers;
-use super::sampler::{Sampler, Seat};
+use super::sampler::{Sampler, SharedHandle};
 use super::{close, connect, cycle};
-use crate::{clock, flushes};
+use crate::{clock, fsync_counter};
 
 /// Runs the verb until `quit` or the end of the input.
 pub(super) async fn run(args: &Args, mut input: Input, output: &Output) -> Result<()> {
     Candidate::new(&args.id)?;
-    flushes::count();
-    let (mut driven, mut news) = Driven::new(args, output);
+    fsync_counter::install();
+    let (mut controller, mut completions) = Controller::new(args, output);
     let connecting = connect::connect(args);
     tokio::pin!(connecting);
     let done = loop {
         tokio::select! {
-            connected = &mut connecting, if driven.connected.is_none() => match connected {
-                Ok(coordinator) => driven.connected(coordinator)?,
+            connected = &mut connecting, if controller.connected.is_none() => match connected {
+                Ok(coordinator) => controller.connected(coordinator)?,
                 Err(error) => break Err(error),
             },
             line = input.line() => match line.as_deref().map(Command::parse) {
                 None | Some(Ok(Command::Quit)) => break Ok(()),
-                Some(Ok(command)) => driven.obey(command),
+                Some(Ok(command)) => controller.execute(command),
                 Some(Err(error)) => output.error(format!("{error:#}")),
             },
-            Some(news) = news.recv() => driven.learn(news),
-            loss = driven.state.lost() => driven.lost(loss),
-            failure = driven.observers.failure() => break Err(failure),
+            Some(done) = completions.recv() => controller.complete(done),
+            loss = controller.state.lost() => controller.lost(loss),
+            failure = controller.observers.failure() => break Err(failure),
         }
     };
-    if let State::Campaigning(campaign) = &driven.state {
+    if let State::Campaigning(campaign) = &controller.state {
         campaign.abort();
     }
-    if let Some(connected) = driven.connected.take() {
+    if let Some(connected) = controller.connected.take() {
         close(&*connected.coordinator).await;
     }
     done
@@ -57,7 +57,7 @@ enum State {
 }
 
 impl State {
-    /// Waits until the leadership is lost; for ever if there is none.
+    /// Waits until the leadership is lost; forever if there is none.
     async fn lost(&self) -> Loss {
         match self {
             Self::Leading(leadership) => leadership.lost().await,
@@ -66,8 +66,8 @@ impl State {
     }
 }
 
-/// What the tasks of the candidate report to it.
-enum News {
+/// The result of a spawned campaign or resignation.
+enum Completion {
     Elected { leadership: Leadership, val: String, t: u64 },
     NotElected(election::Error),
     Resigned { outcome: election::Result<()>, t0: u64, t: u64 },
@@ -78,55 +78,59 @@ struct Connected {
     elector: Arc<dyn Elector>,
 }
 
-struct Driven {
+struct Controller {
     args: Args,
     output: Output,
     connected: Option<Connected>,
     state: State,
-    /// Commands whose time has not come: before the connection, or while a resignation is under way.
+    /// Commands deferred until the connection is up or a resignation has finished.
     backlog: VecDeque<Command>,
-    seat: Seat,
+    handle: SharedHandle,
     sampler: Sampler,
     observers: Observers,
-    news: UnboundedSender<News>,
+    completions: UnboundedSender<Completion>,
 }
 
-impl Driven {
-    fn new(args: &Args, output: &Output) -> (Self, UnboundedReceiver<News>) {
-        let (news, receiver) = unbounded_channel();
-        let driven = Self {
+impl Controller {
+    fn new(args: &Args, output: &Output) -> (Self, UnboundedReceiver<Completion>) {
+        let (completions, receiver) = unbounded_channel();
+        let controller = Self {
             args: args.clone(),
             output: output.clone(),
             connected: None,
             state: State::Idle,
             backlog: VecDeque::new(),
-            seat: Seat::default(),
+            handle: SharedHandle::default(),
             sampler: Sampler::default(),
             observers: Observers::none(),
-            news,
+            completions,
         };
-        (driven, receiver)
+        (controller, receiver)
     }
 
     fn connected(&mut self, coordinator: Arc<dyn Coordinator>) -> Result<()> {
         let elector = coordinator.elector(&self.args.election)?;
-        self.output.say(&Event::Ready { id: Some(&self.args.id), t: Some(clock::now_ns()) });
+        self.output.emit(&Event::Ready { id: Some(&self.args.id), t: Some(clock::now_ns()) });
         self.observers = Observers::start(&elector, self.args.observers.unwrap_or(0), false, &self.output);
         self.connected = Some(Connected { coordinator, elector });
         self.catch_up();
         Ok(())
     }
 
-    fn obey(&mut self, command: Command) {
+    fn execute(&mut self, command: Command) {
         match (command, &self.connected) {
-            (Command::Check, _) => self.seat.check(&self.output),
-            (Command::Flushes, _) => self.output.say(&Event::Flushes { count: flushes::so_far() }),
-            (Command::Sample(pace), _) => self.sampler.every(pace, &self.seat, &self.output),
+            (Command::Check, _) => self.handle.check(&self.output),
+            (Command::Flushes, _) => self.output.emit(&Event::Flushes { count: fsync_counter::total() }),
+            (Command::Sample(pace), _) => self.sampler.every(pace, &self.handle, &self.output),
             (command, None) => self.backlog.push_back(command),
             (Command::Campaign(val), Some(connected)) => match self.state {
                 State::Idle => {
-                    let campaign =
-                        campaign(connected.elector.clone(), self.args.id.clone(), val, self.news.clone());
+                    let campaign = campaign(
+                        connected.elector.clone(),
+                        self.args.id.clone(),
+                        val,
+                        self.completions.clone(),
+                    );
                     self.state = State::Campaigning(tokio::spawn(campaign));
                 }
                 State::Resigning(_) => self.backlog.push_back(Command::Campaign(val)),
@@ -151,11 +155,11 @@ impl Driven {
         match std::mem::replace(&mut self.state, State::Idle) {
             State::Leading(leadership) => {
                 self.state = State::Resigning(leadership.handle());
-                let news = self.news.clone();
+                let completions = self.completions.clone();
                 let t0 = clock::now_ns();
                 tokio::spawn(async move {
                     let outcome = leadership.resign().await;
-                    let _ = news.send(News::Resigned { outcome, t0, t: clock::now_ns() });
+                    let _ = completions.send(Completion::Resigned { outcome, t0, t: clock::now_ns() });
                 });
             }
             other => {
@@ -165,33 +169,34 @@ impl Driven {
         }
     }
 
-    fn learn(&mut self, news: News) {
-        match news {
-            News::Elected { leadership, val, t } => {
+    fn complete(&mut self, done: Completion) {
+        match done {
+            Completion::Elected { leadership, val, t } => {
                 let token = leadership.token().get();
-                self.seat.set(leadership.handle());
+                self.handle.set(leadership.handle());
                 self.state = State::Leading(leadership);
-                self.output.say(&Event::Leader { id: &self.args.id, val: &val, t, token });
+                self.output.emit(&Event::Leader { id: &self.args.id, val: &val, t, token });
             }
-            News::NotElected(error) => {
+            Completion::NotElected(error) => {
                 self.state = State::Idle;
                 self.output.error(error.to_string());
             }
-            News::Resigned { outcome, t0, t } => {
+            Completion::Resigned { outcome, t0, t } => {
                 let (id, state) = (&self.args.id, std::mem::replace(&mut self.state, State::Idle));
                 match (outcome, state) {
                     (Err(error), State::Resigning(ended)) if error.kind() == Kind::NotLeader => {
                         let loss = match ended.check() {
-                            // By this very call: the record had gone before, and nobody had noticed.
+                            // This resignation closed the handle, so the record had already been deleted without being
+                            // noticed.
                             Ok(_) | Err(Loss::Closed) => Loss::Deposed,
                             Err(loss) => loss,
                         };
                         let (reason, token) = (format!("{loss:?}"), ended.token().get());
-                        self.output.say(&Event::Lost { id, reason, token, t });
+                        self.output.emit(&Event::Lost { id, reason, token, t });
                     }
                     (outcome, _) => {
                         let err = outcome.err().map(|error| error.to_string());
-                        self.output.say(&Event::Resigned { id, t0, t, err });
+                        self.output.emit(&Event::Resigned { id, t0, t, err });
                     }
                 }
             }
@@ -203,23 +208,27 @@ impl Driven {
         let t = clock::now_ns();
         if let State::Leading(leadership) = std::mem::replace(&mut self.state, State::Idle) {
             let (reason, token) = (format!("{loss:?}"), leadership.token().get());
-            self.output.say(&Event::Lost { id: &self.args.id, reason, token, t });
+            self.output.emit(&Event::Lost { id: &self.args.id, reason, token, t });
         }
     }
 
-    /// Obeys what waited; what has to wait on goes back to the end of the backlog.
+    /// Runs the deferred commands. Any that must still wait go back into the backlog.
     fn catch_up(&mut self) {
         for _ in 0..self.backlog.len() {
             if let Some(command) = self.backlog.pop_front() {
-                self.obey(command);
+                self.execute(command);
             }
         }
     }
 }
 
-/// Campaigns until elected. What may pass is no failure of the candidate: a server that restarts, or a
-/// session that ends while it waits, sends it to the end of the queue.
-async fn campaign(elector: Arc<dyn Elector>, id: String, val: String, news: UnboundedSender<News>) {
+/// Campaigns until elected. After a transient error (a server restart, an expired session) it rejoins the queue.
+async fn campaign(
+    elector: Arc<dyn Elector>,
+    id: String,
+    val: String,
+    completions: UnboundedSender<Completion>,
+) {
     let mut backoff = Backoff::default();
     loop {
         let candidate = Candidate::new(&id).and_then(|candidate| candidate.with_value(val.clone()));
@@ -229,15 +238,15 @@ async fn campaign(elector: Arc<dyn Elector>, id: String, val: String, news: Unbo
         };
         let t = clock::now_ns();
         let outcome = match elected {
-            Ok(leadership) => News::Elected { leadership, val, t },
+            Ok(leadership) => Completion::Elected { leadership, val, t },
             Err(error) if error.is_retryable() => {
                 eprintln!("driver: {error}; campaigning again");
                 tokio::time::sleep(backoff.next_delay()).await;
                 continue;
             }
-            Err(error) => News::NotElected(error),
+            Err(error) => Completion::NotElected(error),
         };
-        let _ = news.send(outcome);
+        let _ = completions.send(outcome);
         return;
     }
 }

@@ -1,4 +1,4 @@
-//! From a command line to a coordinator.
+//! Builds a coordinator from the command line.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use testkit::Backend;
 use super::args::Args;
 use crate::clock;
 
-/// Nodes of a group are started one after the other, and servers may still be coming up.
+/// Generous, because members start one after another and servers may still be starting.
 const CONNECT_WITHIN: Duration = Duration::from_secs(60);
 
 /// The TTL of the default profile of `election_raft`.
 const DEFAULT_PROFILE_TTL: Duration = Duration::from_millis(600);
 
-/// Connects; failures that may pass are retried.
+/// Connects, retrying transient errors.
 pub(super) async fn connect(args: &Args) -> Result<Arc<dyn Coordinator>> {
     if args.backend == Backend::Memory {
         return Ok(election::memory::Service::default().connect());
@@ -50,36 +50,36 @@ fn url(args: &Args) -> Result<String> {
     })
 }
 
-/// The member at the place `--id` of the endpoints, or a client.
+/// The URL of the member at index `--id` of the endpoints, or of a client.
 fn raft_url(args: &Args) -> Result<String> {
     let endpoints = args.endpoints.join(",");
-    let (who, member) = match &args.data_dir {
+    let (name, member) = match &args.data_dir {
         Some(folder) => {
-            let place: usize =
-                args.id.parse().context("--id of a raft node is its place in --endpoints, from 0")?;
+            let index: usize =
+                args.id.parse().context("--id of a raft node is its index in --endpoints, from 0")?;
             let members = args.endpoints.len();
-            ensure!(place < members, "--id is {place}, but there are {members} endpoints");
-            let node = place + 1;
+            ensure!(index < members, "--id is {index}, but there are {members} endpoints");
+            let node = index + 1;
             (format!("node-{node}"), format!("node={node}&data={}&", encoded(folder)?))
         }
         None => ("client".to_owned(), String::new()),
     };
     let mut url = match args.tls_dir.as_deref().map(encoded).transpose()? {
         Some(tls) => {
-            format!("rafts://{endpoints}?{member}ca={tls}/ca.pem&cert={tls}/{who}.pem&key={tls}/{who}.key")
+            format!("rafts://{endpoints}?{member}ca={tls}/ca.pem&cert={tls}/{name}.pem&key={tls}/{name}.key")
         }
-        // Whoever measures that chooses a network where it does no harm.
+        // Benchmarks are assumed to run on a trusted network.
         None => format!("raft://{endpoints}?{member}plaintext=yes"),
     };
     if let Some(ttl) = args.ttl() {
-        // Sessions that are shorter than the default profile's would not outlive an election of its Raft.
+        // A shorter session would not survive a Raft election with the default profile's timeouts.
         let profile = if ttl < DEFAULT_PROFILE_TTL { "lan" } else { "default" };
         url += &format!("&profile={profile}&ttl={}ms", ttl.as_millis());
     }
     Ok(url)
 }
 
-/// A path as a part of a URL.
+/// Percent-encodes a path for a URL.
 fn encoded(path: &Path) -> Result<String> {
     let path = path.to_str().with_context(|| format!("the path {} is not UTF-8", path.display()))?;
     Ok(encode(path))
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_url_says_what_the_command_line_said() {
+    fn the_url_reflects_the_command_line() {
         for (line, expected) in [
             ("etcd cycle --endpoints a:1,b:2", "etcd://a:1,b:2"),
             ("etcd cycle --endpoints a:1 --ttl-ms 2000", "etcd://a:1?ttl=2000ms"),

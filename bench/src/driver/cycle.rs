@@ -1,4 +1,4 @@
-//! `cycle`: candidates on elections of their own campaign, win and resign, again and again.
+//! The verb `cycle`: candidates repeatedly campaign and resign, each in its own election.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,13 @@ use super::args::{Args, seconds};
 use super::event::{Event, Measured, Output};
 use crate::clock;
 
-/// Runs the verb.
 pub(super) async fn run(coordinator: &dyn Coordinator, args: &Args, output: &Output) -> Result<()> {
     let measure = seconds("--seconds", args.seconds)?;
     let warmup = seconds("--warmup", args.warmup)?;
     cycle(coordinator, &args.election, args.candidates, measure, warmup, output).await
 }
 
-/// Runs `candidates` candidates, candidate i on the election `NAME-i`, and says what they measured.
+/// Runs candidate i in the election `NAME-i`, and emits their measurements.
 pub(super) async fn cycle(
     coordinator: &dyn Coordinator,
     election: &str,
@@ -37,7 +36,7 @@ pub(super) async fn cycle(
     for run in try_join_all(runs).await? {
         samples.append(run?);
     }
-    output.say(&Event::Result(Measured::Cycles {
+    output.emit(&Event::Result(Measured::Cycles {
         candidates,
         elapsed_ns: nanos(measure),
         cycles: samples.campaign_ns.len(),
@@ -47,7 +46,7 @@ pub(super) async fn cycle(
     Ok(())
 }
 
-/// The measured time.
+/// The measurement window.
 #[derive(Clone, Copy)]
 struct Window {
     from: u64,
@@ -69,8 +68,8 @@ impl Samples {
 
 /// Cycles until the window has closed; only cycles wholly inside it count.
 ///
-/// A cycle that failed and may be tried again (a session lost on a machine that is too busy to renew it) does not
-/// count either: it is a remark on the standard error, and costs the time it took.
+/// A cycle that fails with a retryable error (a session lost on an overloaded machine) is reported on standard error
+/// and not counted, but its time is lost.
 async fn candidate(i: usize, elector: Arc<dyn Elector>, window: Window) -> election::Result<Samples> {
     let candidate = Candidate::new(format!("c{i}"))?;
     let mut samples = Samples::default();
@@ -97,7 +96,7 @@ async fn candidate(i: usize, elector: Arc<dyn Elector>, window: Window) -> elect
     }
 }
 
-/// One cycle: when it was won, and when it was resigned.
+/// Runs one cycle. Returns the times at which the campaign and the resignation completed.
 async fn once(elector: &dyn Elector, candidate: &Candidate) -> election::Result<(u64, u64)> {
     let leadership = elector.campaign(candidate.clone()).await?;
     let won = clock::now_ns();

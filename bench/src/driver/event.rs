@@ -1,41 +1,41 @@
-//! What the driver says: one JSON object per line, flushed at once.
+//! The driver's output: one JSON event per line, flushed immediately.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::Serialize;
 
-/// One event. Field names are those of the protocol; every `t` is a time.
+/// One event. The field names are part of the protocol; every `t` is a timestamp.
 #[derive(Debug, Serialize)]
 #[serde(tag = "ev", rename_all = "lowercase")]
 pub(super) enum Event<'a> {
-    /// Connected; a candidate also says who it is and when.
+    /// Connected. A candidate adds its id and the time.
     Ready {
         #[serde(skip_serializing_if = "Option::is_none")]
         id: Option<&'a str>,
         #[serde(skip_serializing_if = "Option::is_none")]
         t: Option<u64>,
     },
-    /// The candidate was elected when the campaign returned.
+    /// The candidate was elected; `t` is when the campaign returned.
     Leader {
         id: &'a str,
         val: &'a str,
         t: u64,
         token: u64,
     },
-    /// The candidate resigned: when that was called, and when it returned.
+    /// The candidate resigned; the call started at `t0` and returned at `t`.
     Resigned {
         id: &'a str,
         t0: u64,
         t: u64,
-        /// Why the service has not confirmed it, if it has not. It is over all the same.
+        /// The error, if the service did not confirm. The leadership has ended regardless.
         #[serde(skip_serializing_if = "Option::is_none")]
         err: Option<String>,
     },
     /// Whether the candidate leads; `t` is read just before the check.
     Check {
         ok: bool,
-        /// Of the present or last leadership; 0 if there was none.
+        /// The token of the current or last leadership; 0 if there was none.
         token: u64,
         /// How long the leadership is valid without another renewal; 0 if it is not.
         valid_for_ns: u64,
@@ -53,7 +53,7 @@ pub(super) enum Event<'a> {
         val: &'a str,
         t: &'a [u64],
     },
-    /// So many elections are held, won in that time.
+    /// The elections are held; winning them took `acquire_ns`.
     Held {
         elections: usize,
         acquire_ns: u64,
@@ -72,13 +72,13 @@ pub(super) enum Event<'a> {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub(super) enum Measured<'a> {
-    /// Of `cycle`: the cycles that were wholly inside the measured time.
+    /// From `cycle`: the cycles that lay wholly inside the measurement window.
     Cycles { candidates: usize, elapsed_ns: u64, cycles: usize, campaign_ns: &'a [u64], resign_ns: &'a [u64] },
-    /// Of `herd`: from each resign to the next leader, and from the first resign to the last leader.
+    /// From `herd`: each resignation to the next leader, and the first resignation to the last leader.
     Handovers { handover_ns: &'a [u64], total_ns: u64 },
 }
 
-/// Where events go. Cloned into every thread and task that has something to say.
+/// The event writer, shared by all threads and tasks.
 #[derive(Clone)]
 pub(super) struct Output(Arc<Mutex<io::Stdout>>);
 
@@ -88,8 +88,8 @@ impl Output {
         Self(Arc::new(Mutex::new(io::stdout())))
     }
 
-    /// Says it. If nobody listens any more the process ends: there is nobody left to work for.
-    pub(super) fn say(&self, event: &Event<'_>) {
+    /// Writes the event. Exits the process if standard output is closed.
+    pub(super) fn emit(&self, event: &Event<'_>) {
         let mut line = serde_json::to_vec(event).expect("an event is numbers and strings");
         line.push(b'\n');
         let mut writer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -98,9 +98,9 @@ impl Output {
         }
     }
 
-    /// Says that something failed.
+    /// Emits an `error` event.
     pub(super) fn error(&self, err: impl AsRef<str>) {
-        self.say(&Event::Error { err: err.as_ref() });
+        self.emit(&Event::Error { err: err.as_ref() });
     }
 }
 
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_those_of_the_protocol() {
+    fn events_serialize_as_the_protocol_specifies() {
         let line = |event: &Event<'_>| serde_json::to_string(event).unwrap();
         assert_eq!(line(&Event::Ready { id: None, t: None }), r#"{"ev":"ready"}"#);
         assert_eq!(line(&Event::Ready { id: Some("a"), t: Some(5) }), r#"{"ev":"ready","id":"a","t":5}"#);

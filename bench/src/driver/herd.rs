@@ -1,4 +1,4 @@
-//! `herd`: many candidates queued in one election lead one after the other.
+//! The verb `herd`: many candidates queue in one election, then lead one after another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,6 @@ struct Turn {
     resigned: u64,
 }
 
-/// Runs the verb.
 pub(super) async fn run(
     coordinator: &dyn Coordinator,
     args: &Args,
@@ -39,7 +38,7 @@ pub(super) async fn run(
     }
     drop(sender);
     queued(coordinator, args).await?;
-    output.say(&Event::Ready { id: None, t: None });
+    output.emit(&Event::Ready { id: None, t: None });
     if input.line().await.is_none() {
         return Ok(());
     }
@@ -51,12 +50,12 @@ pub(super) async fn run(
             Some(ended) = candidates.join_next() => ended??,
         }
     }
-    say(&mut done, output)?;
+    emit(&mut done, output)?;
     input.line().await;
     Ok(())
 }
 
-/// One place in the queue: resigns as soon as it leads and the start was given.
+/// One candidate. Resigns as soon as it leads and the start signal has been given.
 async fn candidate(
     i: usize,
     elector: Arc<dyn Elector>,
@@ -73,9 +72,8 @@ async fn candidate(
 
 /// Waits until every candidate is in the queue.
 ///
-/// The trait does not tell who waits (on purpose: a waiter can do nothing with it). So: an election that was
-/// entered after them is won, on the same session, and what may have overtaken them on the way gets as long
-/// as a thousand commits take.
+/// The trait deliberately does not expose the queue. So this wins a later campaign on the same session, then waits long
+/// enough for any campaign that it overtook to commit.
 async fn queued(coordinator: &dyn Coordinator, args: &Args) -> Result<()> {
     tokio::task::yield_now().await;
     let probe = coordinator.elector(&format!("{}-probe", args.election))?;
@@ -84,15 +82,15 @@ async fn queued(coordinator: &dyn Coordinator, args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn say(turns: &mut [Turn], output: &Output) -> Result<()> {
+fn emit(turns: &mut [Turn], output: &Output) -> Result<()> {
     turns.sort_unstable_by_key(|turn| turn.won);
     let handovers = turns.windows(2).map(|pair| {
         ensure!(pair[1].won >= pair[0].resigned, "two candidates led at the same time");
         Ok(pair[1].won - pair[0].resigned)
     });
     let handover_ns = handovers.collect::<Result<Vec<u64>>>()?;
-    let (first, last) = turns.first().zip(turns.last()).context("nobody led")?;
+    let (first, last) = turns.first().zip(turns.last()).context("no candidate led")?;
     let total_ns = last.won.saturating_sub(first.resigned);
-    output.say(&Event::Result(Measured::Handovers { handover_ns: &handover_ns, total_ns }));
+    output.emit(&Event::Result(Measured::Handovers { handover_ns: &handover_ns, total_ns }));
     Ok(())
 }

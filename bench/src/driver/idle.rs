@@ -1,4 +1,4 @@
-//! `idle`: holds many elections on one session, and does nothing else.
+//! The verb `idle`: holds many elections on one session and does nothing else.
 
 use anyhow::{Context, Result, anyhow};
 use election::{Candidate, Coordinator, Leadership};
@@ -8,7 +8,7 @@ use super::args::Args;
 use super::event::{Event, Output};
 use super::input::Input;
 use crate::clock;
-use crate::environment::AT_A_TIME;
+use crate::environment::CONCURRENCY;
 
 /// Runs the verb until a line comes or the input ends.
 pub(super) async fn run(
@@ -22,11 +22,10 @@ pub(super) async fn run(
         let elector = coordinator.elector(&format!("{}-{i}", args.election))?;
         elector.campaign(Candidate::new("c0")?).await
     });
-    let held: Vec<Leadership> = campaigns.buffer_unordered(AT_A_TIME).try_collect().await?;
+    let held: Vec<Leadership> = campaigns.buffer_unordered(CONCURRENCY).try_collect().await?;
     let acquire_ns = clock::now_ns() - start;
-    output.say(&Event::Held { elections: held.len(), acquire_ns });
-    // All hang on one session, so one of them tells for all; a watcher for each would be memory that is not
-    // the library's.
+    output.emit(&Event::Held { elections: held.len(), acquire_ns });
+    // All share one session, so watching one is enough. A watcher for each would distort the memory measurement.
     let lost = async {
         match held.first() {
             Some(first) => first.lost().await,

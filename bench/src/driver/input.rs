@@ -1,4 +1,4 @@
-//! What the driver is told: commands, one per line.
+//! The driver's input: one command per line.
 
 use std::io::{self, BufRead};
 use std::thread;
@@ -22,7 +22,7 @@ impl Input {
         thread::spawn(move || {
             let mut stdin = io::stdin().lock();
             let mut line = Vec::new();
-            // Bytes, because a line that is not UTF-8 is a bad command and not the end of the input.
+            // Read bytes: a line that is not UTF-8 is a bad command, not the end of the input.
             while stdin.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
                 let text = String::from_utf8_lossy(&line).trim_end_matches(['\n', '\r']).to_owned();
                 if sender.send(text).is_err() {
@@ -42,7 +42,7 @@ impl Input {
         self.0.recv().await
     }
 
-    /// Waits for the end of the input — for ever if that is `/dev/null`, whose end nobody wrote.
+    /// Waits for the end of the input; forever if the input is `/dev/null`.
     pub(super) async fn end(&mut self) {
         while self.line().await.is_some() {}
         if std::fs::read_link("/proc/self/fd/0").is_ok_and(|path| path.as_os_str() == "/dev/null") {
@@ -58,27 +58,27 @@ pub(super) enum Command {
     Campaign(String),
     /// Resign.
     Resign,
-    /// Say once whether it leads.
+    /// Emit one `check` event.
     Check,
-    /// Say it again and again, at this pace; zero stops it.
+    /// Emit `check` events at this interval; zero stops them.
     Sample(Duration),
-    /// Run candidates through this raft member, and say what that measured.
+    /// Run the `cycle` measurement through this process.
     Cycle {
-        /// How many.
+        /// The number of candidates.
         candidates: usize,
-        /// The measured time.
+        /// The length of the measurement.
         measure: Duration,
-        /// The time before.
+        /// The length of the warm-up.
         warmup: Duration,
     },
-    /// Say how often the raft member has flushed its log to disk.
+    /// Emit the number of times the Raft member has flushed its log to disk.
     Flushes,
-    /// End.
+    /// Exit.
     Quit,
 }
 
 impl Command {
-    /// Reads a command.
+    /// Parses a command.
     pub(super) fn parse(line: &str) -> Result<Self> {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         let numbers = || rest.split_whitespace().map(|number| number.parse::<f64>().ok()).collect::<Vec<_>>();
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_understood_and_garbage_is_named() {
+    fn valid_commands_parse_and_invalid_ones_fail() {
         let parse = |line| Command::parse(line).unwrap();
         assert_eq!(parse("campaign a b"), Command::Campaign("a b".into()));
         assert_eq!(parse("campaign"), Command::Campaign(String::new()));

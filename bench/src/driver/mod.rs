@@ -1,4 +1,4 @@
-//! The line protocol of the `driver` binary: our backends, process by process, for any outside program.
+//! The `driver` binary, whose line protocol lets any program run and measure one process of a backend.
 //!
 //! ```text
 //! driver BACKEND VERB --endpoints H:P,H:P --election NAME [--ttl-ms N] [--candidates C] [--seconds S]
@@ -29,7 +29,7 @@ pub use args::{Args, Verb};
 use event::Output;
 use input::Input;
 
-/// Does what the command line says; a failure is an `error` event and a failing exit code.
+/// Runs the verb. A failure produces an `error` event and a failing exit code.
 pub async fn run(args: Args) -> ExitCode {
     let output = Output::stdout();
     match dispatch(&args, &output).await {
@@ -59,8 +59,7 @@ async fn dispatch(args: &Args, output: &Output) -> Result<()> {
     done
 }
 
-/// Leaves nothing behind in the service. What cannot be removed now goes with the TTL, so a failure here is
-/// a remark and no result.
+/// Closes the coordinator, removing its records. A failure is only logged, because the records expire with the TTL.
 async fn close(coordinator: &dyn Coordinator) {
     if let Err(error) = coordinator.close().await {
         eprintln!("driver: {error}");

@@ -1,4 +1,4 @@
-//! `observer`: independent observers of one election, and when each of them knew.
+//! The verb `observer`: independent observers of one election, and the time at which each saw a new leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,22 +29,22 @@ pub(super) async fn run(
     }
 }
 
-/// Some observers of one election; they end when this is dropped.
+/// A set of observer tasks, aborted on drop.
 pub(super) struct Observers(JoinSet<Result<()>>);
 
 impl Observers {
-    /// Starts `count` observers. With `announce` they say `ready` once all of them know the present state,
-    /// and no notice comes before it.
+    /// Starts `count` observers. With `announce`, emits `ready` once all have the current state, and before any
+    /// `notice`.
     pub(super) fn start(elector: &Arc<dyn Elector>, count: usize, announce: bool, output: &Output) -> Self {
-        let board = Arc::new(Board {
+        let collector = Arc::new(Collector {
             count,
             output: output.clone(),
             notices: Mutex::new(Notices { unready: if announce { count } else { 0 }, ..Notices::default() }),
         });
         if announce && count == 0 {
-            output.say(&Event::Ready { id: None, t: None });
+            output.emit(&Event::Ready { id: None, t: None });
         }
-        let observe = |i| observe(i, elector.clone(), board.clone());
+        let observe = |i| observe(i, elector.clone(), collector.clone());
         Self((0..count).map(observe).collect())
     }
 
@@ -53,7 +53,7 @@ impl Observers {
         Self(JoinSet::new())
     }
 
-    /// Why an observer ended; for ever if none does.
+    /// Waits for an observer to end, and returns the reason.
     pub(super) async fn failure(&mut self) -> anyhow::Error {
         match self.0.join_next().await {
             Some(Ok(Ok(()))) => anyhow::anyhow!("an observation ended by itself"),
@@ -64,26 +64,26 @@ impl Observers {
     }
 }
 
-async fn observe(i: usize, elector: Arc<dyn Elector>, board: Arc<Board>) -> Result<()> {
+async fn observe(i: usize, elector: Arc<dyn Elector>, collector: Arc<Collector>) -> Result<()> {
     let mut events = elector.observe();
-    let mut knows = false;
+    let mut ready = false;
     while let Some(event) = events.next().await {
         let t = clock::now_ns();
         match event? {
-            LeaderEvent::Elected(leader) => board.saw(i, leader.token, leader.value, t),
+            LeaderEvent::Elected(leader) => collector.saw(i, leader.token, leader.value, t),
             LeaderEvent::Vacant => {}
             LeaderEvent::Disconnected { .. } => continue,
         }
-        if !knows {
-            knows = true;
-            board.knows();
+        if !ready {
+            ready = true;
+            collector.ready();
         }
     }
     bail!("the stream of observer {i} ended")
 }
 
-/// Where the observers of this process put down what they saw.
-struct Board {
+/// Collects the observers' sightings, and emits a `notice` once all have seen a leader.
+struct Collector {
     count: usize,
     output: Output,
     notices: Mutex<Notices>,
@@ -91,13 +91,13 @@ struct Board {
 
 #[derive(Default)]
 struct Notices {
-    /// How many observers do not know the present state yet.
+    /// How many observers have not yet received the current state.
     unready: usize,
-    /// Leaderships that not all have seen.
+    /// Leaderships that some observer has not seen yet.
     pending: BTreeMap<FencingToken, Pending>,
-    /// The newest leadership that all have seen.
+    /// The newest leadership that all observers have seen.
     done: Option<FencingToken>,
-    /// Complete, but not said before `ready`.
+    /// Complete notices that are waiting for `ready`.
     held_back: Vec<Pending>,
 }
 
@@ -109,15 +109,15 @@ struct Pending {
 }
 
 impl Pending {
-    fn say(&self, output: &Output) {
-        output.say(&Event::Notice { val: &String::from_utf8_lossy(&self.value), t: &self.t });
+    fn emit(&self, output: &Output) {
+        output.emit(&Event::Notice { val: &String::from_utf8_lossy(&self.value), t: &self.t });
     }
 }
 
-impl Board {
+impl Collector {
     fn saw(&self, observer: usize, token: FencingToken, value: Bytes, t: u64) {
         let mut notices = self.notices();
-        // After an outage the same leadership is told again.
+        // After an outage the same leadership is delivered again.
         if notices.done.is_some_and(|done| token <= done) {
             return;
         }
@@ -131,25 +131,25 @@ impl Board {
         if pending.seen < count {
             return;
         }
-        // Older ones will never be complete: some observer skipped them, as it may.
+        // Older notices will never complete: some observer skipped those leaders, which is allowed.
         let newer = notices.pending.split_off(&FencingToken::new(token.get() + 1));
         let complete = std::mem::replace(&mut notices.pending, newer).remove(&token);
         notices.done = Some(token);
         match complete {
-            Some(complete) if notices.unready == 0 => complete.say(&self.output),
+            Some(complete) if notices.unready == 0 => complete.emit(&self.output),
             complete => notices.held_back.extend(complete),
         }
     }
 
-    fn knows(&self) {
+    fn ready(&self) {
         let mut notices = self.notices();
         if notices.unready == 0 {
             return;
         }
         notices.unready -= 1;
         if notices.unready == 0 {
-            self.output.say(&Event::Ready { id: None, t: None });
-            notices.held_back.drain(..).for_each(|notice| notice.say(&self.output));
+            self.output.emit(&Event::Ready { id: None, t: None });
+            notices.held_back.drain(..).for_each(|notice| notice.emit(&self.output));
         }
     }
 

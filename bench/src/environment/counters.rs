@@ -1,4 +1,4 @@
-//! What the servers have done so far: the difference of two readings is what a figure cost them.
+//! [`Counters`]: requests, fsyncs and CPU time. The difference of two readings is the cost of a bench.
 
 use std::{
     fs,
@@ -12,14 +12,14 @@ use testkit::{etcd::Etcd, zk::Zk};
 /// Totals since the servers started. What a backend does not count is `None`, not zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Counters {
-    /// Messages of clients that reached a server: unary requests, and those on streams (watches, keep-alives, pings). Of
-    /// an embedded group: entries of its log.
+    /// Client messages that reached a server: unary requests and stream messages (watches, keep-alives, pings). For an
+    /// embedded group, log entries.
     pub requests: Option<f64>,
     /// Flushes of a write-ahead log to its disk, over all servers.
     pub fsyncs: Option<f64>,
-    /// Processor seconds of all server processes. An embedded group's are those of its members.
+    /// CPU seconds of all server processes, or of an embedded group's other members.
     pub server_cpu_s: Option<f64>,
-    /// Processor seconds of this process: the candidates.
+    /// CPU seconds of this process, which runs the candidates.
     pub own_cpu_s: Option<f64>,
 }
 
@@ -50,7 +50,7 @@ impl Counters {
         }
     }
 
-    /// What processes have used; they count nothing else.
+    /// Only the CPU times, of these server processes and of this one.
     pub(super) fn of_processes(servers: &[u32]) -> Self {
         let of_servers = || servers.iter().filter_map(|pid| cpu_seconds(*pid)).sum();
         Self {
@@ -60,7 +60,7 @@ impl Counters {
         }
     }
 
-    /// The same with nothing where nothing is counted.
+    /// Replaces each `None` with zero.
     pub(super) fn or_zero(self) -> Self {
         let zero = |count: Option<f64>| count.or(Some(0.0));
         Self {
@@ -72,7 +72,7 @@ impl Counters {
     }
 }
 
-/// Requests and flushes: through `/metrics` of every server.
+/// Requests and fsyncs, from `/metrics` of every server.
 pub(super) async fn of_etcd(etcd: &Etcd) -> Result<(Option<f64>, Option<f64>)> {
     let (mut requests, mut fsyncs) = (0.0, 0.0);
     for i in 0..etcd.nodes() {
@@ -82,7 +82,7 @@ pub(super) async fn of_etcd(etcd: &Etcd) -> Result<(Option<f64>, Option<f64>)> {
     Ok((Some(requests), Some(fsyncs)))
 }
 
-/// The same through `mntr`.
+/// Requests and fsyncs, from `mntr` of every server.
 pub(super) async fn of_zk(zk: &Zk) -> Result<(Option<f64>, Option<f64>)> {
     let (mut requests, mut fsyncs) = (0.0, 0.0);
     for i in 0..zk.nodes() {
@@ -98,13 +98,13 @@ pub(super) async fn of_zk(zk: &Zk) -> Result<(Option<f64>, Option<f64>)> {
     Ok((Some(requests), Some(fsyncs)))
 }
 
-/// Processor seconds, in user and kernel, of a process and all its threads.
+/// User and kernel CPU seconds of a process, over all its threads.
 fn cpu_seconds(pid: u32) -> Option<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name, in parentheses, may hold anything; after it come the fields from the third on.
+    // The name, in parentheses, may contain spaces. The third field is the first one after it.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks = fields.get(11)?.parse::<f64>().ok()? + fields.get(12)?.parse::<f64>().ok()?;
-    // USER_HZ, which the kernel has shown to user space as 100 on every architecture for decades.
+    // USER_HZ is 100 on every common architecture.
     Some(ticks / 100.0)
 }
 
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_works_uses_the_processor() {
+    fn a_busy_process_accumulates_cpu_time() {
         let before = Counters::of_processes(&[]);
         let mut sum = 0_u64;
         while (Counters::of_processes(&[]) - before).own_cpu_s.is_some_and(|used| used < 0.02) {

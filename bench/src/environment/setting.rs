@@ -7,29 +7,29 @@ use testkit::{
     need::{self, Tool},
 };
 
-/// One backend on so many servers, tuned or not. Shown as `etcd-1` or `etcd-fast-3`.
+/// A backend with its number of servers and their tuning. Displayed as `etcd-1` or `etcd-fast-3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
     /// The backend.
     pub backend: Backend,
     /// How many servers (for Raft: members).
     pub servers: usize,
-    /// Their settings, and with them the sessions, which are the shortest that they grant.
+    /// The servers' timeouts. Sessions use the shortest TTL that these allow.
     pub tuning: Tuning,
-    /// Whether what is written to disk goes to memory instead.
+    /// Whether the data directories are in memory (tmpfs).
     pub diskless: bool,
     /// Whether each server is on a host of its own, which can be cut off.
     pub apart: bool,
 }
 
 impl Setting {
-    /// So many servers with default settings.
+    /// A setting with default tuning.
     #[must_use]
     pub fn new(backend: Backend, servers: usize) -> Self {
         Self { backend, servers, tuning: Tuning::Usual, diskless: false, apart: false }
     }
 
-    /// Whether every process of ours is a server, too.
+    /// Whether the servers are embedded in the candidates' processes.
     #[must_use]
     pub fn is_embedded(self) -> bool {
         self.backend == Backend::Raft
@@ -41,16 +41,16 @@ impl Setting {
         Self { tuning: Tuning::Fast, ..self }
     }
 
-    /// The same without a disk, which shows what the disk costs. Only our own group is asked for that, where the system
-    /// has a file system in memory.
+    /// The same on tmpfs, which shows the cost of the disk. `None` unless the backend is embedded and tmpfs is
+    /// available.
     #[must_use]
     pub fn diskless(self) -> Option<Self> {
         let possible = self.is_embedded() && WorkDir::has_memory();
         possible.then_some(Self { diskless: true, ..self })
     }
 
-    /// The same with each member on a host of its own: those of an embedded group have links to each other only, which
-    /// nothing but a firewall can cut. That takes the rights of root.
+    /// The same with each member on its own host, so that a firewall can cut the links between members. `None` unless
+    /// the backend is embedded and network namespaces are available, which requires root.
     #[must_use]
     pub fn apart(self) -> Option<Self> {
         let possible = self.is_embedded() && need::has(Tool::Namespaces);
@@ -63,7 +63,7 @@ impl Setting {
         self.backend.ttl(self.tuning)
     }
 
-    /// The servers' own settings, as they are started with.
+    /// The flags that the servers are started with.
     pub(super) fn flags(self) -> &'static str {
         match (self.backend, self.tuning == Tuning::Fast) {
             (Backend::Memory, _) => "",
@@ -76,7 +76,7 @@ impl Setting {
         }
     }
 
-    /// Our own settings, as in the URL; what is not named is as it comes.
+    /// This library's non-default settings, as in the URL.
     pub(super) fn ours(self, ttl: Duration) -> String {
         let ttl = format!("ttl={}ms", ttl.as_millis());
         match self.backend {
@@ -98,10 +98,10 @@ impl fmt::Display for Setting {
     }
 }
 
-/// Whether a backend's feature is on, and its server is installed. A server that is missing fails the run under CI; on a
-/// laptop its backend is left out, with a line on the terminal.
+/// Whether a backend's feature is enabled and its server installed. A missing server fails the run under CI; elsewhere
+/// the backend is skipped with a message.
 #[must_use]
-pub fn is_here(backend: Backend) -> bool {
+pub fn is_available(backend: Backend) -> bool {
     let is_built = match backend {
         Backend::Memory => true,
         Backend::Etcd => cfg!(feature = "etcd"),
@@ -114,10 +114,11 @@ pub fn is_here(backend: Backend) -> bool {
 /// Every backend that can run here, on each of these numbers of servers.
 #[must_use]
 pub fn settings(servers: &[usize]) -> Vec<Setting> {
-    let backends =
-        [Backend::Memory, Backend::Etcd, Backend::Zk, Backend::Raft].into_iter().filter(|it| is_here(*it));
+    let backends = [Backend::Memory, Backend::Etcd, Backend::Zk, Backend::Raft]
+        .into_iter()
+        .filter(|it| is_available(*it));
     let on = |backend| {
-        // The memory of a process is one, however many servers the others have.
+        // The in-memory backend has no servers, so it gets one setting.
         let counts = if backend == Backend::Memory { &[1] } else { servers };
         counts.iter().map(move |servers| Setting::new(backend, *servers))
     };

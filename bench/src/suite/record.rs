@@ -1,4 +1,4 @@
-//! [`Record`]: the file `figure.json` beside criterion's own, which `cargo xtask report` reads.
+//! A [`Figure`] with its [`Goal`], and its result: the [`Record`] in `figure.json`, which `cargo xtask report` reads.
 
 use std::{
     fmt, fs,
@@ -12,31 +12,54 @@ use std::{
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
-use super::{
-    Figure,
-    samples::{Samples, median},
-};
+use super::samples::{Samples, median};
 use crate::{
     clock, competitor,
     environment::{Counters, Servers},
 };
 
-/// What a figure should be.
+/// The definition of one measurement.
+#[derive(Clone, Debug)]
+pub struct Figure {
+    /// What is measured, e.g. `etcd-3`.
+    pub subject: String,
+    /// The parameters, e.g. the number of candidates.
+    pub case: String,
+    /// The target, if any.
+    pub goal: Option<Goal>,
+    /// How many elections, or candidates, one iteration serves.
+    pub elements: u64,
+    /// How many samples are taken, at least 10.
+    pub samples: usize,
+    /// The approximate total sampling time.
+    pub time: Duration,
+}
+
+impl Figure {
+    /// A figure with criterion's minimum number of samples.
+    #[must_use]
+    pub fn new(subject: impl ToString, case: impl ToString, goal: impl Into<Option<Goal>>) -> Self {
+        let (subject, case, goal) = (subject.to_string(), case.to_string(), goal.into());
+        Self { subject, case, goal, elements: 1, samples: 10, time: Duration::from_secs(5) }
+    }
+}
+
+/// The target of a figure.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Goal {
-    /// A rate: at least this part of the raw limit's.
+    /// A rate of at least this fraction of the baseline's.
     AtLeastOfRaw(f64),
-    /// A rate: at least so many times that of another implementation.
+    /// A rate of at least this multiple of the competitor's.
     AtLeastOfCompetitor(f64),
-    /// A time: at most so many times the raw limit's.
+    /// A time of at most this multiple of the baseline's.
     AtMostOfRaw(f64),
-    /// The median time.
+    /// A limit on the median time.
     Within(Duration),
-    /// The time of every sample.
+    /// A limit on the time of every sample.
     EachWithin(Duration),
 }
 
-/// A figure, and all that a reader must know to judge it.
+/// The result of a figure, with the conditions it was measured under.
 #[derive(Clone, Serialize)]
 pub(super) struct Record<'a> {
     bench: &'a str,
@@ -48,23 +71,23 @@ pub(super) struct Record<'a> {
     fastest: f64,
     slowest: f64,
     samples: usize,
-    /// Of all samples.
+    /// The total over all samples.
     iterations: u64,
-    /// How many single operations were timed, and within what time 99 of 100 were done.
+    /// The number of individually timed operations, and their 99th percentile.
     operations: usize,
     p99_ns: Option<f64>,
-    /// The raw limit, per iteration, and our time over its.
+    /// The baseline's time per iteration, and the ratio of ours to it.
     raw_ns: Option<f64>,
     times_raw: Option<f64>,
-    /// Another implementation, and our time over its.
+    /// The competitor, and the ratio of our time to its time.
     competitor: Option<&'a str>,
     times_competitor: Option<f64>,
     goal: Option<Verdict>,
-    /// Whether it was measured in a hurry.
+    /// Whether this was a `BENCH_QUICK` run.
     pub(super) quick: bool,
     pub(super) cost: Option<Cost>,
     pub(super) servers: Option<Servers>,
-    /// Seconds since 1970 when it was done.
+    /// The end of the measurement, in seconds since 1970.
     ended: u64,
     context: &'a Context,
 }
@@ -76,11 +99,11 @@ struct Verdict {
     measured: String,
     /// A time that must not be exceeded, in nanoseconds.
     at: Option<f64>,
-    /// `None` if what it is compared with was not measured.
+    /// `None` if the baseline or competitor was not measured.
     reached: Option<bool>,
 }
 
-/// What so many operations cost, preparations between them included.
+/// The cost of `operations` operations, including the preparation between them.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Cost {
     pub(super) operations: u64,
@@ -89,24 +112,24 @@ pub(super) struct Cost {
     pub(super) held: Option<Held>,
 }
 
-/// What elections cost that are held and left in peace for some seconds.
+/// The cost of holding idle elections for a few seconds.
 #[derive(Clone, Debug, Serialize)]
 pub struct Held {
-    /// How long they were watched.
+    /// The length of the measurement.
     pub seconds: f64,
-    /// What was counted meanwhile.
+    /// The counters over that time.
     #[serde(flatten)]
     pub spent: Counters,
-    /// Memory of the process for each of them, allocated and not given back.
+    /// Live heap bytes per election.
     pub bytes_each: f64,
-    /// Tasks of the runtime, more than before.
+    /// Additional tasks.
     pub tasks: i64,
-    /// Threads of the process, more than before.
+    /// Additional threads.
     pub threads: i64,
 }
 
 impl<'a> Record<'a> {
-    /// Of samples that were compared with the raw limit (no name) and with other implementations.
+    /// `others` names the comparisons in the samples; `None` is the baseline.
     pub(super) fn new(
         bench: &'a str,
         figure: &'a Figure,
@@ -144,7 +167,7 @@ impl<'a> Record<'a> {
         record
     }
 
-    /// That of the other implementation, whose samples were taken by turns with ours.
+    /// The competitor's record, from the samples that alternated with ours.
     pub(super) fn of_competitor(&self, name: &'a str, samples: &Samples) -> Self {
         let times = samples.times();
         Self {
@@ -192,7 +215,7 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Writes it to where criterion has written the figure.
+    /// Writes the record beside criterion's output for the figure.
     pub(super) fn write(&self, home: &Path) -> Result<()> {
         let path = path(home, self.bench, self.subject, self.case);
         if let Some(folder) = path.parent() {
@@ -215,7 +238,7 @@ impl fmt::Display for Record<'_> {
     }
 }
 
-/// Removes what was written of a figure, if something was: without it the report leaves the figure out.
+/// Removes a figure's record, if any, so that the report omits the figure.
 pub(super) fn remove(home: &Path, bench: &str, figure: &Figure) -> Result<()> {
     let path = path(home, bench, &figure.subject, &figure.case);
     match fs::remove_file(&path) {
@@ -227,12 +250,12 @@ pub(super) fn remove(home: &Path, bench: &str, figure: &Figure) -> Result<()> {
 }
 
 fn path(home: &Path, bench: &str, subject: &str, case: &str) -> PathBuf {
-    // As criterion makes folder names.
+    // Sanitises names as criterion does for its directories.
     let name = |part: &str| part.replace(['?', '"', '/', '\\', '*', '<', '>', ':', '|', '^'], "_");
     home.join(name(bench)).join(name(subject)).join(name(case)).join("figure.json")
 }
 
-/// A time with three digits and its unit.
+/// Formats a time with three significant digits and a unit.
 fn time(nanos: f64) -> String {
     let units = [(1e9, "s"), (1e6, "ms"), (1e3, "µs")];
     let (size, unit) = units.into_iter().find(|(size, _)| nanos >= *size).unwrap_or((1.0, "ns"));
@@ -244,17 +267,17 @@ fn time(nanos: f64) -> String {
 /// The machine and the sources.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Context {
-    /// Seconds since 1970 when this process started to measure: figures of one process have the same.
+    /// When this process started measuring, in seconds since 1970. Identifies the figures of one run.
     started: u64,
     /// The commit, with `+` if the sources differ from it; `None` outside of a checkout.
     commit: Option<String>,
     processor: String,
-    /// How many of them this process may use.
+    /// The number of cores available to this process.
     cores: usize,
     kernel: String,
-    /// The compiler, and the other implementations that are measured beside ours, with their versions.
+    /// The versions of the compiler and the competitors.
     software: Vec<String>,
-    /// How many processors were busy just before it began: with something else.
+    /// How many cores were busy with other work just before the run.
     busy: Option<f64>,
 }
 
@@ -272,7 +295,10 @@ impl Context {
             processor: processor().unwrap_or_else(|| "unknown".into()),
             cores,
             kernel: line("/proc/sys/kernel/osrelease").unwrap_or_else(|| "unknown".into()),
-            software: output("rustc", &["--version"]).into_iter().chain(competitor::versions()).collect(),
+            software: output("rustc", &["--version"])
+                .into_iter()
+                .chain(competitor::DEBIAN_PACKAGES.into_iter().filter_map(package_version))
+                .collect(),
             busy: busy(cores),
         }
     }
@@ -282,7 +308,7 @@ fn line(path: &str) -> Option<String> {
     Some(fs::read_to_string(path).ok()?.lines().next()?.to_owned())
 }
 
-/// How many processors are busy, seen for a moment. (The load average of Linux still knows the bench before.)
+/// The number of busy cores over 300 ms. The load average would still include the previous bench.
 fn busy(cores: usize) -> Option<f64> {
     // cpu user nice system idle iowait irq softirq steal …, in ticks of all processors
     let ticks = || -> Option<(u64, u64)> {
@@ -297,10 +323,15 @@ fn busy(cores: usize) -> Option<f64> {
     Some(cores as f64 * (1.0 - idle as f64 / all.max(1) as f64).max(0.0))
 }
 
-/// What a program prints; `None` if it fails or is not there.
-pub(crate) fn output(program: &str, args: &[&str]) -> Option<String> {
+/// A program's standard output; `None` if it is missing or fails.
+fn output(program: &str, args: &[&str]) -> Option<String> {
     let output = Command::new(program).args(args).output().ok().filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
+}
+
+/// `<package> <version>`; `None` if it is not installed.
+fn package_version(package: &str) -> Option<String> {
+    output("dpkg-query", &["-W", "-f", "${Package} ${Version}", package])
 }
 
 fn commit() -> Option<String> {
@@ -312,7 +343,7 @@ fn commit() -> Option<String> {
 mod tests {
     use super::{super::samples::Sample, *};
 
-    /// One sample of 100 ms, another of 60 ms; the other one took half of that.
+    /// Two samples, of 60 and 100 ms. Each comparison took half as long.
     fn verdict(goal: Goal, others: &[Option<String>]) -> (String, Option<bool>) {
         let sample = |ms| Sample {
             iters: 1,
@@ -342,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_short() {
+    fn times_have_three_digits_and_a_unit() {
         for (nanos, shown) in [
             (12.34, "12.3\u{a0}ns"),
             (4_560.0, "4.56\u{a0}µs"),

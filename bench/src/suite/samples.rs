@@ -1,15 +1,15 @@
-//! [`Samples`]: what was measured, and what that says.
+//! [`Samples`]: the raw timings of a figure, and their statistics.
 
 use std::time::Duration;
 
-/// So many iterations, and how long they took.
+/// A number of iterations and their total time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sample {
     pub(super) iters: u64,
     pub(super) time: Duration,
     /// Single operations, where a bench times them.
     pub(super) each: Vec<Duration>,
-    /// How long as many iterations of the others took, right after it.
+    /// The time of the same number of iterations of each comparison, taken right afterwards.
     pub(super) others: Vec<Duration>,
 }
 
@@ -18,7 +18,7 @@ pub(super) struct Sample {
 pub(super) struct Samples(pub(super) Vec<Sample>);
 
 impl Samples {
-    /// Forgets those of the warm-up: criterion measures with the last ones.
+    /// Drops the warm-up samples; criterion's result uses the last `count`.
     pub(super) fn keep_last(&mut self, count: usize) {
         self.0.drain(..self.0.len().saturating_sub(count));
     }
@@ -28,26 +28,26 @@ impl Samples {
         sorted(self.0.iter().map(|sample| nanos(sample.time) / sample.iters as f64))
     }
 
-    /// Within what time 99 of 100 single operations were done, in nanoseconds.
+    /// The 99th percentile of the single operations, in nanoseconds.
     pub(super) fn p99(&self) -> Option<f64> {
         let all = sorted(self.0.iter().flat_map(|sample| &sample.each).map(|took| nanos(*took)));
         all.get((all.len() * 99).div_ceil(100).checked_sub(1)?).copied()
     }
 
-    /// Those of another implementation.
+    /// The samples of comparison `i`.
     pub(super) fn of_other(&self, i: usize) -> Self {
         let other =
             |sample: &Sample| Sample { iters: sample.iters, time: sample.others[i], ..Sample::default() };
         Self(self.0.iter().map(other).collect())
     }
 
-    /// Our time over the other's: the median of the samples.
+    /// The median ratio of our time to that of comparison `i`.
     pub(super) fn times_other(&self, i: usize) -> f64 {
         median(&sorted(self.0.iter().map(|sample| nanos(sample.time) / nanos(sample.others[i]))))
     }
 }
 
-/// Of sorted values.
+/// The median of sorted values.
 pub(super) fn median(values: &[f64]) -> f64 {
     match values.len() {
         0 => f64::NAN,
@@ -70,8 +70,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_samples_that_criterion_measures_with_are_compared_and_those_before_are_not() {
-        // A warm-up doubles its iterations until its second is over: it ends with more than a sample has.
+    fn warm_up_samples_are_excluded() {
+        // The warm-up doubles its iterations for one second, so it can end with more than a real sample has.
         let samples = [(8, 720), (16, 1440), (10, 30), (10, 10), (10, 40), (10, 20)];
         let sample = |(iters, ours)| Sample {
             iters,

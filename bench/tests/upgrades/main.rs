@@ -1,31 +1,31 @@
 //! Two builds of this library in one election: the present one, and that of an earlier commit.
 
-mod earlier;
+mod earlier_build;
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bench::clock;
-use bench::environment::{Environment, Setting, is_here};
-use bench::process::Driver;
+use bench::driver_process::Driver;
+use bench::environment::{Environment, Setting, is_available};
 use serde_json::Value;
 use testkit::Backend;
 
-/// Long enough to have a place in the queue, and for a wrong winner to show itself.
+/// Long enough to join the queue, and for a wrongly elected candidate to report it.
 const A_WHILE: Duration = Duration::from_millis(500);
 
-/// Of every session: a busy machine must not cost anybody the leadership.
+/// The TTL of every session, long enough for a busy machine.
 const TTL: Duration = Duration::from_secs(4);
 
 const PRESENT: &str = env!("CARGO_BIN_EXE_driver");
 
 /// Servers, and the drivers of both builds; `None` where something is missing: see [`testkit::need`].
 async fn start(backend: Backend, servers: usize) -> Result<Option<(Environment, [&'static Path; 2])>> {
-    if !is_here(backend) {
+    if !is_available(backend) {
         return Ok(None);
     }
-    let Some(earlier) = earlier::driver() else { return Ok(None) };
+    let Some(earlier) = earlier_build::driver() else { return Ok(None) };
     let environment = Environment::start(Setting::new(backend, servers), PRESENT.as_ref()).await?;
     Ok(Some((environment, [earlier, PRESENT.as_ref()])))
 }
@@ -46,7 +46,7 @@ impl Build {
         let mut args = environment.candidate(0, "e");
         let ttl = args.iter().position(|arg| arg == "--ttl-ms").context("no TTL")?;
         args[ttl + 1] = TTL.as_millis().to_string();
-        // A client of a Raft group, and no member.
+        // Run as a client of the Raft group, not as a member.
         if let Some(at) = args.iter().position(|arg| arg == "--data-dir") {
             args.drain(at..at + 2);
         }
@@ -64,8 +64,8 @@ impl Build {
         Ok(())
     }
 
-    /// Waits until it leads, which it must not before the other one's leadership `ended`, with a token above `last`, and until
-    /// the observers of both see it.
+    /// Waits until this build leads and both observers see it. Checks that it started after the other's leadership
+    /// `ended`, with a token above `last`.
     async fn leads(&mut self, other: &mut Self, ended: u64, last: &mut u64) -> Result<()> {
         let leader = self.candidate.event("leader").await?;
         ensure!(number(&leader, "t") > ended, "SAFETY BROKEN: two leaders");
@@ -78,7 +78,7 @@ impl Build {
         Ok(())
     }
 
-    /// Hands over to the other one, which waits.
+    /// Resigns in favour of the waiting `other`.
     async fn resign_to(&mut self, other: &mut Self, last: &mut u64) -> Result<()> {
         self.candidate.send("check")?;
         ensure!(self.candidate.event("check").await?["ok"] == true, "{} has lost its leadership", self.value);
@@ -88,7 +88,7 @@ impl Build {
     }
 }
 
-/// Each build leads while the other one waits, resigns, and is killed.
+/// Each build in turn leads while the other waits, then resigns, and is killed.
 async fn contend(environment: &Environment, drivers: [&Path; 2]) -> Result<()> {
     let mut last = 0;
     for [a, b] in [drivers, [drivers[1], drivers[0]]] {
@@ -119,7 +119,7 @@ async fn two_builds_contend_on_zookeeper() -> Result<()> {
     contend(&environment, drivers).await
 }
 
-/// Member by member, while clients of both builds hand the leadership to and fro.
+/// Upgrades member by member, while clients of both builds pass the leadership back and forth.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_raft_group_is_upgraded_while_elections_go_on() -> Result<()> {
     let Some((environment, [earlier, present])) = start(Backend::Raft, 3).await? else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! [`Rounds`]: all rounds, and what they say together.
+//! [`Rounds`]: checks the footprints of all rounds for leaks and for excessive memory use.
 
 use std::fmt::Write as _;
 
@@ -7,34 +7,33 @@ use testkit::Backend;
 
 use super::{Footprint, Round};
 
-/// The most bytes per held election. The whole service of the memory backend is in this process, too.
-fn most_held(backend: Backend) -> f64 {
+/// The limit in bytes per held election. The in-memory backend's is higher, because its service is in this process.
+fn max_held(backend: Backend) -> f64 {
     if backend == Backend::Memory { 3072.0 } else { 2048.0 }
 }
 
-/// The most bytes by which the process may grow, see [`Rounds::growth`]: room for pools and caches that fill late, far less
-/// than a leak of one byte per election would be after an hour. In a run of four rounds a member of an embedded group has
-/// its log's tail and the cache of its database to fill still, by almost 1 MiB.
-fn most_growth(backend: Backend) -> f64 {
+/// The limit in bytes on [`Rounds::growth`]. It allows for pools and caches that fill late, but is far below an hour's
+/// leak of one byte per election. In a four-round run, a Raft member's log tail and cache still grow by almost 1 MiB.
+fn max_growth(backend: Backend) -> f64 {
     if backend == Backend::Raft { 2048.0 * 1024.0 } else { 256.0 * 1024.0 }
 }
 
-/// The rounds so far, on [`Sessions`](super::Sessions) that are warm.
+/// The rounds measured so far, after the warm-up of [`Sessions`](super::Sessions).
 #[derive(Debug, Default)]
 pub struct Rounds(Vec<Round>);
 
-/// The least that a verdict can be based on: quarters of one round each.
-const LEAST: usize = 4;
+/// The minimum number of rounds for a verdict: one per quarter.
+const MIN_ROUNDS: usize = 4;
 
 impl Rounds {
-    /// One more.
+    /// Adds a round.
     pub fn add(&mut self, mut round: Round) {
-        // This list grows as well, and is not what is measured.
+        // Exclude this list's own growth.
         round.after.heap -= (self.0.capacity() * size_of::<Round>()) as i64;
         self.0.push(round);
     }
 
-    /// How many.
+    /// The number of rounds.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -49,7 +48,7 @@ impl Rounds {
     /// Whether there are too few for a verdict.
     #[must_use]
     pub fn is_too_short(&self) -> bool {
-        self.len() < LEAST
+        self.len() < MIN_ROUNDS
     }
 
     /// The median over the rounds.
@@ -62,12 +61,12 @@ impl Rounds {
         self.median(|round| each(round.rest, round.held, round.load.elections))
     }
 
-    /// Bytes for each candidate that waits, the task of ours that it waits on included.
+    /// Bytes per waiting candidate, including its task.
     pub(crate) fn bytes_waiting(&self) -> f64 {
         self.median(|round| each(round.held, round.waiting, round.load.waiters))
     }
 
-    /// Bytes for each observer, the task of ours included.
+    /// Bytes per observer, including its task.
     pub(crate) fn bytes_observing(&self) -> f64 {
         self.median(|round| each(round.waiting, round.observing, round.load.observers))
     }
@@ -78,9 +77,9 @@ impl Rounds {
         [0, 1, 2, 3].map(|quarter| &rounds[rounds.len() * quarter / 4..rounds.len() * (quarter + 1) / 4])
     }
 
-    /// How much larger the process at rest is in the last quarter than in the first, had each quarter grown over the one
-    /// before it like the median of them. A leak grows in all of them (in two at least if it is a list, which doubles its
-    /// room), a pool that fills late in one.
+    /// The growth of the idle heap from the first quarter to the last, estimated as three times the median step between
+    /// quarters. A leak grows in every step (a doubling `Vec` in at least two); a pool that fills late grows in only
+    /// one.
     pub(crate) fn growth(&self) -> f64 {
         let at_rest = self.quarters().map(|rounds| median(rounds, |round| round.after.heap as f64));
         let mut steps = [0, 1, 2].map(|quarter| at_rest[quarter + 1] - at_rest[quarter]);
@@ -103,7 +102,7 @@ impl Rounds {
         )
     }
 
-    /// Everything, a line each.
+    /// A table of all measurements.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut text = String::new();
@@ -124,10 +123,10 @@ impl Rounds {
         text
     }
 
-    /// Whether nothing leaks, and everything is as small as it should be.
+    /// Checks for leaks and for memory use above the limits.
     ///
     /// # Errors
-    /// With what is wrong.
+    /// Describes the first leak or exceeded limit.
     pub fn verdict(&self, backend: Backend) -> Result<()> {
         ensure!(
             !self.is_too_short(),
@@ -135,25 +134,22 @@ impl Rounds {
             self.len()
         );
         let (held, growth) = (self.bytes_held(), self.growth());
-        let (most_held, most_growth) = (most_held(backend), most_growth(backend));
-        ensure!(held <= most_held, "{held:.0} B per held election: the limit is {most_held:.0}");
+        let (max_held, max_growth) = (max_held(backend), max_growth(backend));
+        ensure!(held <= max_held, "{held:.0} B per held election: the limit is {max_held:.0}");
         ensure!(
-            growth <= most_growth,
-            "the process at rest grows: by {:.0} KiB from the first quarter to the last, and the limit is {:.0}",
+            growth <= max_growth,
+            "the idle heap grows: by {:.0} KiB from the first quarter to the last, and the limit is {:.0}",
             growth / 1024.0,
-            most_growth / 1024.0
+            max_growth / 1024.0
         );
         for (what, of) in [
             ("tasks", (|footprint| footprint.tasks) as fn(&Footprint) -> i64),
             ("open files", |footprint| footprint.files),
             ("threads", |footprint| footprint.threads),
         ] {
-            // The least of each quarter: a blocking thread, or a file it has open, comes and goes.
+            // Use each quarter's minimum, because blocking threads and their files come and go.
             let least = self.quarters().map(|rounds| rounds.iter().map(|round| of(&round.after)).min());
-            ensure!(
-                !least.is_sorted_by(|a, b| a < b),
-                "{what}: no fewer than {least:?} in the four quarters"
-            );
+            ensure!(!least.is_sorted_by(|a, b| a < b), "{what} leak: the minimum per quarter was {least:?}");
         }
         println!("verdict: constant over {} rounds", self.len());
         Ok(())
@@ -183,13 +179,13 @@ mod tests {
         Footprint { heap, resident: 0, tasks, files: 9, threads: 3 }
     }
 
-    /// Rounds of 100 elections, each of which takes `held` bytes and leaves `leaked` behind.
+    /// Rounds of 100 elections that use `held` bytes each. Every round leaks `leaked` bytes.
     fn equal(rounds: i64, held: i64, leaked: i64, tasks_leaked: i64) -> Rounds {
         let round = |i: i64| {
             let (rest, after) = (i * leaked, (i + 1) * leaked);
             let at_rest = footprint(rest, 5 + i * tasks_leaked);
             Round {
-                load: Load { elections: 100, waiters: 10, observers: 10, at_a_time: 10 },
+                load: Load { elections: 100, waiters: 10, observers: 10, concurrency: 10 },
                 rest: at_rest,
                 held: footprint(rest + 100 * held, 6),
                 waiting: footprint(rest + 100 * held + 10, 6),
@@ -201,7 +197,7 @@ mod tests {
         Rounds((0..rounds).map(round).collect())
     }
 
-    /// Rounds of 1000 elections, after each of which the process holds so much.
+    /// Rounds of 1000 elections; `heap` gives the heap size after a number of elections.
     fn holding(rounds: i64, heap: impl Fn(i64) -> i64) -> Rounds {
         let mut rounds = equal(rounds, 1500, 0, 0);
         (1..).zip(&mut rounds.0).for_each(|(i, round)| round.after.heap = heap(i * 1000));
@@ -213,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_the_same_is_well() {
+    fn a_constant_footprint_passes() {
         let rounds = equal(40, 1500, 0, 0);
         assert_eq!(complaint(&rounds), "");
         assert_eq!(
@@ -225,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_pool_that_fills_late_is_no_leak() {
-        for count in [LEAST as i64, 40] {
+        for count in [MIN_ROUNDS as i64, 40] {
             for late in 0..count {
                 let mut rounds = equal(count, 1500, 0, 0);
                 rounds.0[late as usize..].iter_mut().for_each(|round| round.after.heap += 1 << 20);
@@ -239,17 +235,17 @@ mod tests {
         assert!(complaint(&equal(3, 1500, 0, 0)).contains("too few"));
         assert!(complaint(&equal(40, 2049, 0, 0)).contains("2049 B per held election"));
         // A hundred bytes per election.
-        assert!(complaint(&equal(40, 1500, 10_000, 0)).contains("the process at rest grows"));
+        assert!(complaint(&equal(40, 1500, 10_000, 0)).contains("the idle heap grows"));
         assert!(complaint(&equal(400, 1500, 0, 1)).contains("tasks"));
     }
 
     #[test]
     fn the_smallest_leaks_are_found() {
-        let grows = |rounds: &Rounds| complaint(rounds).contains("the process at rest grows");
+        let grows = |rounds: &Rounds| complaint(rounds).contains("the idle heap grows");
         // A hundred bytes per election, in the shortest run; one byte, in half an hour.
-        assert!(grows(&holding(LEAST as i64, |elections| 100 * elections)));
+        assert!(grows(&holding(MIN_ROUNDS as i64, |elections| 100 * elections)));
         assert!(grows(&holding(500, |elections| elections)));
-        // A list that takes eight bytes per election, and has room for a power of two.
+        // A `Vec` that grows by eight bytes per election, with a power-of-two capacity.
         for rounds in 250..1000 {
             let list = |elections: i64| 8 * elections.unsigned_abs().next_power_of_two().cast_signed();
             assert!(grows(&holding(rounds, list)), "{rounds} rounds");
@@ -257,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn its_own_room_is_not_counted() {
+    fn the_list_of_rounds_is_not_counted() {
         let (mut all, one) = (Rounds::default(), equal(1, 1500, 0, 0).0[0]);
         for _ in 0..5000 {
             let mut round = one;

@@ -1,11 +1,11 @@
-// A member of a group of github.com/hashicorp/raft with BoltDB, for comparison with ours: the same work through a state
-// machine as small as it can be, a map from an election's name to its holder.
+// A member of a github.com/hashicorp/raft cluster with BoltDB, for comparison with this library. It does the same work
+// with a minimal state machine: a map from election name to holder.
 //
 //	peer ID FOLDER ADDRESS...     ID counts from 0; the member 0 becomes the leader of the group;
-//	                              the folder "memory" is none: the log is kept in memory
+//	                              FOLDER "memory" keeps the log in memory
 //
-// It says {"ev":"ready"} when it can take work, which only the leader does. A line `rounds C N` on its input makes C
-// goroutines acquire and release an election of their own N times each; it answers {"ev":"result","elapsed_ns":NS}.
+// The leader prints {"ev":"ready"} when it can take work. On the input line `rounds C N`, C goroutines each acquire and
+// release their own election N times; it then prints {"ev":"result","elapsed_ns":NS}.
 package main
 
 import (
@@ -29,7 +29,7 @@ type Holders struct {
 	held  map[string]string
 }
 
-// Apply returns the log index as the token of the election that was acquired, and 0 if somebody else holds it.
+// Apply returns the log index as the token, or 0 if another holder has the election.
 func (h *Holders) Apply(entry *raft.Log) interface{} {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
@@ -46,10 +46,10 @@ func (h *Holders) Apply(entry *raft.Log) interface{} {
 	return uint64(0)
 }
 
-// Snapshot is not asked for within a bench.
+// Snapshot is never called during a bench.
 func (h *Holders) Snapshot() (raft.FSMSnapshot, error) { return nil, fmt.Errorf("no snapshots") }
 
-// Restore is not either.
+// Restore is never called during a bench.
 func (h *Holders) Restore(io.ReadCloser) error { return fmt.Errorf("no snapshots") }
 
 func main() {
@@ -73,7 +73,7 @@ func run(args []string) error {
 	config.LogLevel = "ERROR"
 	config.SnapshotInterval, config.SnapshotThreshold = time.Hour, 1<<62
 	if id > 0 {
-		// So that the first one stands first, and leads.
+		// Long timeouts ensure that member 0 is elected.
 		config.HeartbeatTimeout, config.ElectionTimeout = 20*time.Second, 20*time.Second
 	}
 	store, err := open(folder)
@@ -94,7 +94,7 @@ func run(args []string) error {
 	}
 	logs := raft.LogStore(store)
 	if folder != "memory" {
-		// As its users have it: else the leader reads every entry back from the disk for every follower.
+		// The usual setup. Without the cache, the leader reads every entry back from disk for every follower.
 		if logs, err = raft.NewLogCache(512, store); err != nil {
 			return err
 		}
@@ -109,7 +109,7 @@ func run(args []string) error {
 		}
 		fmt.Println(`{"ev":"ready"}`)
 	}
-	// The end of the input is the end of the member.
+	// The member exits at the end of its input.
 	lines := bufio.NewScanner(os.Stdin)
 	for lines.Scan() {
 		words := strings.Fields(lines.Text())
@@ -117,7 +117,7 @@ func run(args []string) error {
 			return nil
 		}
 		if len(words) != 3 || words[0] != "rounds" {
-			return fmt.Errorf("%q is no command: give rounds C N", lines.Text())
+			return fmt.Errorf("%q is not a command: expected rounds C N", lines.Text())
 		}
 		candidates, err := strconv.Atoi(words[1])
 		if err != nil {
@@ -136,7 +136,7 @@ func run(args []string) error {
 	return lines.Err()
 }
 
-// Store is what both of the library's stores are.
+// Store is implemented by both the BoltDB and the in-memory store.
 type Store interface {
 	raft.LogStore
 	raft.StableStore
@@ -152,9 +152,9 @@ func open(folder string) (Store, error) {
 	return raftboltdb.NewBoltStore(filepath.Join(folder, "raft.db"))
 }
 
-// rounds lets every candidate acquire and release as often as told, side by side, and says how long that took.
+// rounds times the candidates as they concurrently acquire and release their elections.
 func rounds(node *raft.Raft, candidates, times int) (time.Duration, error) {
-	// A busy machine may have cost it its place since the last time; the others do not want it.
+	// On a busy machine this node may have lost its leadership. The others' long timeouts let it win again.
 	for node.State() != raft.Leader {
 		time.Sleep(10 * time.Millisecond)
 	}

@@ -1,4 +1,4 @@
-//! etcd without an election: the same records, created and deleted.
+//! The etcd baseline: creates and deletes the same keys as a candidate, without an election.
 
 use std::time::Duration;
 
@@ -22,14 +22,13 @@ const LEASE_SECONDS: i64 = 24 * 60 * 60;
 pub(super) struct RawEtcd {
     writer: Client,
     lease: i64,
-    /// What the watch tells, and when it arrived: on a task, as a campaign that waits is.
+    /// Watch events with their arrival times, received on a separate task like a waiting campaign.
     events: UnboundedReceiver<(EventType, u64)>,
-    /// Dropped, it would end the watch.
+    /// Keeps the watch open.
     _watching: Client,
 }
 
 impl RawEtcd {
-    /// Connects.
     pub(super) async fn connect(server: &str) -> Result<Self> {
         let writer = Client::connect([server], None).await?;
         let lease = writer.lease_client().grant(LEASE_SECONDS, None).await?.id();
@@ -37,12 +36,12 @@ impl RawEtcd {
         let events =
             watching.watch_client().watch("raw/push/", Some(WatchOptions::new().with_prefix())).await?;
         let (sender, received) = unbounded_channel();
-        tokio::spawn(pass_on(events, sender));
+        tokio::spawn(forward(events, sender));
         Ok(Self { writer, lease, events: received, _watching: watching })
     }
 
-    /// Waits for such an event, and says when it arrived.
-    async fn told(&mut self, expected: EventType) -> Result<u64> {
+    /// Waits for an event of this type and returns its arrival time.
+    async fn arrival(&mut self, expected: EventType) -> Result<u64> {
         loop {
             let (event, arrived) = self.events.recv().await.context("the watch ended")?;
             if event == expected {
@@ -77,15 +76,15 @@ impl Raw for RawEtcd {
         let mut sum = Duration::ZERO;
         for _ in 0..iters {
             create(&self.writer, "raw/push/x", self.lease, Create::Plain).await?;
-            self.told(EventType::Put).await?;
+            self.arrival(EventType::Put).await?;
             sleep(rest).await;
             let client = self.writer.clone();
             let delete = tokio::spawn(async move {
                 let start = clock::now_ns();
                 client.kv_client().delete("raw/push/x", None).await.map(|_| start)
             });
-            let told = self.told(EventType::Delete).await?;
-            sum += Duration::from_nanos(told.saturating_sub(delete.await??));
+            let arrival = self.arrival(EventType::Delete).await?;
+            sum += Duration::from_nanos(arrival.saturating_sub(delete.await??));
         }
         Ok(sum)
     }
@@ -106,7 +105,7 @@ async fn create(client: &Client, key: &str, lease: i64, create: Create) -> Resul
     Ok(())
 }
 
-async fn pass_on(mut events: WatchStream, to: UnboundedSender<(EventType, u64)>) {
+async fn forward(mut events: WatchStream, to: UnboundedSender<(EventType, u64)>) {
     while let Ok(Some(message)) = events.message().await {
         let arrived = clock::now_ns();
         for event in message.events() {

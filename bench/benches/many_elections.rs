@@ -1,11 +1,10 @@
-//! Many elections, held by one process on one session: how fast they are won and given back, and what holding them
-//! costs while nothing happens.
+//! Many elections held on one session: how fast they are won and resigned, and what holding them costs while idle.
 
 use std::sync::Arc;
 
 use anyhow::Result;
 use bench::clock;
-use bench::environment::{AT_A_TIME, Environment, settings};
+use bench::environment::{CONCURRENCY, Environment, settings};
 use bench::footprint::Footprint;
 use bench::suite::{Figure, Held, Pace, Suite, run};
 use election::{Candidate, Coordinator, Elector, Leadership};
@@ -38,7 +37,7 @@ fn many(suite: &mut Suite) {
                 async |all, iters| {
                     let start = clock::now_ns();
                     for _ in 0..iters {
-                        give_back(all.win().await?).await?;
+                        resign_all(all.win().await?).await?;
                     }
                     Ok(clock::since(start))
                 },
@@ -55,9 +54,9 @@ struct Elections {
 
 impl Elections {
     async fn new(environment: &Environment, elections: usize) -> Result<Self> {
-        let coordinator = environment.home().await?;
+        let coordinator = environment.local().await?;
         let elector = |i| Ok(coordinator.elector(&format!("many-{i}"))?);
-        // What is allocated once (pools, buffers) is not each election's own.
+        // Warm up, so that one-time allocations (pools, buffers) are not charged to the elections.
         coordinator.elector("first")?.campaign(Candidate::new("bench")?).await?.resign().await?;
         let electors = (0..elections).map(elector).collect::<Result<_>>()?;
         Ok(Self { electors, _coordinator: coordinator })
@@ -65,17 +64,17 @@ impl Elections {
 
     async fn win(&self) -> Result<Vec<Leadership>> {
         let campaign = async |elector: Arc<dyn Elector>| elector.campaign(Candidate::new("bench")?).await;
-        let won = stream::iter(self.electors.iter().cloned()).map(campaign).buffer_unordered(AT_A_TIME);
+        let won = stream::iter(self.electors.iter().cloned()).map(campaign).buffer_unordered(CONCURRENCY);
         Ok(won.try_collect().await?)
     }
 
     /// Holds them all for a few renewals.
     async fn hold(&self, environment: &Environment) -> Result<Held> {
-        // What giving back left to be done.
+        // Let the background work of earlier resignations finish.
         tokio::time::sleep(environment.ttl() / 3).await;
         let before = Footprint::now()?;
         let held = self.win().await?;
-        // What winning left to be done.
+        // Let the background work of the campaigns finish.
         tokio::time::sleep(environment.ttl() / 3).await;
         let after = Footprint::now()?;
         let (start, counters) = (clock::now_ns(), environment.counters().await?);
@@ -84,7 +83,7 @@ impl Elections {
         let spent = environment.counters().await? - counters;
         let elections = held.len();
         held.iter().try_for_each(|leadership| leadership.check().map(drop))?;
-        give_back(held).await?;
+        resign_all(held).await?;
         Ok(Held {
             seconds,
             spent,
@@ -95,7 +94,7 @@ impl Elections {
     }
 }
 
-async fn give_back(held: Vec<Leadership>) -> Result<()> {
-    let resigned = stream::iter(held).map(Leadership::resign).buffer_unordered(AT_A_TIME);
+async fn resign_all(held: Vec<Leadership>) -> Result<()> {
+    let resigned = stream::iter(held).map(Leadership::resign).buffer_unordered(CONCURRENCY);
     Ok(resigned.try_collect().await?)
 }

@@ -1,7 +1,7 @@
-//! How often the embedded Raft member of this process has flushed its log to disk.
+//! Counts the log fsyncs of the Raft member embedded in this process.
 //!
-//! It says so to whoever records the metrics of its process (`backend-raft/README.md` lists them), and here that is nobody
-//! else. Everything but the one metric goes nowhere, and costs what it costs without a recorder.
+//! It installs a `metrics` recorder that handles only the fsync histogram. All other metrics are no-ops, and cost the
+//! same as without a recorder.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,14 +13,14 @@ use metrics::{
 
 static FLUSHES: AtomicU64 = AtomicU64::new(0);
 
-/// From now on they are counted. The member must start after that.
-pub fn count() {
-    // It fails if we have done so before.
+/// Installs the recorder. Call this before starting the member.
+pub fn install() {
+    // Fails harmlessly if it is already installed.
     let _ = set_global_recorder(Flushes);
 }
 
-/// How many there were.
-pub(crate) fn so_far() -> u64 {
+/// The number of fsyncs so far.
+pub(crate) fn total() -> u64 {
     FLUSHES.load(Ordering::Relaxed)
 }
 

@@ -1,7 +1,7 @@
-//! A leader resigns while a long queue waits: from the call to the moment the next one leads, then it queues again.
-//! The time must not depend on the length of the queue, and nobody but the next may be woken.
+//! Handover with a long queue: the time from `resign` until the next candidate leads. The old leader then queues again.
+//! The time must not depend on the queue's length, and only the next candidate may be woken (no herd effect).
 //!
-//! Each is behind one of another session, as if all were processes of their own: of its own session a process knows more.
+//! Neighbours in the queue are on different sessions, because a process can take shortcuts within its own session.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use election::{Candidate, Coordinator, Elector, Leadership};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
-/// Between two handovers, so that the commit of the one that queues again is not a part of the next.
+/// The pause between two handovers, so that the commit of the requeued candidate does not overlap the next one.
 const REST: Duration = Duration::from_millis(10);
 
 fn main() {
@@ -36,46 +36,46 @@ fn herd(suite: &mut Suite) {
     }
 }
 
-/// One that leads, and those that wait.
+/// A leader and its queue.
 struct Herd {
     leader: Option<Leadership>,
     led: UnboundedReceiver<(Leadership, u64)>,
     sender: UnboundedSender<(Leadership, u64)>,
     candidates: JoinSet<Result<()>>,
-    /// On two sessions, which take turns.
+    /// Electors on two sessions, used alternately.
     electors: [Arc<dyn Elector>; 2],
     _coordinators: [Arc<dyn Coordinator>; 2],
 }
 
 impl Herd {
     async fn gather(environment: &Environment, queue: usize) -> Result<Self> {
-        let coordinators = [environment.home().await?, environment.away().await?];
+        let coordinators = [environment.local().await?, environment.remote().await?];
         let (sender, led) = unbounded_channel();
-        // An election of its own, because the benches of other lengths may still be giving theirs up.
+        // A separate election, because the previous case may still be withdrawing its candidates.
         let election = format!("herd-{queue}");
         let electors = [coordinators[0].elector(&election)?, coordinators[1].elector(&election)?];
         let (leader, candidates) = (None, JoinSet::new());
         let mut herd = Self { leader, led, sender, candidates, electors, _coordinators: coordinators };
         for _ in 0..=queue {
             herd.queue();
-            // Not all at once: each asks who is ahead, etcd looks through the queue for that, and on a slow machine the last of
-            // a thousand would lose patience.
+            // Stagger the campaigns: etcd scans the queue to find each predecessor, and on a slow machine the last of a
+            // thousand would time out.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         herd.leader = Some(herd.next().await?.0);
-        // The trait does not tell who waits, so they get as long as their commits may take.
+        // The trait does not expose the queue, so wait as long as the commits may take.
         tokio::time::sleep(Duration::from_millis(500) + Duration::from_millis(2) * u32::try_from(queue)?)
             .await;
         Ok(herd)
     }
 
-    /// One more at the end of the queue.
+    /// Adds a candidate to the end of the queue.
     fn queue(&mut self) {
         self.electors.reverse();
         let (elector, sender) = (self.electors[0].clone(), self.sender.clone());
         self.candidates.spawn(async move {
             let leadership = elector.campaign(Candidate::new("bench")?).await?;
-            sender.send((leadership, clock::now_ns())).ok().context("nobody waits for a leader")
+            sender.send((leadership, clock::now_ns())).ok().context("the receiver was dropped")
         });
     }
 

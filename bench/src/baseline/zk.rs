@@ -1,4 +1,4 @@
-//! ZooKeeper without an election: the same znodes, created and deleted.
+//! The ZooKeeper baseline: creates and deletes the same znodes as a candidate, without an election.
 
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ pub(super) struct RawZk {
 }
 
 impl RawZk {
-    /// Connects.
     pub(super) async fn connect(server: &str) -> Result<Self> {
         let raw = Self { writer: Client::connect(server).await?, watcher: Client::connect(server).await? };
         raw.writer.mkdir("/raw", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
@@ -57,8 +56,8 @@ impl Raw for RawZk {
             self.watcher.sync(&path).await?;
             let (_, gone) = self.watcher.check_and_watch_stat(&path).await?;
             let client = self.writer.clone();
-            // On tasks, as a campaign and a resignation are.
-            let told = tokio::spawn(async move {
+            // Spawned, like a campaign and a resignation.
+            let arrival = tokio::spawn(async move {
                 gone.changed().await;
                 clock::now_ns()
             });
@@ -67,7 +66,7 @@ impl Raw for RawZk {
                 let start = clock::now_ns();
                 client.delete(&path, None).await.map(|()| start)
             });
-            sum += Duration::from_nanos(told.await?.saturating_sub(delete.await??));
+            sum += Duration::from_nanos(arrival.await?.saturating_sub(delete.await??));
         }
         Ok(sum)
     }
@@ -80,13 +79,13 @@ async fn plain(client: &Client) -> Result<String> {
     Ok(format!("/raw/n-{sequence}"))
 }
 
-/// The state of the parent has the number of its children.
+/// Also touches the parent, whose returned stat has the number of children.
 async fn asking(client: &Client) -> Result<String> {
     let mut write = client.new_multi_writer();
     write.add_create("/raw/n-", b"", &CREATE)?;
     write.add_set_data("/raw", b"", None)?;
     match write.commit().await?.swap_remove(0) {
         MultiWriteResult::Create { path, .. } => Ok(path),
-        other => bail!("an odd answer to a create: {other:?}"),
+        other => bail!("unexpected response to a create: {other:?}"),
     }
 }

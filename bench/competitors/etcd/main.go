@@ -1,9 +1,9 @@
-// A candidate on etcd as Go services have them: the election recipe of etcd's own client, for comparison with ours.
+// A candidate that uses the election recipe of etcd's Go client, for comparison with this library.
 //
-//	peer ENDPOINTS ELECTION TTL     the endpoints with commas between them, the TTL in seconds
+//	peer ENDPOINTS ELECTION TTL     ENDPOINTS is comma-separated, TTL is in seconds
 //
-// On a line `campaign VALUE` of its input it connects and campaigns; it says {"ev":"leader","t":NS} when it leads, on
-// CLOCK_MONOTONIC. On `quit` it resigns and ends.
+// On the input line `campaign VALUE` it connects and campaigns. When elected it prints {"ev":"leader","t":NS}, with the
+// CLOCK_MONOTONIC time. On `quit` it resigns and exits.
 package main
 
 import (
@@ -40,7 +40,7 @@ func run(args []string) error {
 	}
 	words := strings.SplitN(lines.Text(), " ", 2)
 	if len(words) != 2 || words[0] != "campaign" {
-		return fmt.Errorf("%q is no command: give campaign VALUE", lines.Text())
+		return fmt.Errorf("%q is not a command: expected campaign VALUE", lines.Text())
 	}
 	client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(args[0], ",")})
 	if err != nil {
@@ -61,7 +61,7 @@ func run(args []string) error {
 		return err
 	}
 	fmt.Printf("{\"ev\":\"leader\",\"t\":%d}\n", now.Nano())
-	// The end of the input is the end of the candidate, as `quit` is.
+	// The end of the input acts like `quit`.
 	lines.Scan()
 	return election.Resign(context.Background())
 }

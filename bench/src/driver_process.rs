@@ -1,5 +1,5 @@
-//! [`Driver`]: a process of the program `driver`, or of another one with its protocol: the leader that is killed, the
-//! follower that takes over, a member of a Raft group.
+//! [`Driver`]: a child process that speaks the `driver` line protocol, such as a candidate, a Raft member or a
+//! competitor.
 
 use std::{env, ops::Deref, path::Path, process::Command, time::Duration};
 
@@ -8,16 +8,16 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::Value;
 use testkit::process::LineProcess;
 
-/// Longer than any failover or start; whoever waits longer has found a defect.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Longer than any failover or start, so a timeout indicates a defect.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Told to a `driver` that must not outlive the process that started it: one that is paused does not see its input end.
+/// Tells a `driver` to die with its parent. The end of its input is not enough: a paused driver does not see it.
 const BOUND: &str = "DRIVER_BOUND";
 
-/// For the program `driver`: asks the kernel for SIGKILL when its parent ends, if its parent wants that.
+/// Called by `driver`: if the parent set `DRIVER_BOUND`, asks the kernel for SIGKILL when the parent exits.
 pub fn bind_to_parent() {
     if env::var_os(BOUND).is_some() {
-        // Without it a paused driver would stay; that is all.
+        // On failure the only harm is that a paused driver could be left behind.
         let _ = set_parent_process_death_signal(Some(Signal::KILL));
     }
 }
@@ -37,7 +37,7 @@ impl Driver {
         Self::run(command)
     }
 
-    /// Starts it by a command that becomes one, say on a host of its own.
+    /// Starts a command that executes a driver, e.g. in a network namespace.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -46,7 +46,7 @@ impl Driver {
         LineProcess::start_directly(command).map(Self)
     }
 
-    /// Gives it a command.
+    /// Sends it a command.
     ///
     /// # Errors
     /// When it has ended.
@@ -54,12 +54,12 @@ impl Driver {
         self.0.write(command)
     }
 
-    /// The next event of this kind; others are passed over.
+    /// The next event of this kind, skipping others.
     ///
     /// # Errors
-    /// When it reports an error, ends, or says nothing of the kind for a minute.
+    /// If it reports an error, exits, or emits no such event within a minute.
     pub async fn event(&mut self, kind: &str) -> Result<Value> {
-        let is_it = |line: &str| {
+        let matching = |line: &str| {
             let event: Value = serde_json::from_str(line).with_context(|| line.to_owned())?;
             match event["ev"].as_str() {
                 Some(found) if found == kind => Ok(Some(event)),
@@ -67,10 +67,10 @@ impl Driver {
                 _ => Ok(None),
             }
         };
-        self.0.find(PATIENCE, is_it).await.with_context(|| format!("{kind:?} was awaited"))
+        self.0.find(TIMEOUT, matching).await.with_context(|| format!("while waiting for {kind:?}"))
     }
 
-    /// Whether it has said that it lost its leadership. What it has said so far is passed over.
+    /// Consumes its output so far, and returns whether that had a `lost` event.
     pub(crate) fn has_lost(&mut self) -> Result<bool> {
         let mut lost = false;
         while let Some(line) = self.0.try_read()? {
@@ -87,22 +87,22 @@ impl Driver {
         self.event("leader").await?["t"].as_u64().context("a leader event without its time")
     }
 
-    /// Lets it end on the command `quit`, and waits for that.
+    /// Sends `quit` and waits for it to exit.
     ///
     /// # Errors
     /// When it fails.
     pub async fn quit(mut self) -> Result<()> {
         self.send("quit")?;
-        self.0.ended(PATIENCE).await
+        self.0.ended(TIMEOUT).await
     }
 
-    /// Ends its input, and waits until it has ended.
+    /// Closes its input and waits for it to exit.
     ///
     /// # Errors
     /// When it fails.
     pub async fn end(mut self) -> Result<()> {
         self.0.end_input();
-        self.0.ended(PATIENCE).await
+        self.0.ended(TIMEOUT).await
     }
 }
 

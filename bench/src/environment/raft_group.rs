@@ -1,5 +1,5 @@
-//! [`Group`]: a Raft group with one member embedded in this process and the others in `driver` processes of their own; or
-//! all of them in such processes, each on a host of its own.
+//! [`Group`]: the Raft group of a bench. Either the first member is embedded in this process and the others are
+//! `driver` processes, or all are `driver` processes, optionally on separate hosts.
 
 use std::{path::Path, process::Command, sync::Arc, time::Duration};
 
@@ -15,23 +15,23 @@ use testkit::{
 use tokio::sync::Mutex;
 
 use super::Setting;
-use crate::{flushes, process::Driver, raw::RawDisk};
+use crate::{baseline::RawDisk, driver_process::Driver, fsync_counter};
 
 /// The addresses and folders of a group, and the members that run in processes of their own.
 pub(super) struct Group {
-    // Processes before folders: fields are dropped in this order.
+    // Fields drop in order: the processes must end before their directories are removed.
     members: Mutex<Vec<Driver>>,
     tuning: Tuning,
     hosts: Vec<Arc<Host>>,
     ports: Vec<Port>,
     folder: WorkDir,
     certificates: RaftCertificates,
-    /// What the hosts are plugged into, if there are any.
+    /// The network of the hosts, if the members are on separate hosts.
     net: Option<Net>,
 }
 
 impl Group {
-    /// Reserves the addresses. Nothing is started before somebody wants to be a member.
+    /// Reserves the addresses without starting any member.
     pub(super) fn new(setting: Setting) -> Result<Self> {
         let net = setting.apart.then(Net::new).transpose()?;
         let hosts = match &net {
@@ -51,15 +51,15 @@ impl Group {
         })
     }
 
-    /// Starts the group with its first member in this process, and makes that the Raft leader. `args` are those of a
-    /// driver for the others.
+    /// Starts the group with its first member in this process, and makes that the Raft leader. `args` gives the
+    /// `driver` arguments of the other members.
     pub(super) async fn embed(
         &self,
         driver: &Path,
         ttl: Duration,
         args: impl Fn(usize) -> Vec<String>,
     ) -> Result<Arc<dyn Coordinator>> {
-        flushes::count();
+        fsync_counter::install();
         let others = (1..self.ports.len()).map(|i| Driver::start(driver, &args(i)));
         *self.members.lock().await = others.collect::<Result<_>>()?;
         let (folder, files) = (self.data(0), self.certificates.query("node-1"));
@@ -68,8 +68,8 @@ impl Group {
         Ok(own)
     }
 
-    /// Makes the member in this process the Raft leader: from there the way into the log is the shortest, and no other
-    /// one is open to the library that is measured beside ours.
+    /// Makes the member in this process the Raft leader. That is the shortest path to the log, and the only one that
+    /// hashicorp/raft offers for comparison.
     pub(super) async fn lead_from_here(
         &self,
         driver: &Path,
@@ -79,18 +79,18 @@ impl Group {
         loop {
             // The first member is in this process.
             let Some(other) = self.leader(ttl).await?.checked_sub(1) else { return Ok(()) };
-            // It hands over when it ends, to either of the two.
+            // A leader that shuts down transfers leadership to one of the other members.
             let mut members = self.members.lock().await;
             members.remove(other).end().await?;
             members.insert(other, Driver::start(driver, &args(other + 1))?);
         }
     }
 
-    /// The place of the Raft leader among the members, from 0, once there is one.
+    /// Waits for a Raft leader and returns its index, from 0.
     pub(super) async fn leader(&self, ttl: Duration) -> Result<usize> {
         let leader = || async { Ok(self.progress(ttl).await?.0) };
         let id = until("a Raft leader", READY_WITHIN, leader).await?;
-        // Ids are places in the list, from 1.
+        // Member ids count from 1.
         Ok(usize::try_from(id)? - 1)
     }
 
@@ -99,7 +99,7 @@ impl Group {
         format!("{}&{}", self.base(ttl), self.certificates.query("client"))
     }
 
-    /// The URL of a process whose certificate it does not name.
+    /// The URL without a certificate.
     fn base(&self, ttl: Duration) -> String {
         let (endpoints, profile, ttl) =
             (self.endpoints().join(","), self.tuning.raft_profile(), ttl.as_millis());
@@ -110,14 +110,14 @@ impl Group {
         self.ports.iter().map(|port| port.address().to_string()).collect()
     }
 
-    /// Starts a `driver` where the member `i` lives.
+    /// Starts a `driver` on the host of member `i`.
     pub(super) fn start(&self, driver: &Path, i: usize, args: &[String]) -> Result<Driver> {
         let mut command = Command::new(driver);
         command.args(args);
         Driver::run(self.hosts[i].command(command))
     }
 
-    /// Takes the member `i` off the network: whatever it and the others send each other is lost.
+    /// Drops all packets between member `i` and the others.
     pub(super) fn isolate(&self, i: usize) -> Result<NetworkFault> {
         ensure!(self.net.is_some(), "members on loopback cannot be cut off");
         NetworkFault::begin(Rule::around(&self.hosts[i], &self.hosts, Packets::Dropped))
@@ -130,7 +130,7 @@ impl Group {
 
     /// How often all members have flushed their logs to disk.
     pub(super) async fn flushes(&self) -> Result<u64> {
-        let mut flushes = flushes::so_far();
+        let mut flushes = fsync_counter::total();
         for member in self.members.lock().await.iter_mut() {
             member.send("flushes")?;
             flushes += member.event("flushes").await?["count"].as_u64().context("no count")?;
@@ -138,7 +138,7 @@ impl Group {
         Ok(flushes)
     }
 
-    /// The Raft leader's id, and how many entries are committed, ever since the group was formed.
+    /// The Raft leader's id, and the total number of committed entries.
     pub(super) async fn progress(&self, ttl: Duration) -> Result<(Option<u64>, u64)> {
         #[cfg(feature = "raft")]
         {
@@ -150,7 +150,7 @@ impl Group {
         anyhow::bail!("the feature \"raft\" is off: {} has no group", self.url(ttl))
     }
 
-    /// What makes a `driver` the member `i`, besides what all backends are told.
+    /// The Raft-specific `driver` arguments of member `i`.
     pub(super) fn member_args(&self, i: usize) -> Vec<String> {
         let tls = self.certificates.folder().display().to_string();
         let args =
@@ -163,7 +163,7 @@ impl Group {
         self.folder.path().join(i.to_string()).display().to_string()
     }
 
-    /// What a committed write costs on this disk at least.
+    /// The baseline: the minimum cost of a committed write on this disk.
     pub(super) fn raw(&self) -> Result<RawDisk> {
         RawDisk::new(self.folder.path(), self.ports.len())
     }

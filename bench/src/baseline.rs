@@ -1,4 +1,4 @@
-//! The raw limits: what the same servers, disk and loopback do when nobody elects anybody.
+//! The baselines ("raw limits" in the report): the same servers, disk and loopback without an election library.
 
 mod disk;
 #[cfg(feature = "etcd")]
@@ -19,29 +19,28 @@ use async_trait::async_trait;
 use crate::clock;
 pub use disk::RawDisk;
 
-/// What the creation of a record is answered.
+/// The request that creates a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Create {
-    /// That it is there: the least that a campaign can cost.
+    /// Only creates it: the minimum cost of a campaign.
     Plain,
-    /// Also whether others are there, by the same request as in our backend: what a campaign has to know.
+    /// Also asks whether other records exist, with the same request as the backend. A campaign needs to know that.
     Asking,
 }
 
-/// The raw limit of one environment.
+/// The baseline of one environment.
 #[async_trait]
 pub trait Raw: Send {
-    /// How long `iters` rounds take, in each of which `candidates` records are created and deleted,
-    /// candidates side by side.
+    /// The time for `iters` rounds, in each of which `candidates` records are concurrently created and deleted.
     async fn rounds(&mut self, create: Create, candidates: usize, iters: u64) -> Result<Duration>;
 
-    /// From the sending of a delete to the arrival of its event at another client, `iters` times, added up:
-    /// the least that a handover, or a notice to an observer, can take. The servers and the clients rest before each: what
-    /// has slept wakes more slowly.
+    /// The total time, over `iters` runs, from sending a delete until its event reaches another client: the minimum for
+    /// a handover or a notification. Each run follows a pause of `rest`, because idle servers and clients wake more
+    /// slowly.
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration>;
 }
 
-/// Through `etcd-client`.
+/// The etcd baseline, through `etcd-client`.
 ///
 /// # Errors
 /// When etcd does not answer, or the feature `etcd` is off.
@@ -49,10 +48,10 @@ pub async fn etcd(server: &str) -> Result<Box<dyn Raw>> {
     #[cfg(feature = "etcd")]
     return Ok(Box::new(etcd::RawEtcd::connect(server).await?));
     #[cfg(not(feature = "etcd"))]
-    anyhow::bail!("the feature \"etcd\" is off: no raw limit of {server}")
+    anyhow::bail!("the feature \"etcd\" is off: no baseline for {server}")
 }
 
-/// Through `zookeeper-client`.
+/// The ZooKeeper baseline, through `zookeeper-client`.
 ///
 /// # Errors
 /// When ZooKeeper does not answer, or the feature `zk` is off.
@@ -60,18 +59,18 @@ pub async fn zk(server: &str) -> Result<Box<dyn Raw>> {
     #[cfg(feature = "zk")]
     return Ok(Box::new(zk::RawZk::connect(server).await?));
     #[cfg(not(feature = "zk"))]
-    anyhow::bail!("the feature \"zk\" is off: no raw limit of {server}")
+    anyhow::bail!("the feature \"zk\" is off: no baseline for {server}")
 }
 
-/// A round trip over loopback TCP, which no request can undercut: two ends of a connection, one of which answers.
+/// A TCP echo over loopback: the minimum cost of any request.
 #[derive(Debug)]
 pub struct Loopback(TcpStream);
 
 impl Loopback {
-    /// Connects, and starts the thread that answers; it ends with the connection.
+    /// Connects and starts the echo thread, which ends with the connection.
     ///
     /// # Errors
-    /// When the machine refuses.
+    /// If a socket cannot be opened.
     pub fn new() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let stream = TcpStream::connect(listener.local_addr()?)?;

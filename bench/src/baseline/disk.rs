@@ -1,4 +1,4 @@
-//! Durable appends: what a replicated log cannot undercut.
+//! The baseline of a replicated log: durable appends.
 
 use std::{
     fs::File,
@@ -32,11 +32,10 @@ pub struct RawDisk {
 }
 
 impl RawDisk {
-    /// Opens a log in `folder`, and one more per further member; a thread each keeps those until this is
-    /// dropped.
+    /// Opens one log per member in `folder`. Each follower runs on its own thread until this is dropped.
     ///
     /// # Errors
-    /// When the machine refuses.
+    /// If a file or a socket cannot be opened.
     pub fn new(folder: &Path, members: usize) -> Result<Self> {
         let (sender, acks) = channel();
         let follower = |i| follower(Log::open(folder, i)?, sender.clone());
@@ -49,7 +48,7 @@ impl RawDisk {
     /// # Errors
     /// When the disk or a follower fails.
     pub fn commits(&mut self, count: u64) -> Result<Duration> {
-        // Itself not counted: a majority of three is one more.
+        // The follower acknowledgements needed for a majority: one, in a group of three.
         let needed = self.followers.len().div_ceil(2);
         let (start, mut acks) = (clock::now_ns(), 0);
         for _ in 0..count {
@@ -61,15 +60,15 @@ impl RawDisk {
             acks = self.acknowledged(0, needed)?;
         }
         let took = clock::since(start);
-        // What the slower follower has not written yet must not slow down who is measured next.
+        // Wait for the slower follower, so that its backlog does not slow down the next measurement.
         self.acknowledged(acks, self.followers.len())?;
         Ok(took)
     }
 
-    /// Waits until the last write has so many acknowledgements, of which some have come.
+    /// Waits until the last write has `needed` acknowledgements, `acks` of which have already arrived.
     fn acknowledged(&self, mut acks: usize, needed: usize) -> Result<usize> {
         while acks < needed {
-            // The slower follower's answer to an earlier write is no answer to this one.
+            // Ignore the slower follower's acknowledgements of earlier writes.
             acks += usize::from(self.acks.recv().context("a follower failed")? == self.written);
         }
         Ok(acks)
@@ -78,13 +77,12 @@ impl RawDisk {
 
 #[async_trait]
 impl Raw for RawDisk {
-    /// All entries of the moment share one commit, so the number of candidates does not matter, and what the answer has costs no
-    /// disk.
+    /// Concurrent entries share one commit and reads need no disk, so neither `create` nor `candidates` matters.
     async fn rounds(&mut self, _create: Create, _candidates: usize, iters: u64) -> Result<Duration> {
         self.commits(2 * iters)
     }
 
-    /// The push rides on the commit: a member that applies the entry knows.
+    /// A member learns of a change by applying it, so a notification costs one commit.
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration> {
         let mut sum = Duration::ZERO;
         for _ in 0..iters {
@@ -95,7 +93,7 @@ impl Raw for RawDisk {
     }
 }
 
-/// A file of fixed size, written from the beginning again when it is full: to note a new length would take each flush longer.
+/// A preallocated file, overwritten from the start when full. Extending a file would make each fsync slower.
 #[derive(Debug)]
 struct Log {
     file: File,
@@ -153,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_is_on_a_majority_when_it_counts() {
+    fn a_committed_write_is_on_a_majority() {
         for members in [1, 3] {
             let folder = testkit::WorkDir::new("raw-").unwrap();
             let mut disk = RawDisk::new(folder.path(), members).unwrap();

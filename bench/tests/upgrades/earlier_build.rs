@@ -1,4 +1,4 @@
-//! The `driver` of an earlier commit.
+//! Builds the `driver` of an earlier commit.
 
 use std::env;
 use std::io::{Write, stderr};
@@ -9,16 +9,17 @@ use std::sync::OnceLock;
 use anyhow::{Context, Result, ensure};
 use testkit::need;
 
-/// The build that the present one must get along with: the last release, or a commit that has its formats. Raise it with each
-/// release. Where the test fails, an upgrade would fail: change the code, not this.
+/// The build that this one must be compatible with: the last release, or a commit with the same formats. Update it with
+/// each release. If the test fails, a real upgrade would fail too: fix the code, not this constant.
 const EARLIER: &str = "24d429c318a98827379a79287698daeea20b1ca7";
 
 /// The program; `None` in a clone that does not have the commit.
 pub(crate) fn driver() -> Option<&'static Path> {
     static DRIVER: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let driver = DRIVER.get_or_init(|| is_here().then(|| build().expect("the driver of the earlier commit")));
+    let driver =
+        DRIVER.get_or_init(|| is_available().then(|| build().expect("the driver of the earlier commit")));
     if driver.is_none() {
-        // Past libtest's capture, and as `cargo xtask test` counts it.
+        // Bypasses libtest's capture, in the format that `cargo xtask test` counts.
         let _ = stderr().write_all(
             format!("skipped: no commit {EARLIER} in this clone (git fetch --unshallow)\n").as_bytes(),
         );
@@ -26,9 +27,8 @@ pub(crate) fn driver() -> Option<&'static Path> {
     driver.as_deref()
 }
 
-/// # Panics
-/// Under CI, if the history is complete and does not have it.
-fn is_here() -> bool {
+/// Whether this clone has the commit. Panics under CI if a full clone lacks it.
+fn is_available() -> bool {
     let git = |args: &[&str]| Command::new("git").args(args).current_dir(env!("CARGO_MANIFEST_DIR")).output();
     if git(&["cat-file", "-e", EARLIER]).is_ok_and(|found| found.status.success()) {
         return true;
@@ -39,7 +39,7 @@ fn is_here() -> bool {
     false
 }
 
-/// Builds it with the dependencies of the present build, if that was one of the whole workspace.
+/// Builds it, reusing the compiled dependencies of a whole-workspace build.
 fn build() -> Result<PathBuf> {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().context("no target directory")?;
     let folder = target.join("earlier");
@@ -60,10 +60,10 @@ fn build() -> Result<PathBuf> {
         "--bin",
         "driver",
     ]);
-    // With a test the dependencies get the features that they have for tests.
+    // Including a test gives the dependencies the same features as in the test build.
     cargo.args(["--test", "axum"]);
     cargo.env("CARGO_TARGET_DIR", folder.join("target")).env("CARGO_BUILD_BUILD_DIR", target);
-    // A wrapper keeps the crates of the two workspaces apart, which have the same names.
+    // The wrapper changes the crates' hashes, so that the two workspaces' identically named crates do not collide.
     cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");
     cargo.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "0");
     run(cargo)?;
