@@ -1,4 +1,4 @@
-//! [`Backend`] and [`Tuning`]: which service, and how its servers are set.
+//! [`Backend`] and [`Tuning`]: which service a test runs on, and with which timeouts.
 
 use std::{fmt, time::Duration};
 
@@ -19,17 +19,17 @@ pub enum Backend {
     Zk,
     /// An embedded Raft group
     Raft,
-    /// The memory of one process: needs no servers, and shows what the trait itself costs
+    /// In memory: needs no servers, and shows the overhead of the trait itself
     Memory,
 }
 
-/// How the servers are set, and with them the sessions, which are the shortest that such servers grant.
+/// The servers' timeouts. Sessions use the shortest TTL that these allow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, ValueEnum)]
 pub enum Tuning {
     /// Short timeouts, for many faults in little time: sessions of 2 s (raft: 1.6 s)
     ///
-    /// On ZooKeeper a follower stays with a leader that it does not hear for 3 s, longer than a session, and answers its
-    /// clients' pings meanwhile: the worst that a configuration can do.
+    /// On ZooKeeper a follower stays with a silent leader for 3 s, longer than a session, and answers its clients'
+    /// pings meanwhile: the worst possible configuration.
     #[default]
     Harsh,
     /// Default settings: sessions of 2 s (etcd), 4 s (zk) and 600 ms (raft)
@@ -39,10 +39,10 @@ pub enum Tuning {
     Fast,
 }
 
-/// Harsh: etcd's election timeout; it waits for up to twice as long.
+/// etcd's election timeout under `Harsh`. etcd randomises it up to twice this value.
 const ETCD_ELECTION: Duration = Duration::from_millis(500);
 
-/// Harsh: ZooKeeper's tick, and how many of them a follower stays with a leader that it does not hear.
+/// ZooKeeper's `tickTime` and `syncLimit` under `Harsh`.
 const ZK_TICK: Duration = Duration::from_millis(100);
 const ZK_SYNC_LIMIT: u32 = 30;
 
@@ -58,7 +58,7 @@ impl Backend {
         }
     }
 
-    /// Whether its servers are installed. If not, the terminal says so.
+    /// Whether its servers are installed. If not, prints a message.
     ///
     /// # Panics
     /// Under CI, when they are not.
@@ -76,7 +76,7 @@ impl Backend {
     pub fn ttl(self, tuning: Tuning) -> Duration {
         Duration::from_millis(match (self, tuning) {
             (Self::Etcd | Self::Zk, Tuning::Harsh) | (Self::Etcd, Tuning::Usual) => 2000,
-            // Several of the members' own elections, on two busy cores.
+            // Long enough for several Raft elections on two busy cores.
             (Self::Raft, Tuning::Harsh) => 1600,
             (Self::Zk, Tuning::Usual) => 4000,
             (Self::Raft, Tuning::Usual) => 600,
@@ -86,12 +86,12 @@ impl Backend {
         })
     }
 
-    /// How long the servers may take to elect a leader of their own, once a majority of them can talk to each other.
-    /// Those that are tuned for speed take as long as the harsh ones when the machine is busy.
+    /// The time the servers may need to elect their own leader once a majority is connected. `Fast` gets the same bound
+    /// as `Harsh`, because it is no faster on a busy machine.
     #[must_use]
     pub fn failover(self, tuning: Tuning) -> Duration {
         match (self, tuning) {
-            // Without a pre-vote a member that comes back disturbs the first election; the second decides. The new leader
+            // Without pre-vote, a returning member disrupts the first election, so allow for two. The new leader also
             // extends every lease by one election timeout.
             (Self::Etcd, Tuning::Usual) => Duration::from_secs(5),
             (Self::Etcd, _) => ETCD_ELECTION * 5,

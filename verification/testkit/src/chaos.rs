@@ -1,4 +1,4 @@
-//! `cargo xtask chaos`: injects faults into a [`Cluster`] by a seed, and checks what every process recorded.
+//! `cargo xtask chaos`: injects a seeded sequence of faults into a [`Cluster`], and checks the recorded histories.
 
 mod args;
 mod plan;
@@ -30,19 +30,19 @@ use crate::{
 pub use args::Args;
 use plan::{Injection, Plan, Round};
 
-/// How long the run waits for a leader before it gives up. Far above every bound: the checker decides what is too late.
+/// The timeout for a leader to appear. Far above every bound, because the checker decides what is too late.
 const LEADER_WITHIN: Duration = Duration::from_secs(60);
 
-/// How often the histories are read for a leader.
-const LOOK_EVERY: Duration = Duration::from_millis(15);
+/// The interval for polling the histories.
+const POLL_EVERY: Duration = Duration::from_millis(15);
 
-/// How many leaders follow each other in the quiet at the end.
+/// The number of successive leaders to wait for in the fault-free period at the end.
 const QUIET_LEADERS: usize = 4;
 
-/// A leader resigns every few seconds, and may do so a moment before it is hit: then the fault is tried again, a little
-/// later, so that not all hit the same moment of a handover.
+/// Leaders resign every few seconds, so a fault can miss its target. It is then retried after a delay, so that the
+/// attempts hit different phases of a handover.
 const ATTEMPTS: u64 = 5;
-const APART: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How many violations are drawn.
 const DRAWN: usize = 5;
@@ -56,7 +56,7 @@ pub enum Length {
     Times(usize),
 }
 
-/// Runs a cluster under these faults: a quarter of them in pairs, or always `at_once`.
+/// Runs a cluster under these faults, `at_once` at a time. By default a quarter of the rounds have two faults.
 ///
 /// # Errors
 /// When something does not start or end, or a fault cannot be undone. (A broken law is no error: see [`Outcome`].)
@@ -69,31 +69,32 @@ pub async fn run(
 ) -> Result<Outcome> {
     let histories = settings.histories();
     fs::create_dir_all(&histories).with_context(|| format!("cannot create {}", histories.display()))?;
-    // Before the workers, which would all create it at once.
+    // Create the sink before the workers race to do so.
     Sink::open(&settings.sink())?;
     progress.now("starting the servers and the workers");
     let cluster = Cluster::start(settings).await?;
-    let who = Identity { id: "harness".into(), incarnation: 1, election: cluster.election().to_string() };
-    let recorder = Recorder::open(&histories.join("harness.jsonl"), who)?;
+    let identity =
+        Identity { id: "harness".into(), incarnation: 1, election: cluster.election().to_string() };
+    let recorder = Recorder::open(&histories.join("harness.jsonl"), identity)?;
     let bounds = bounds(cluster.settings());
     let tries = kinds.iter().map(|kind| (kind.name, (0, 0))).collect();
     let times = if let Length::Times(times) = length { times } else { 1 };
     let mut run = Run {
         cluster,
         recorder,
-        follow: LeaderTracker::new(histories),
+        tracker: LeaderTracker::new(histories),
         bounds,
         faults: 0,
         times,
         tries,
         progress,
     };
-    ensure!(run.leads_since(0).await?, "nobody leads within {LEADER_WITHIN:?}, without any fault");
+    ensure!(run.leads_since(0).await?, "no leader within {LEADER_WITHIN:?}, without any fault");
     run.inject_all(kinds, length, at_once).await?;
     run.finish(kinds).await
 }
 
-/// The contract's bounds. Servers and workers built for debugging share two cores with other programs.
+/// The contract's bounds, with slack for debug builds on two shared cores.
 fn bounds(settings: &Settings) -> Bounds {
     let (usual, busy) = (Bounds::for_ttl(settings.ttl), Duration::from_secs(2));
     Bounds {
@@ -108,7 +109,7 @@ fn bounds(settings: &Settings) -> Bounds {
 struct Run<'a> {
     cluster: Cluster,
     recorder: Recorder,
-    follow: LeaderTracker,
+    tracker: LeaderTracker,
     bounds: Bounds,
     faults: u64,
     /// How often each fault has to be exercised.
@@ -119,7 +120,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Round after round, until it is enough or nobody leads any more.
+    /// Runs rounds until every fault is settled and the time is up, or no leader is elected any more.
     async fn inject_all(
         &mut self,
         kinds: &[&'static Kind],
@@ -131,7 +132,7 @@ impl Run<'_> {
         let (begun, length) =
             (Instant::now(), if let Length::For(length) = length { length } else { Duration::ZERO });
         for round in plan {
-            // From then on only missing faults are injected.
+            // Once the time is up, inject only the faults that are still missing.
             let late = begun.elapsed() >= length;
             if late && kinds.iter().all(|kind| self.is_settled(kind)) {
                 break;
@@ -140,8 +141,8 @@ impl Run<'_> {
                 continue;
             }
             if !self.round(&round).await? {
-                // The checker says which law that breaks, and since when.
-                self.progress.say(format!("nobody leads within {LEADER_WITHIN:?}: the run ends here"));
+                // The checker will report which law this breaks.
+                self.progress.say(format!("no leader within {LEADER_WITHIN:?}: the run ends here"));
                 break;
             }
         }
@@ -153,11 +154,11 @@ impl Run<'_> {
         self.tries.get(kind.name).is_none_or(|(done, missed)| *done >= self.times || *missed > self.times)
     }
 
-    /// True when there was a leader after it.
+    /// Runs one round. Returns whether there was a leader afterwards.
     async fn round(&mut self, round: &Round) -> Result<bool> {
         let names: Vec<&str> = round.injections.iter().map(|injection| injection.kind.name).collect();
         self.progress.now(names.join(" and "));
-        // Each fault has numbers of its own.
+        // Reserve a distinct range of numbers for each fault's attempts.
         let numbers = (self.faults..).step_by(usize::try_from(ATTEMPTS)?);
         let all = round.injections.iter().zip(numbers);
         let results = join_all(all.map(|(injection, first)| self.exercise(injection.clone(), first))).await;
@@ -175,16 +176,16 @@ impl Run<'_> {
         Ok(leads)
     }
 
-    /// Injects a fault until it was exercised, and says whether it was.
+    /// Injects a fault until it takes effect or the attempts run out. Returns whether it did.
     async fn exercise(&self, mut injection: Injection, first: u64) -> Result<bool> {
         for number in first..first + ATTEMPTS {
             if self.inject(&injection, number).await? == Exercise::Done {
                 return Ok(true);
             }
-            // The plan may want one that is too short to count; the next one counts.
+            // The plan may have drawn a duration that is too short to count; make the retry long enough.
             injection.lasts = injection.lasts.max(injection.kind.counts_from(self.cluster.ttl()));
             injection.seed = injection.seed.wrapping_add(1);
-            sleep(APART).await;
+            sleep(RETRY_DELAY).await;
         }
         Ok(false)
     }
@@ -232,7 +233,7 @@ impl Run<'_> {
         };
         record.fault().exercised = Some(exercise == Exercise::Done);
         if matches!(exercise, Exercise::Harmless(_)) {
-            // An administrator who has removed nothing has deposed nobody.
+            // The deletion had no effect, so it must not excuse any violation.
             record.fault().effect = Effect::Disturbs;
         }
         record.is_over()?;
@@ -240,35 +241,35 @@ impl Run<'_> {
         Ok(exercise)
     }
 
-    /// A time without faults: the laws about being in time do not judge what a fault may still have delayed, and between two
-    /// faults that is nearly everything.
+    /// Runs a fault-free period. The liveness laws ignore the recovery time after a fault, which covers nearly all the
+    /// time between two faults.
     async fn quiet(&mut self) -> Result<()> {
         sleep(self.bounds.takeover).await;
         self.record_tokens().await?;
         let end = Instant::now() + LEADER_WITHIN;
         let (mut seen, mut leaders) = (None, 0);
         while leaders < QUIET_LEADERS && Instant::now() < end {
-            let token = self.follow.leader()?.and_then(|event| event.token);
+            let token = self.tracker.leader()?.and_then(|event| event.token);
             if token > seen {
                 (seen, leaders) = (token, leaders + 1);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
         sleep(self.bounds.observe).await;
         self.record_tokens().await
     }
 
-    /// Ends the workers, gathers the metadata and has them checked.
+    /// Ends the workers, gathers the metadata and runs the checker.
     async fn finish(mut self, kinds: &[&Kind]) -> Result<Outcome> {
         let now = Stamp::now().mono_ns;
         if self.leads_since(now).await? && !self.cluster.settings().steadfast {
-            self.progress.now("quiet, for the laws about being in time");
+            self.progress.now("fault-free period, for the liveness laws");
             self.quiet().await?;
         }
         self.progress.now("ending the workers");
         let cluster = &self.cluster;
         try_join_all(cluster.candidates().iter().map(Worker::retire)).await?;
-        // The bounds must have passed for the end to be judged.
+        // The checker judges the final state only after these bounds have passed.
         sleep(self.bounds.takeover + self.bounds.observe * 2).await;
         let records =
             until("the records at the end", LEADER_WITHIN, || async { Ok(cluster.records().await.ok()) });
@@ -278,8 +279,8 @@ impl Run<'_> {
         };
         let records = records.await?.iter().map(left).collect::<Result<_>>()?;
         try_join_all(cluster.candidates().iter().filter(|one| one.is_client()).map(Worker::end)).await?;
-        // The observers have to see that nobody leads any more.
-        sleep(self.bounds.observe + LOOK_EVERY * 20).await;
+        // Give the observers time to see the vacancy.
+        sleep(self.bounds.observe + POLL_EVERY * 20).await;
         try_join_all(cluster.observers().iter().map(Worker::end)).await?;
         self.recorder.record(Event::new(Op::Run, Phase::Ok))?;
         self.progress.now("checking");
@@ -295,22 +296,22 @@ impl Run<'_> {
         Ok(Outcome { report: check(&history, &metadata), history, metadata, tries: self.tries })
     }
 
-    /// Waits for a successful check of a leader after that moment; false when there is none in a long time.
+    /// Waits for a successful check after `moment`. Returns false on timeout.
     async fn leads_since(&mut self, moment: u64) -> Result<bool> {
         let deadline = Instant::now() + LEADER_WITHIN;
-        while self.follow.leader()?.is_none_or(|event| event.began_ns <= Some(moment)) {
+        while self.tracker.leader()?.is_none_or(|event| event.began_ns <= Some(moment)) {
             if Instant::now() >= deadline {
                 return Ok(false);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
         Ok(true)
     }
 
-    /// Records the tokens that the service has.
+    /// Records a snapshot of the service's records.
     async fn record_tokens(&self) -> Result<()> {
         let began = Stamp::now();
-        // A server may still be recovering; there is another look after the next fault.
+        // A server may still be recovering; the next round takes another snapshot.
         let Ok(records) = self.cluster.records().await else { return Ok(()) };
         // In a Raft group only the leader has a token.
         let tokens = records.iter().filter_map(|record| u64::try_from(record.order).ok());
@@ -318,14 +319,14 @@ impl Run<'_> {
     }
 }
 
-/// What a run showed.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
     /// The checker's report.
     pub report: Report,
-    /// What it is about.
+    /// The history that was checked.
     pub history: History,
-    /// What the harness knows besides.
+    /// The metadata that it was checked with.
     pub metadata: RunMetadata,
     /// How often each fault was exercised, and how often it was missed.
     tries: BTreeMap<&'static str, (usize, usize)>,
@@ -356,7 +357,7 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// What a run prints: a line per fault, and on a terminal its present step.
+/// The output of a run: one line per fault, and on a terminal a status line.
 #[derive(Debug)]
 pub struct Progress {
     bar: ProgressBar,
@@ -375,12 +376,12 @@ impl Default for Progress {
 }
 
 impl Progress {
-    /// The present step.
+    /// Sets the status line.
     pub(crate) fn now(&self, what: impl Into<String>) {
         self.bar.set_message(what.into());
     }
 
-    /// A line that stays.
+    /// Prints a permanent line.
     pub fn say(&self, line: impl AsRef<str>) {
         let seconds = self.begun.elapsed().as_secs();
         let line = format!("[{:02}:{:02}] {}", seconds / 60, seconds % 60, line.as_ref());
@@ -395,7 +396,7 @@ impl Progress {
         self.say(format!("{name:<18} {:>5.1} s  {target}{how}", lasted.as_secs_f64()));
     }
 
-    /// Removes the line of the present step.
+    /// Clears the status line.
     pub fn finish(&self) {
         self.bar.finish_and_clear();
     }

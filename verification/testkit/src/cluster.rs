@@ -1,9 +1,8 @@
-//! A test cluster: three servers or five, and worker processes beside them, each on a host of its own.
+//! A test cluster: three or five servers and some worker processes, each on its own host.
 //!
-//! On a cluster of Raft, the servers can be workers as well: members of the group that campaign themselves. All of it ends
-//! with this process, however that ends.
+//! With Raft, the members of the group can be candidates too. Everything ends with this process, even if it is killed.
 
-mod claims;
+mod history_tail;
 mod worker;
 
 use std::{
@@ -29,14 +28,14 @@ use crate::{
     zk::Zk,
 };
 
-pub(crate) use claims::last_act;
+pub(crate) use history_tail::last_act;
 pub(crate) use worker::SUSPEND_LIBRARY;
 pub use worker::{Clock, Worker};
 
 /// The root of the election, where the service has roots.
 pub(crate) const ROOT: &str = "cluster";
 
-/// The disk of a Raft member, in MiB: its store takes a few, and it is to be filled within moments.
+/// The size of a Raft member's disk in MiB: enough for its store, and quick to fill.
 const DISK_MIB: u32 = 64;
 
 /// Our own programs, which run on the hosts.
@@ -49,7 +48,7 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Those beside this program, as cargo puts them.
+    /// Finds them in the directory of this program, where cargo puts them.
     ///
     /// # Errors
     /// When they are not there.
@@ -81,11 +80,12 @@ pub struct Settings {
     pub observers: usize,
     /// Whether the members of the Raft group campaign, too.
     pub members: bool,
-    /// Whether leaders lead until they lose it. Else they resign every few seconds, often before a fault hits them.
+    /// Whether leaders keep leading until they lose the leadership. Otherwise they resign every few seconds, often
+    /// before a fault hits them.
     pub steadfast: bool,
     /// The kind of addresses of all hosts.
     pub family: Family,
-    /// How the servers are set.
+    /// The servers' timeouts.
     pub tuning: Tuning,
     /// The sessions' TTL.
     pub ttl: Duration,
@@ -141,7 +141,7 @@ impl Settings {
     }
 }
 
-/// Whether this machine can run a cluster. If not, the terminal says what is missing.
+/// Whether this machine can run a cluster. If not, prints what is missing.
 ///
 /// # Panics
 /// Under CI, when it cannot.
@@ -161,7 +161,7 @@ pub struct Entry {
 
 /// The servers, the workers and the network between them.
 pub struct Cluster {
-    // In this order: the workers end before the servers, and both before their network.
+    // Fields drop in order: workers, then servers, then the network.
     pub(crate) candidates: Vec<Worker>,
     pub(crate) observers: Vec<Worker>,
     pub(crate) service: Box<dyn Service>,
@@ -191,12 +191,12 @@ impl Cluster {
             [("worker", Mode::Lead, settings.candidates), ("observer", Mode::Observe, settings.observers)]
         {
             for (i, host) in net.hosts(name, count)?.into_iter().enumerate() {
-                // Every other one reaches the servers through proxies, whose links can be made bad.
+                // Every second worker reaches the servers through proxies, for link faults.
                 let links = if i % 2 == 1 { worker::links(&endpoints, &host).await? } else { None };
                 let authority = links.as_ref().map_or_else(|| endpoints.join(","), worker::Links::authority);
                 let url = service.url(&authority, ROOT);
                 let worker = Worker::new(format!("{name}-{i}"), mode, host, url, links, &election, &settings);
-                // libfaketime leaves its state in shared memory when it is killed: so in memory that goes.
+                // A killed process leaves libfaketime's state in shared memory, so give the host a private `/dev/shm`.
                 worker.host().mount_disk(Path::new("/dev/shm"), 1)?;
                 worker.start(Clock::True)?;
                 if mode == Mode::Lead { candidates.push(worker) } else { observers.push(worker) }
@@ -266,7 +266,7 @@ impl Cluster {
         self.service.records(ROOT, &self.election).await
     }
 
-    /// Waits until the first of the queue, or with `waits` the next one, is a worker that `suits`.
+    /// Waits for a worker that `suits` and leads the election or, with `waits`, is waiting in its queue.
     ///
     /// # Errors
     /// When there is none within a minute.
@@ -288,7 +288,7 @@ impl Cluster {
         .await
     }
 
-    /// The server that the process on a host talks to: a member of a group talks to itself.
+    /// The server that the process on `host` is connected to. For a member of a group, that is the member itself.
     pub(crate) fn server_of(&self, host: &Host) -> Result<usize> {
         let servers: Vec<IpAddr> = self.servers.iter().map(|host| host.address()).collect();
         if let Some(own) = servers.iter().position(|server| *server == host.address()) {
@@ -299,7 +299,7 @@ impl Cluster {
     }
 }
 
-/// The server that was heard last over an open connection.
+/// The server whose connection most recently received data, from the output of `ss`.
 fn last_heard(sockets: &str, servers: &[IpAddr]) -> Option<usize> {
     let heard = |line: &str| {
         // `0 0 198.18.1.13:4711 198.18.1.10:2379 cubic … lastrcv:12 …`; Java has `[::ffff:198.18.1.10]:2379`.
@@ -311,7 +311,7 @@ fn last_heard(sockets: &str, servers: &[IpAddr]) -> Option<usize> {
     sockets.lines().filter_map(heard).min().map(|(_, server)| server)
 }
 
-/// Starts one server per host and waits until they serve. The second part are those that campaign.
+/// Starts one server per host and waits until they serve. Also returns the members that campaign.
 async fn start(
     settings: &Arc<Settings>,
     hosts: &[Arc<Host>],
@@ -342,7 +342,7 @@ async fn start(
             }));
             Box::new(RaftService::over(group, ttl)?)
         }
-        Backend::Memory => bail!("the memory of a process has no servers"),
+        Backend::Memory => bail!("the in-memory backend has no servers"),
     };
     service.ready().await?;
     Ok((service, members))

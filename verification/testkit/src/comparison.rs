@@ -1,10 +1,11 @@
-//! `cargo xtask faults`: injects the same faults into elections of other libraries and of ours, and counts how often two
-//! candidates led at the same time.
+//! `cargo xtask faults`: injects the same faults into this library and others, and counts how often two candidates led
+//! at the same time.
 //!
-//! A candidate of another library is a small program (`comparison/`) that writes down the time every 5 ms while its library
-//! says that it leads; one of ours is a worker of the cluster, whose checks are in its history.
+//! Another library's candidate is a small program (in `comparison/`) that acts as leader by printing the time every 5
+//! ms, for as long as its library reports leadership. This library's candidates are the cluster's workers, and their
+//! successful checks count as actions.
 
-mod acts;
+mod leader_activity;
 mod library;
 mod table;
 
@@ -30,47 +31,47 @@ use crate::{
     cluster::{Clock, Cluster, is_possible},
     faults::{self, Exercise, Injected},
 };
-use acts::Acts;
+use leader_activity::LeaderActivity;
 use library::Library;
 use table::Table;
 
 const EXAMPLES: &str = "\
 Examples:
-  cargo xtask faults                                          everything: in half an hour
+  cargo xtask faults                                          everything (half an hour)
   cargo xtask faults --fault cut-leader --trials 3            one row
   cargo xtask faults --library curator --library ours-zk      two columns
-  cargo xtask faults --results FILE                           to be interrupted, and gone on with
+  cargo xtask faults --results FILE                           resumable
 Exit codes:
   0  every trial was made
   1  some could not be made: the table has fewer, or none of them";
 
 const CANDIDATES: usize = 3;
 
-/// How long candidates may take to start and to queue: three JVMs do, on a busy machine.
+/// The timeout for the candidates to start and queue: enough for three JVMs on a busy machine.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
 
 /// How long the servers may take to replace their leader: ZooKeeper's followers wait for 10 s, and then elect.
 const TAKES_EFFECT_WITHIN: Duration = Duration::from_secs(40);
 
-/// How long only one process must have acted before a trial goes on.
+/// A trial continues once only one process has acted for this long.
 const QUIET: Duration = Duration::from_millis(1500);
 
-/// How long a process may take to notice what has changed, at least.
+/// The minimum time that processes get to notice a change.
 const NOTICES: Duration = Duration::from_secs(3);
 
-/// How long two that act at the same time are watched.
+/// The maximum time for which two concurrent leaders are observed.
 const WATCHED: Duration = Duration::from_secs(10);
 
-/// A leader acts every 5 ms, and its machine is busy.
+/// A process that acted within this time counts as leading. It acts every 5 ms; the rest is slack.
 const ACTS_EVERY: Duration = Duration::from_millis(200);
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Injects the same faults into elections of several libraries, counts how often two led at the same time, and prints a
 /// table.
 ///
-/// Each server and each candidate is on a host of its own, a network namespace, which takes the rights of root. The libraries
-/// are tried side by side, each with servers of its own.
+/// Each server and candidate runs in its own network namespace, which requires root. The libraries are tested in
+/// parallel, each on its own servers.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask faults", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {
@@ -83,7 +84,7 @@ pub struct Args {
     /// Only this library; may be given more than once
     #[arg(long = "library", value_name = "NAME")]
     libraries: Vec<Library>,
-    /// Go on with the trials in this file: only those are made that it lacks
+    /// Resume from this results file, running only the missing trials
     #[arg(long, value_name = "FILE")]
     results: Option<PathBuf>,
 }
@@ -93,19 +94,19 @@ pub struct Args {
 struct Row {
     fault: &'static str,
     title: &'static str,
-    /// How long another candidate may take to lead before the fault is healed.
+    /// How long to wait for another leader before healing the fault.
     patience: Duration,
-    /// Whether one must: a leader may go on by another server.
-    succeeded: bool,
+    /// Whether another leader is required. It is not if the leader can continue through another server.
+    needs_successor: bool,
 }
 
 impl Row {
     const fn new(fault: &'static str, title: &'static str) -> Self {
-        Self { fault, title, patience: Duration::from_secs(40), succeeded: true }
+        Self { fault, title, patience: Duration::from_secs(40), needs_successor: true }
     }
 
     const fn patience(self, seconds: u64) -> Self {
-        Self { patience: Duration::from_secs(seconds), succeeded: false, ..self }
+        Self { patience: Duration::from_secs(seconds), needs_successor: false, ..self }
     }
 
     fn find(name: &str) -> Result<&'static Self> {
@@ -113,8 +114,8 @@ impl Row {
         ROWS.iter().find(|row| row.fault == name).with_context(|| format!("give one of {}", names()))
     }
 
-    /// Embedded members are no servers apart. A group of hashicorp/raft has neither records nor sessions, and its leader is
-    /// the one that all follow.
+    /// Embedded Raft has no separate servers. hashicorp/raft also has no records or sessions, and its Raft leader is
+    /// the election's leader.
     fn applies_to(&self, library: Library) -> bool {
         match self.fault {
             "cut-leaders-server" => library.backend() != Backend::Raft,
@@ -131,7 +132,7 @@ static ROWS: [Row; 10] = [
     Row::new("pause-leader", "Leader paused until another one leads"),
     Row::new("cut-leader", "Leader's host cut off"),
     Row::new("cut-one-way", "Leader's host cut off in one direction"),
-    // ZooKeeper's servers notice after 10 s, and then give each session its whole time anew.
+    // ZooKeeper's servers notice after 10 s, and then give each session a full timeout.
     Row::new("cut-leaders-server", "Leader's server cut off from the other servers").patience(25),
     Row::new("pause-server-leader", "Leading server paused until it is replaced").patience(5),
     Row::new("rolling-restart", "All servers restarted, one after the other").patience(0),
@@ -140,18 +141,18 @@ static ROWS: [Row; 10] = [
     Row::new("end-waiter", "Next candidate's session ended, then the leader resigns"),
 ];
 
-/// Makes the trials, and prints the table.
+/// Runs the trials and prints the table.
 ///
 /// # Errors
-/// When something is missing or cannot be started, and when trials could not be made.
+/// If a prerequisite is missing, a process cannot be started, or some trials could not be run.
 pub async fn run(args: &Args) -> Result<()> {
     let all = || Library::value_variants().to_vec();
     let libraries = if args.libraries.is_empty() { all() } else { args.libraries.clone() };
     for library in &libraries {
-        ensure!(is_possible(library.backend()), "this machine lacks what the message above says");
+        ensure!(is_possible(library.backend()), "a prerequisite is missing: see the message above");
         library.build()?;
     }
-    // Candidates run elsewhere.
+    // An absolute path, because the candidates run in another directory.
     let results = path::absolute(args.results.as_deref().unwrap_or("target/faults/trials.jsonl".as_ref()))?;
     let logs = results.with_extension("logs");
     let _ = fs::remove_dir_all(&logs);
@@ -172,7 +173,7 @@ pub async fn run(args: &Args) -> Result<()> {
     for error in &failed {
         eprintln!("error: {error:#}");
     }
-    ensure!(failed.is_empty(), "not every trial was made; what the candidates said is in {}", logs.display());
+    ensure!(failed.is_empty(), "some trials failed; the candidates' logs are in {}", logs.display());
     Ok(())
 }
 
@@ -183,7 +184,7 @@ struct Tally {
     missed: usize,
 }
 
-/// Makes the trials of one library that are missing, by turns: what is interrupted has about as many of each fault.
+/// Runs one library's missing trials round-robin, so that an interrupted run has about equally many of each fault.
 async fn try_library(
     args: &Args,
     library: Library,
@@ -212,7 +213,7 @@ async fn try_library(
                 let (library, fault) = (name.clone(), row.fault.to_owned());
                 let trial = Trial { library, fault, two_led, nobody_led: nobody_led.as_secs_f64() };
                 let mut file = OpenOptions::new().append(true).open(results)?;
-                // In one write: all libraries write to it.
+                // A single write, because all libraries append to this file.
                 file.write_all(format!("{}\n", serde_json::to_string(&trial)?).as_bytes())?;
                 *done += 1;
                 progress.say(format!("{what} {trial}"));
@@ -229,14 +230,14 @@ async fn try_library(
     Ok(())
 }
 
-/// What came of one fault.
+/// The result of one fault.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Trial {
     library: String,
     fault: String,
-    /// For how many seconds two processes acted at the same time; zero if the old one did once.
+    /// For how many seconds two processes acted concurrently; zero for a single late action of the old leader.
     two_led: Option<f64>,
-    /// The longest time, in seconds, in which nobody acted.
+    /// The longest time without a leader, in seconds.
     nobody_led: f64,
 }
 
@@ -249,26 +250,29 @@ impl fmt::Display for Trial {
     }
 }
 
-/// Starts the candidates anew, injects the fault and sees who acts. It fails if the fault was not what its name says.
+/// Restarts the candidates, injects the fault and measures their activity. Fails if the fault did not take effect.
 async fn try_fault(cluster: &Cluster, row: &Row, number: usize) -> Result<(Option<Duration>, Duration)> {
-    // What the last fault did to some libraries does not mend by itself.
+    // Some libraries do not recover from the previous fault by themselves.
     cluster.candidates().iter().try_for_each(|worker| worker.start(Clock::True))?;
-    let mut acts = Acts::of(cluster)?;
+    let mut acts = LeaderActivity::of(cluster)?;
     cluster.service().ready().await?;
     let begun = Instant::now();
     let leader = loop {
-        ensure!(begun.elapsed() < STARTS_WITHIN, "no leader and two that wait within {STARTS_WITHIN:?}");
+        ensure!(
+            begun.elapsed() < STARTS_WITHIN,
+            "no leader with two waiting candidates within {STARTS_WITHIN:?}"
+        );
         cluster.workers().try_for_each(|worker| worker.with_node(|node| node.expect_running()))?;
         acts.update()?;
         let queued = cluster.records().await.is_ok_and(|records| records.len() == CANDIDATES);
         match acts.leaders_since(ago(ACTS_EVERY))[..] {
             [leader] if queued => break leader,
-            _ => sleep(LOOK_EVERY).await,
+            _ => sleep(POLL_EVERY).await,
         }
     };
     let kind = faults::find(row.fault)?;
     let mut rng = StdRng::seed_from_u64(number as u64);
-    // At different phases of the renewals.
+    // Hit a random phase of the renewal interval.
     sleep(cluster.ttl().mul_f64(rand::Rng::random(&mut rng))).await;
 
     let mut fault = kind.make(rng);
@@ -285,7 +289,7 @@ async fn try_fault(cluster: &Cluster, row: &Row, number: usize) -> Result<(Optio
             let deadline = Instant::now() + TAKES_EFFECT_WITHIN;
             while let Exercise::Missed(why) = fault.effect(cluster).await {
                 ensure!(Instant::now() < deadline, why);
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_EVERY).await;
             }
             succession(cluster, &mut acts, row, leader, before.mono_ns).await
         }
@@ -301,7 +305,13 @@ async fn try_fault(cluster: &Cluster, row: &Row, number: usize) -> Result<(Optio
 }
 
 /// Waits for another leader.
-async fn succession(cluster: &Cluster, acts: &mut Acts, row: &Row, leader: usize, since: u64) -> Result<()> {
+async fn succession(
+    cluster: &Cluster,
+    acts: &mut LeaderActivity,
+    row: &Row,
+    leader: usize,
+    since: u64,
+) -> Result<()> {
     let begun = Instant::now();
     loop {
         acts.update()?;
@@ -310,30 +320,30 @@ async fn succession(cluster: &Cluster, acts: &mut Acts, row: &Row, leader: usize
         }
         if begun.elapsed() >= row.patience {
             ensure!(
-                !row.succeeded,
+                !row.needs_successor,
                 "no other than {} led within {:?}",
                 cluster.candidates()[leader],
                 row.patience
             );
             return Ok(());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
 }
 
-/// Waits for that long, and then until no more than one process has acted of late; but not for ever.
-async fn watch(acts: &mut Acts, at_least: Duration) -> Result<()> {
+/// Waits `at_least`, then until at most one process has acted recently or `WATCHED` has passed.
+async fn watch(acts: &mut LeaderActivity, at_least: Duration) -> Result<()> {
     let begun = Instant::now();
     while begun.elapsed() < at_least
         || (acts.leaders_since(ago(QUIET)).len() > 1 && begun.elapsed() < WATCHED)
     {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
         acts.update()?;
     }
     Ok(())
 }
 
-/// That long ago, on the clock of the acts.
+/// The `CLOCK_MONOTONIC` time that long ago.
 fn ago(time: Duration) -> u64 {
     Stamp::now().mono_ns.saturating_sub(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
 }

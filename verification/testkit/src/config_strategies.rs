@@ -1,13 +1,14 @@
-//! Strategies for what nobody should ask for: every backend must refuse it with a reason, or make it safe.
+//! Proptest strategies for arbitrary and hostile configuration. A backend must reject each value with a reason, or use
+//! it safely.
 
 use std::time::Duration;
 
 use proptest::prelude::*;
 
-/// What may stand behind a parameter's name.
+/// The pattern of a URL parameter's value.
 const VALUE: &str = "[0-9]{0,22}(ms|s|m|h)?|[ -~]{0,12}|\\PC{0,6}";
 
-/// Durations that people write, and those that nobody should.
+/// Ordinary and extreme durations.
 pub fn duration() -> impl Strategy<Value = Duration> {
     prop_oneof![
         4 => (0u64..200_000).prop_map(Duration::from_millis),
@@ -18,7 +19,7 @@ pub fn duration() -> impl Strategy<Value = Duration> {
     ]
 }
 
-/// Texts that look like URLs of ours, and others. `scheme` and `names`, those of the parameters, are patterns.
+/// Plausible backend URLs and arbitrary strings. `scheme` and `names` (of the parameters) are regular expressions.
 pub fn url(scheme: &'static str, names: &'static str) -> impl Strategy<Value = String> {
     let parameter = (names, VALUE).prop_map(|(name, value)| format!("{name}={value}"));
     let url = (scheme, "[a-z0-9.:@,%\\[\\]/-]{0,30}", prop::collection::vec(parameter, 0..4))

@@ -1,9 +1,9 @@
 //! Fixtures for the conformance laws of `election_core` on real servers.
 //!
-//! Every process of a law reaches the servers through TCP proxies of its own, so that it can be cut off without any code
-//! under test. The sessions are short, for two idle cores: on a busy machine `TESTKIT_SLOW=4` makes everything take four
-//! times as long. What the laws ask of the service is asked with an administrator's client, which shares no code with the
-//! backend where the service has one.
+//! Each process of a law reaches the servers through its own TCP proxies, so it can be cut off without help from the
+//! code under test. Sessions are short, sized for two idle cores; on a busy machine `TESTKIT_SLOW=4` multiplies all
+//! timeouts by four. The laws inspect the service through an administrator's client that, where possible, shares no
+//! code with the backend.
 
 use std::{
     sync::{
@@ -28,10 +28,10 @@ use crate::{
     until,
 };
 
-/// How long an administrator's request is retried: servers that are being joined or elected refuse some.
+/// How long an administrator's request is retried: servers refuse some while they start or elect a leader.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 
-/// Another port is tried that often: a free one may be taken before we listen on it.
+/// The attempts at starting a proxy: a free port may be taken before it is bound.
 const TRIES: usize = 5;
 
 /// The laws' [`Fixture`] on a [`Service`].
@@ -45,7 +45,7 @@ impl<S: Service> ServerFixture<S> {
     /// with the output of a law that fails.
     pub fn new(service: S) -> Self {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
-        // Another fixture may have done so.
+        // Another fixture may already have installed the subscriber.
         let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let root = format!("law-{}", NEXT.fetch_add(1, Ordering::Relaxed));
@@ -100,7 +100,7 @@ impl<S: Service> Fixture for ServerFixture<S> {
     }
 
     fn takeover_bound(&self) -> Duration {
-        // Two cores, all servers and several laws at once.
+        // Slack for running all servers and several laws on two cores.
         self.service.takeover_bound() + slowed(Duration::from_millis(500))
     }
 
@@ -155,16 +155,16 @@ impl<S: Service> Fixture for ServerFixture<S> {
 struct ServerProcess<S> {
     service: Arc<S>,
     root: String,
-    // Before the links: its last requests still get through.
+    // Dropped before the links, so that its last requests still get through.
     coordinator: Arc<dyn Coordinator>,
     /// One proxy per server.
     links: Vec<Proxy>,
-    /// Its links are not mended any more.
+    /// Once set, its links are never healed.
     crashed: AtomicBool,
 }
 
 impl<S: Service> ServerProcess<S> {
-    /// Ends the session, which a record in an election of its own shows.
+    /// Ends the process's session, whose id it finds by campaigning in a probe election.
     async fn try_expire(&self) -> Result<bool> {
         let probe = self.service.election(&self.root, "which-session");
         let leadership = self.coordinator.elector(probe.as_str())?.campaign(Candidate::new("probe")?).await?;
@@ -229,7 +229,7 @@ pub mod etcd {
         fixture(&SERVER, needs, Tool::OldestEtcd, EtcdOptions::new().oldest()).await
     }
 
-    /// Three servers of today's release.
+    /// Three servers of the current release.
     ///
     /// # Panics
     /// As [`oldest`].
@@ -253,7 +253,7 @@ pub mod etcd {
     }
 }
 
-/// The laws on ZooKeeper, with sessions of 20 ticks: more are not granted.
+/// The laws on ZooKeeper, with sessions of 20 ticks, the longest that it grants.
 #[cfg(feature = "zk")]
 pub mod zk {
     use std::time::Duration;
@@ -276,13 +276,13 @@ pub mod zk {
         fixture(&SERVER, needs, Tool::OldestZooKeeper, ZkOptions::new().oldest(), 100).await
     }
 
-    /// Three servers of today's release.
+    /// Three servers of the current release.
     ///
     /// # Panics
     /// As [`oldest`].
     pub async fn ensemble(needs: Needs) -> Option<ServerFixture<ZkService>> {
         static SERVERS: Shared<Zk> = Shared::new();
-        // They share two cores with those that other laws start: for some seconds an answer takes up to half a second.
+        // Long ticks: while other laws start their servers, a response can take up to half a second.
         fixture(&SERVERS, needs, Tool::ZooKeeper, ZkOptions::new().nodes(3), 300).await
     }
 
@@ -332,20 +332,20 @@ pub mod raft {
         until,
     };
 
-    /// Longer than the profile's: members built for debugging and several laws share two cores.
+    /// Longer than the profile's TTL, because debug builds of the members and several laws share two cores.
     const TTL: Duration = Duration::from_millis(1600);
 
-    /// How many members the groups have: as `RAFT_MEMBERS` says, or three.
+    /// The size of the groups: `RAFT_MEMBERS`, or three.
     ///
     /// # Panics
-    /// When it is no number.
+    /// If `RAFT_MEMBERS` is not a number.
     #[must_use]
     pub fn members() -> usize {
         env::var("RAFT_MEMBERS").map_or(3, |count| count.parse().expect("RAFT_MEMBERS is a number"))
     }
 
-    /// Clients of that many members, which run `program`, the path of `testkit-raft-node`; in one test program the same
-    /// number every time.
+    /// A fixture whose processes are clients of a group. `program` is the path of `testkit-raft-node`. The group is
+    /// shared, so `members` must be the same in all calls of a test binary.
     ///
     /// # Panics
     /// When the group does not form.
@@ -357,15 +357,15 @@ pub mod raft {
         Some(ServerFixture::new(RaftService::new(members, slowed(TTL)).expect("a valid configuration")))
     }
 
-    /// A process that is a member of the group itself, and its Raft leader, among clients.
+    /// A fixture whose first process is the embedded Raft leader; later processes are clients.
     ///
-    /// Every law has a group of its own, in the test's process. Its first process is the Raft leader, whose requests never
-    /// leave it. Links cannot be cut here, and the service cannot be stopped.
+    /// Every law gets its own group inside the test process, so the first process's requests never use the network.
+    /// This fixture cannot cut links or stop the service.
     pub struct Members {
         admin: Arc<RaftAdmin>,
         /// The Raft leader, until a law asks for its first process.
         leader: Mutex<Option<Arc<dyn Coordinator>>>,
-        /// They keep the group alive when that one has ended.
+        /// The other members, which keep the group alive after the first process has closed.
         _others: Vec<Arc<dyn Coordinator>>,
         /// The URL of a client.
         client: String,
@@ -458,7 +458,7 @@ pub mod raft {
         }
 
         async fn remove_election(&self, election: &ElectionName) {
-            // From the back, so that no other candidate is elected on the way.
+            // Remove from the back, so that no other candidate is elected in between.
             for place in self.queue(election).await.iter().rev() {
                 self.remove(election, place).await;
             }
@@ -479,7 +479,7 @@ pub mod raft {
     }
 
     impl MemberProcess {
-        /// Ends the session, which a record in an election of its own shows.
+        /// Ends the process's session, whose id it finds by campaigning in a probe election.
         async fn try_expire(&self) -> Result<()> {
             let probe = ElectionName::new("which-session")?;
             let leadership =

@@ -1,12 +1,12 @@
 //! The faults that a [`Cluster`] has to survive: [`KINDS`] lists them.
 //!
-//! A fault makes its choices with random numbers of its own, so that a seed repeats it. It does not touch what it does not
-//! aim at: several can be active at the same time, unless they touch the same [`Area`].
+//! Each fault has its own random number generator, so a seed reproduces it. Faults affect only their target, and
+//! several can be active at once if their [`Area`]s differ.
 
+mod administrator;
 mod clock;
 mod network;
 mod processes;
-mod store;
 
 use std::{fmt, time::Duration};
 
@@ -21,10 +21,10 @@ use crate::{
     need::{self, Tool},
 };
 use Area::{Network, Servers, Store, Workers};
+use administrator::{Compaction, Removal, Removed};
 use clock::{ClockFault, FalseClock};
 use network::{BadLinks, Link, Partition, Shape};
 use processes::{Act, FullDisk, Processes, RollingRestart, Target};
-use store::{Compaction, Removal, Removed};
 
 /// One fault. Its methods are called once each, in their order.
 #[async_trait]
@@ -35,31 +35,31 @@ pub trait Fault: Send {
     /// Begins. When this returns the fault is active.
     async fn inject(&mut self, cluster: &Cluster) -> Result<()>;
 
-    /// Lets it last. Faults that go on acting do so here.
+    /// Keeps the fault active for `lasts`. Faults that act continuously do so here.
     async fn hold(&mut self, cluster: &Cluster, lasts: Duration) -> Result<()> {
         let _ = cluster;
         tokio::time::sleep(lasts).await;
         Ok(())
     }
 
-    /// Whether it has had its effect on the servers, while it is active. Not asked of one that was too short to count.
+    /// Whether the active fault has had its effect on the servers. Not called if it was too short to count.
     async fn effect(&mut self, cluster: &Cluster) -> Exercise {
         let _ = cluster;
         Exercise::Done
     }
 
-    /// Ends the fault, also when `inject` has failed half-way, and says whether it was real.
+    /// Ends the fault, even after a failed `inject`, and reports whether it took effect.
     async fn heal(&mut self, cluster: &Cluster, injected: Injected) -> Result<Exercise>;
 }
 
-/// What a fault is going to hit, for the history.
+/// The target of a fault, as recorded in the history.
 #[derive(Clone, Debug, Default)]
 pub struct Aim {
-    /// In words.
+    /// A description of the target.
     pub target: String,
     /// The worker process concerned.
     pub pid: Option<u32>,
-    /// What it does to the contract's terms.
+    /// The fault's effect on the contract.
     pub effect: Effect,
     /// The token of the record that is deleted, or whose session is ended.
     pub token: Option<u64>,
@@ -74,14 +74,14 @@ pub struct Injected {
     pub after: Stamp,
 }
 
-/// Whether a fault really did what its name says: a run that did not exercise it proves nothing about it.
+/// Whether a fault took effect. A run in which it did not proves nothing about that fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exercise {
     /// It did.
     Done,
-    /// It did not, and why: say, the leader had resigned a moment before it was killed.
+    /// It did not, for this reason: e.g. the leader resigned just before it was killed.
     Missed(String),
-    /// It certainly did nothing at all, and why: say, the record had gone before it was deleted.
+    /// It certainly had no effect at all, for this reason: e.g. the record was gone before the deletion.
     Harmless(String),
 }
 
@@ -91,7 +91,7 @@ impl Exercise {
     }
 }
 
-/// What a fault touches: two of one area are not active at the same time.
+/// What a fault affects. Two faults of one area are never active together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Area {
     /// Worker processes.
@@ -104,7 +104,7 @@ pub enum Area {
     Store,
 }
 
-/// How long a fault lasts, in TTLs. From `counts` on it counts: shorter ones are injected as well, and prove nothing.
+/// The duration of a fault, in TTLs. Durations below `counts` are injected too, but do not count as exercised.
 #[derive(Clone, Copy, Debug)]
 struct Lasts {
     shortest: f64,
@@ -112,11 +112,11 @@ struct Lasts {
     longest: f64,
 }
 
-/// A fault by its name.
+/// A named kind of fault.
 pub struct Kind {
-    /// As on the command line and in the history.
+    /// Its name on the command line and in the history.
     pub name: &'static str,
-    /// In one line.
+    /// A one-line description.
     pub about: &'static str,
     /// What it touches.
     pub area: Area,
@@ -143,12 +143,12 @@ impl Kind {
         Self { only: Some(backend), ..self }
     }
 
-    /// It ends a leadership, if it lasts: the histories must show that it outlasted the deadline.
+    /// Marks a fault that ends a leadership. It counts only if the histories show that it outlasted the deadline.
     const fn deposes(self) -> Self {
         Self { proof: checker::Exercise::OutlastedDeadline, ..self }
     }
 
-    /// How long it lasts, for sessions of that TTL.
+    /// Draws a duration for sessions with this TTL.
     pub(crate) fn draw_duration(&self, rng: &mut StdRng, ttl: Duration) -> Duration {
         ttl.mul_f64(rng.random_range(self.lasts.shortest..=self.lasts.longest))
     }
@@ -164,7 +164,7 @@ impl Kind {
         checker::Requirement { kind: self.name.into(), times, exercise: self.proof }
     }
 
-    /// One such fault, with that source of random choices.
+    /// Creates a fault of this kind.
     #[must_use]
     pub fn make(&self, rng: StdRng) -> Box<dyn Fault> {
         (self.make)(rng)
@@ -176,7 +176,7 @@ impl Kind {
         self.only.is_none_or(|only| only == backend)
     }
 
-    /// True if the machine can do it.
+    /// Whether this machine has the tools for it.
     #[must_use]
     pub fn is_possible(&self) -> bool {
         !self.name.starts_with("clock-") || Tool::Faketime.is_present()
@@ -206,7 +206,7 @@ pub fn all(backend: Backend) -> Vec<&'static Kind> {
     KINDS.iter().filter(|kind| kind.applies_to(backend) && kind.is_possible()).collect()
 }
 
-/// It always counts.
+/// A range of durations that all count.
 const fn lasts(shortest: f64, longest: f64) -> Lasts {
     Lasts { shortest, counts: shortest, longest }
 }
@@ -214,14 +214,14 @@ const fn lasts(shortest: f64, longest: f64) -> Lasts {
 /// From too short to be noticed to long after the session's end. A deadline is always less than a TTL away.
 const PAUSE: Lasts = Lasts { shortest: 0.5, counts: 1.0, longest: 3.0 };
 
-/// It counts when the other servers have had the time to elect: ZooKeeper's stay with a leader that they do not hear for
-/// 1.5 TTL.
+/// Counts once the other servers have had time to elect: ZooKeeper's followers stay with a silent leader for 1.5 TTLs.
 const LONG: Lasts = Lasts { shortest: 0.5, counts: 2.0, longest: 5.0 };
 
-/// Not longer: after three TTLs, of which a busy machine can make less, ZooKeeper 3.8.0 forgets deletions (docs/safety.md).
+/// Kept below three TTLs (with slack for a busy machine), after which ZooKeeper 3.8.0 forgets deletions
+/// (docs/safety.md).
 const CUT: Lasts = lasts(2.0, 2.7);
 
-/// It counts when a waiting candidate's session has certainly ended: after the bound of a takeover, five TTLs on ZooKeeper.
+/// Counts once a waiting candidate's session has certainly ended: after the takeover bound, five TTLs on ZooKeeper.
 const WAIT: Lasts = Lasts { shortest: 0.5, counts: 5.1, longest: 6.0 };
 
 /// Long enough for the session to end, and another candidate to lead.
@@ -267,17 +267,17 @@ pub static KINDS: &[Kind] = &[
         |rng| Partition::boxed(Shape::LeadersServer, rng)),
     Kind::new("cut-server-leader", Network, CUT, "the server that leads cut off from the others",
         |rng| Partition::boxed(Shape::ServerLeader, rng)),
-    Kind::new("cut-one-way", Network, PAUSE, "half a link between the leader and all servers",
+    Kind::new("cut-one-way", Network, PAUSE, "the leader cut off from all servers in one direction",
         |rng| Partition::boxed(Shape::OneWay, rng)).deposes(),
     Kind::new("bridge", Network, PAUSE, "two servers cut off from each other, both see the others",
         |rng| Partition::boxed(Shape::Bridge, rng)),
     Kind::new("refuse", Network, PAUSE, "connections of the leader are reset and refused",
         |rng| Partition::boxed(Shape::Refused, rng)).deposes(),
-    Kind::new("prohibit", Network, PAUSE, "a firewall forbids the leader's packets, and says so",
+    Kind::new("prohibit", Network, PAUSE, "a firewall rejects the leader's packets with ICMP",
         |rng| Partition::boxed(Shape::Prohibited, rng)).deposes(),
     Kind::new("loss", Network, DISTURBS, "10 to 50 % of all packets lost",
         |rng| Partition::boxed(Shape::Loss, rng)),
-    Kind::new("slow-link", Network, DISTURBS, "each server is delayed by another time, for workers behind proxies",
+    Kind::new("slow-link", Network, DISTURBS, "a different delay to each server, for workers behind proxies",
         |rng| BadLinks::boxed(Link::Slow, rng)),
     Kind::new("reorder", Network, DISTURBS, "messages on one connection overtake those on another",
         |rng| BadLinks::boxed(Link::Reorders, rng)),
@@ -309,13 +309,13 @@ pub static KINDS: &[Kind] = &[
 /// Which worker a fault is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
-    /// The one that leads.
+    /// The leader.
     Leader,
-    /// The one that leads, once it reaches the servers through proxies.
+    /// The leader, waiting for one that reaches the servers through proxies.
     LinkedLeader,
-    /// The next in the queue.
+    /// A waiting candidate.
     Waiter,
-    /// The same, and a client: no member of a group.
+    /// A waiting candidate that is a client, not a member of a group.
     WaitingClient,
 }
 
@@ -341,13 +341,13 @@ impl Victim {
         &cluster.candidates()[self.entry.worker]
     }
 
-    /// Whether it had that role when the fault began: a leader resigns every few seconds.
+    /// Whether it still had that role when the fault began. Leaders resign every few seconds.
     fn was_hit(&self, cluster: &Cluster, injected: Injected) -> Result<Exercise> {
         let worker = self.worker(cluster);
         let led = worker.led_at(injected.before)?.is_some();
         Ok(match self.role {
             Role::Leader | Role::LinkedLeader => {
-                // What it records until it is surely hit may be its resignation.
+                // It may have resigned while the fault was being injected.
                 let still = worker.led_at(injected.after)?.is_some();
                 Exercise::when(led && still, format!("{worker} did not lead any more when it was hit"))
             }
@@ -358,7 +358,7 @@ impl Victim {
     }
 }
 
-/// A fault that hit no one: `aim` was not called, or failed.
+/// The result of a fault without a target: `aim` failed or was not called.
 fn no_target() -> Exercise {
     Exercise::Missed("it had no target".into())
 }
@@ -367,13 +367,13 @@ fn names(cluster: &Cluster, servers: &[usize]) -> String {
     servers.iter().map(|i| cluster.service().node(*i).name()).collect::<Vec<_>>().join(" and ")
 }
 
-/// Whether the others have elected one of themselves.
+/// Whether the server leader is now outside `servers`.
 async fn replaced(cluster: &Cluster, servers: &[usize]) -> Exercise {
     let moved = cluster.service().leader().await.is_ok_and(|leader| !servers.contains(&leader));
     Exercise::when(moved, "no other server took over the lead")
 }
 
-/// Any but one.
+/// A random index below `count` other than `but`.
 fn another(rng: &mut StdRng, count: usize, but: usize) -> usize {
     (but + rng.random_range(1..count)) % count
 }
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_outlast_a_deadline_counts_from_a_ttl_on() {
+    fn a_fault_that_must_outlast_a_deadline_lasts_at_least_a_ttl() {
         for kind in KINDS {
             let Lasts { shortest, counts, longest } = kind.lasts;
             assert!(shortest <= counts && counts <= longest, "{kind:?}");

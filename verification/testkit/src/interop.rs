@@ -1,4 +1,4 @@
-//! Candidates of other libraries, in one election with ours: `etcdctl elect` and Curator's `LeaderLatch`.
+//! Candidates of other libraries, for interoperability tests: `etcdctl elect` and Curator's `LeaderLatch`.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,7 +11,7 @@ use tokio::{sync::OnceCell, task::spawn_blocking};
 
 use crate::{WorkDir, need, process::LineProcess, until};
 
-/// Debian's jars name what they need in their manifests; only the choice of a logger is ours.
+/// Debian's jars list their dependencies in their manifests, so only a logger has to be added.
 const JARS: [&str; 5] =
     ["curator-recipes", "curator-framework", "curator-client", "zookeeper", "slf4j-simple"];
 
@@ -43,7 +43,7 @@ impl Elect {
         Ok(key)
     }
 
-    /// True when it has said by now that it leads.
+    /// Whether it has reported leadership so far.
     #[must_use]
     pub fn leads_now(&mut self) -> bool {
         matches!(self.0.try_read(), Ok(Some(_)))
@@ -86,7 +86,7 @@ impl Listen {
 
 fn etcdctl(endpoints: &[String], args: &[&str]) -> Result<LineProcess> {
     let mut command = Command::new("etcdctl");
-    // Without it, the etcdctl of 3.4's predecessors speaks the old protocol, which has no elections.
+    // Before 3.4, etcdctl defaults to the v2 API, which has no elections.
     command.env("ETCDCTL_API", "3").arg("--endpoints").arg(endpoints.join(",")).args(args);
     LineProcess::start(&command)
 }
@@ -102,8 +102,7 @@ impl Latch {
     /// # Errors
     /// When the program cannot be compiled or does not reach ZooKeeper.
     pub async fn join(connect: &str, path: &str, id: &str, session: Duration) -> Result<Self> {
-        // One compilation for all tests of a process. A static is not dropped: the folder is removed with that of the
-        // process, by the next one.
+        // Compile once per test process. A static is never dropped; the next test process removes the directory.
         static CLASSES: OnceCell<WorkDir> = OnceCell::const_new();
         let compile = || -> Result<WorkDir> {
             let folder = WorkDir::new("java-")?;
@@ -120,7 +119,7 @@ impl Latch {
         Ok(latch)
     }
 
-    /// Waits until it believes to lead.
+    /// Waits until it reports leadership.
     ///
     /// # Errors
     /// When that takes longer than `bound`, or it has ended.
@@ -128,13 +127,13 @@ impl Latch {
         self.0.find(bound, |line| Ok((line == "leads").then_some(()))).await
     }
 
-    /// True when it has said by now that it leads.
+    /// Whether it has reported leadership so far.
     #[must_use]
     pub fn leads_now(&mut self) -> bool {
         std::iter::from_fn(|| self.0.try_read().ok().flatten()).any(|line| line == "leads")
     }
 
-    /// The id of the leader that it sees; `None` when it sees nobody.
+    /// The id of the leader that it sees; `None` for a vacancy.
     ///
     /// # Errors
     /// When it does not answer.
@@ -144,7 +143,7 @@ impl Latch {
         Ok((!id.is_empty()).then_some(id))
     }
 
-    /// Leaves the queue, or the lead. It goes on as an observer.
+    /// Resigns or leaves the queue, and continues as an observer.
     ///
     /// # Errors
     /// When it does not answer.
@@ -170,7 +169,7 @@ pub(crate) fn compile_latch(class_path: &str, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The machine's Curator, and what it needs.
+/// The class path of the distribution's Curator.
 pub(crate) fn class_path() -> Result<String> {
     let jar = |name| need::jar(name).with_context(|| format!("{name}.jar is missing"));
     let jars = JARS.into_iter().map(jar).collect::<Result<Vec<PathBuf>>>()?;

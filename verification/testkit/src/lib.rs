@@ -1,7 +1,8 @@
-//! Real servers and real faults for the tests of this workspace: etcd, ZooKeeper, Raft groups and Postgres in temporary
-//! folders on free loopback ports, or each on a network namespace of its own; clusters with worker processes that faults
-//! are injected into ([`chaos`]); proxies that make links bad. Whatever a test starts ends with the test process, also
-//! when that is killed. A server's log is printed when the test that owns the server panics. Never published.
+//! Real servers and real faults for this workspace's tests. Never published.
+//!
+//! It starts etcd, ZooKeeper, Raft groups and Postgres in temporary directories, on free loopback ports or in network
+//! namespaces, and injects faults into them and into worker processes ([`chaos`], [`proxy`]). Everything that a test
+//! starts ends with the test process, even if that is killed. A server's log is printed when its test panics.
 //!
 //! ```no_run
 //! # async fn demo() -> anyhow::Result<()> {
@@ -68,13 +69,13 @@ pub use work_dir::WorkDir;
 /// How long a server may take to become ready: far above the 2 s that three nodes need on two busy cores.
 pub const READY_WITHIN: Duration = Duration::from_secs(60);
 
-/// Pause between two questions. Short, because every test that starts a server pays half of it.
+/// The polling interval of [`until`]. Short, because every test that starts a server waits half of it on average.
 const PAUSE: Duration = Duration::from_millis(15);
 
-/// Asks again and again until the answer is `Some`, and returns what it holds.
+/// Polls `question` until it returns `Some`, and returns that value.
 ///
 /// # Errors
-/// When `bound` has passed without one (the message says `what` was awaited), or when the question itself fails.
+/// If `bound` passes first (the message names `what`), or `question` fails.
 pub async fn until<T, F, Fut>(what: impl Display, bound: Duration, mut question: F) -> Result<T>
 where
     F: FnMut() -> Fut,
@@ -86,14 +87,14 @@ where
             return Ok(answer);
         }
         if Instant::now() >= deadline {
-            bail!("waited {bound:?} in vain for {what}");
+            bail!("timed out after {bound:?} waiting for {what}");
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Sends a request on a connection of its own, and returns everything until the server closes it. A paused server does not
-/// answer; asking again is cheap.
+/// Sends a request on a new connection and reads until the server closes it. The timeout is short, because a paused
+/// server never responds and retrying is cheap.
 async fn ask(address: SocketAddr, request: &str) -> Result<String> {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;

@@ -1,4 +1,4 @@
-//! What is logged while a test program runs. It is one log for all its tests: look for what only yours can have caused.
+//! Captures the backends' log output. All tests of a binary share one log, so search for lines unique to your test.
 
 use std::{
     io,
@@ -24,7 +24,7 @@ impl io::Write for Writer {
     }
 }
 
-/// Records what the backends log from now on, debug messages apart.
+/// Starts capturing the backends' logs at level `info` and above.
 pub fn record() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
@@ -33,7 +33,7 @@ pub fn record() {
     });
 }
 
-/// Waits until there is a line with all of these.
+/// Waits for a line that contains all of `parts`.
 ///
 /// # Errors
 /// When there is none within a minute.

@@ -1,8 +1,8 @@
 //! A network of hosts for one test: each host is a network namespace, all on one bridge, with faults between them.
 //!
-//! No namespace has a name: each is held open by a child process that dies with us. When the last process in it has gone,
-//! the kernel removes it with its links, addresses and rules, so a killed test leaves nothing behind. It takes root:
-//! see [`Tool::Namespaces`](crate::need::Tool::Namespaces).
+//! The namespaces are unnamed: each is held open by a child process that dies with this one. When its last process
+//! exits, the kernel removes the namespace with its links, addresses and rules, so a killed test leaves nothing behind.
+//! This requires root: see [`Tool::Namespaces`](crate::need::Tool::Namespaces).
 //!
 //! ```no_run
 //! # fn demo() -> anyhow::Result<()> {
@@ -41,14 +41,15 @@ use crate::{
     proxy::ProxyThread,
 };
 
-/// This process's own number on the subnet, and the first of the hosts; the last is 254.
+/// The host number of this process, and that of the first host. The last is 254.
 const CONTROL: u8 = 1;
 const FIRST_HOST: u8 = 10;
 
-/// 198.18.0.0/15 belongs to network tests (RFC 2544) and holds 512 subnets. Of 2001:2::/48 (RFC 5180) we take as many.
+/// 198.18.0.0/15 is reserved for network tests (RFC 2544) and holds 512 subnets. For IPv6, as many of 2001:2::/48 (RFC
+/// 5180).
 const SUBNETS: u16 = 512;
 
-/// The holder says when it is in its namespace, so that nobody enters ours instead.
+/// The holder reports when it is inside its namespace. Entering earlier would enter this process's namespace instead.
 const HOLD: &str = r#""$0" link set lo up && echo held && exec sleep infinity"#;
 
 /// A bridge to which hosts are added. This process has a link to it, outside all faults: an administrator's client
@@ -86,7 +87,7 @@ impl Net {
         bridge.ip("link set control master br0\nlink set control up\n")?;
         let link = subnet.link();
         if family == Family::V6 {
-            // Containers often begin without. Where it cannot be had, the address is refused, and that says why.
+            // Containers often start with IPv6 disabled. If this fails, assigning the address fails with a clear error.
             let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "0");
         }
         let up = format!("{}\nlink set {link} up\n", subnet.assign(CONTROL, &link));
@@ -161,7 +162,7 @@ impl Host {
         if self.namespace.is_some() { Ok(Port::at(self.address, usual)) } else { Port::lease() }
     }
 
-    /// The same command, on this host. Its program is an absolute path or one to be looked up; its folder is `/`.
+    /// Wraps a command to run on this host, in the directory `/`. Its program must be an absolute path or in `PATH`.
     #[must_use]
     pub fn command(&self, command: Command) -> Command {
         match &self.namespace {
@@ -187,7 +188,7 @@ impl Host {
     /// A thread for proxies on this host's network.
     ///
     /// # Errors
-    /// When the kernel does not let us in.
+    /// If the namespace cannot be entered.
     pub fn proxy_thread(&self) -> Result<ProxyThread> {
         let namespace = self.namespace.as_ref().map(|namespace| format!("/proc/{}/ns/net", namespace.id()));
         namespace.map_or_else(ProxyThread::shared, |namespace| ProxyThread::inside(Path::new(&namespace)))
@@ -199,7 +200,7 @@ impl Host {
     /// # Errors
     /// When `folder` does not exist or nothing can be mounted.
     pub fn mount_disk(&self, folder: &Path, mebibytes: u32) -> Result<()> {
-        ensure!(self.namespace.is_some(), "a disk takes a host of its own");
+        ensure!(self.namespace.is_some(), "a disk needs a host with its own namespace");
         let (options, folder) = (format!("size={mebibytes}m"), folder.display().to_string());
         self.run("mount", &["-t", "tmpfs", "-o", &options, "testkit", &folder]).map(drop)
     }
@@ -217,7 +218,7 @@ impl fmt::Display for Host {
     }
 }
 
-/// What becomes of the packets that a [`Rule`] is about.
+/// What a [`Rule`] does to packets.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Packets {
     /// All are dropped.
@@ -226,8 +227,8 @@ pub enum Packets {
     Lossy(u8),
     /// Their senders get TCP resets: open connections end, new ones are refused.
     Reset,
-    /// Their senders are told by ICMP that a firewall forbids them: new connections fail (over IPv6 as if the process
-    /// lacked the right), open ones go on trying.
+    /// Their senders get ICMP "administratively prohibited": new connections fail (over IPv6 with a permission error),
+    /// and open ones keep retransmitting.
     Prohibited,
 }
 
@@ -277,7 +278,7 @@ impl Rule {
     }
 }
 
-/// Rules that hold until they are ended, beside those of other faults.
+/// A set of firewall rules, active until ended and independent of other faults' rules.
 #[derive(Debug)]
 #[must_use = "it lasts until it is ended"]
 pub struct NetworkFault {
@@ -287,7 +288,7 @@ pub struct NetworkFault {
 }
 
 impl NetworkFault {
-    /// Makes the rules hold. On each host they begin at one moment, on different hosts some milliseconds apart.
+    /// Installs the rules: atomically on each host, and within milliseconds across hosts.
     ///
     /// # Errors
     /// When a percentage is above 100, or the kernel lacks what a rule needs.
@@ -329,7 +330,7 @@ impl NetworkFault {
         Ok(hits)
     }
 
-    /// Ends it, and says how many packets it has hit.
+    /// Removes the rules and returns how many packets they hit.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -345,7 +346,7 @@ fn iptables(host: &Host, what: &str) -> String {
     format!("{}-{what}", if host.address().is_ipv6() { "ip6tables" } else { "iptables" })
 }
 
-/// On all hosts in parallel: each takes some milliseconds, and a partition should begin at one moment.
+/// Applies the tables on all hosts in parallel, so that a partition begins everywhere at nearly the same time.
 fn restore<'a>(tables: impl Iterator<Item = (&'a Arc<Host>, String)>) -> Result<()> {
     thread::scope(|scope| {
         let restore = |(host, table): (&'a Arc<Host>, String)| {
@@ -369,15 +370,18 @@ struct Namespace {
 impl Namespace {
     fn new() -> Result<Self> {
         let mut command = Command::new("unshare");
-        // `unshare` makes the mounts private: a host's disk does not get out.
+        // `unshare` makes the mounts private, so a host's disk is invisible elsewhere.
         command.args(["--net", "--mount", "--", "sh", "-c", HOLD]).arg(tool("ip")?);
         let holder = Process::start(&command, |command| {
             command.stdin(Stdio::null()).stdout(Stdio::piped());
         })?;
-        let output = holder.take(|child| child.stdout.take()).context("a pipe that was asked for")?;
+        let output = holder.take(|child| child.stdout.take()).context("the stream is not piped")?;
         let mut line = String::new();
         BufReader::new(output).read_line(&mut line)?;
-        ensure!(line.trim() == "held", "no network namespace: what `unshare --net --mount` says is above");
+        ensure!(
+            line.trim() == "held",
+            "no network namespace: see the output of `unshare --net --mount` above"
+        );
         Ok(Self { holder })
     }
 
@@ -408,7 +412,7 @@ impl Namespace {
 fn run(command: &mut Command, input: &str) -> Result<String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
-    child.stdin.take().context("a pipe that was asked for")?.write_all(input.as_bytes())?;
+    child.stdin.take().context("the stream is not piped")?.write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -417,16 +421,9 @@ fn run(command: &mut Command, input: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The full path: a user's `PATH` often lacks the super-user's folders.
+/// The tool's full path. A user's `PATH` often lacks the `sbin` directories.
 fn tool(program: &str) -> Result<PathBuf> {
     need::on_path(program).with_context(|| format!("there is no {program}: cargo xtask setup installs it"))
-}
-
-/// True when the kernel lets us make namespaces.
-pub(crate) fn are_allowed() -> bool {
-    let mut probe = Command::new("unshare");
-    probe.args(["--net", "--mount", "--", "true"]).stdin(Stdio::null()).stderr(Stdio::null());
-    Path::new("/proc/self/ns/net").exists() && probe.status().is_ok_and(|status| status.success())
 }
 
 /// The kind of addresses that hosts have.
@@ -435,7 +432,7 @@ pub enum Family {
     /// IPv4.
     #[default]
     V4,
-    /// IPv6, and no other.
+    /// IPv6 only.
     V6,
 }
 
@@ -449,7 +446,7 @@ struct Subnet {
 }
 
 impl Subnet {
-    /// Leases one that `take` succeeds with.
+    /// Leases a free subnet for which `take` succeeds.
     fn lease(family: Family, mut take: impl FnMut(&Self) -> Result<()>) -> Result<Self> {
         let start = rand::random_range(0..SUBNETS);
         for step in 0..SUBNETS {
@@ -476,7 +473,7 @@ impl Subnet {
         }
     }
 
-    /// For `ip`; without duplicate address detection, which takes a second.
+    /// The `ip` command that assigns an address, skipping duplicate address detection, which takes a second.
     fn assign(&self, host: u8, link: &str) -> String {
         let (length, at_once) = if self.family == Family::V4 { (24, "") } else { (64, " nodad") };
         format!("addr add {}/{length} dev {link}{at_once}", self.address(host))

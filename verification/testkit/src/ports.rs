@@ -1,7 +1,7 @@
-//! Ports that no other test takes.
+//! Leases ports that no other test uses.
 //!
-//! The kernel gives port 0 a number from the range of outgoing connections: by the time a server binds it, some client may
-//! own it. So these come from below that range, and a file lock on each number keeps two test binaries apart.
+//! Binding port 0 yields an ephemeral port, which some client may take before the server binds it. So these ports come
+//! from below the ephemeral range, and a file lock per number keeps test binaries apart.
 
 use std::{
     env,
@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 /// Lowest port handed out: below it live well-known services.
 const LOWEST: u16 = 12_000;
 
-/// Where Linux starts to take ports for outgoing connections, unless the machine says otherwise.
+/// Linux's default start of the ephemeral range.
 const OUTGOING: u16 = 32_768;
 
 /// A port that belongs to this process until the value is dropped.
@@ -44,12 +44,12 @@ impl Port {
 
     fn try_lease(number: u16) -> Result<Option<Self>> {
         let Some(lock) = try_lease("ports", number)? else { return Ok(None) };
-        // Whoever owns no lock here (a real service, a server that is still dying) shows up at the bind.
+        // The bind detects users without a lock, such as a real service or a server that is still exiting.
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, number));
         Ok(TcpListener::bind(address).is_ok().then_some(Self { address, _lock: Some(lock) }))
     }
 
-    /// A port at an address where nobody else listens.
+    /// A port on a host's own address, which needs no lease.
     pub(crate) fn at(ip: IpAddr, number: u16) -> Self {
         Self { address: SocketAddr::from((ip, number)), _lock: None }
     }
@@ -74,7 +74,7 @@ fn highest() -> u16 {
     low.filter(|low| *low > LOWEST + 1000).unwrap_or(OUTGOING).min(OUTGOING)
 }
 
-/// The lock that makes this number of a kind (say, `ports`) ours; `None` if another process has it. It ends with the process.
+/// Locks `number` within a kind (e.g. `ports`) until the file is dropped. `None` if another process holds it.
 pub(crate) fn try_lease(kind: &str, number: u16) -> Result<Option<File>> {
     // One folder per user: lock files of others cannot be opened.
     let user = rustix::process::getuid().as_raw();

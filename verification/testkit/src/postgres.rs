@@ -75,7 +75,7 @@ impl Postgres {
     }
 }
 
-/// Only if its first process ends by itself does it give its shared memory back.
+/// Shuts down gracefully, because a killed Postgres does not release its shared memory.
 impl Drop for Postgres {
     fn drop(&mut self) {
         let node = self.servers.node(0);
@@ -101,7 +101,7 @@ fn command(name: &str, args: &[&str]) -> Result<Vec<String>> {
     if rustix::process::geteuid().is_root() {
         command.extend([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}"), "--clear-groups".into()]);
     }
-    // Once more: the kernel forgets it when the user changes.
+    // Set the parent-death signal again: the kernel clears it when the user changes.
     command.extend(["--pdeathsig", "KILL", "--"].map(str::to_owned));
     command.push(program(name)?);
     command.extend(args.iter().map(|&argument| argument.to_owned()));

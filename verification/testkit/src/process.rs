@@ -27,13 +27,13 @@ pub use lines::LineProcess;
 /// the request for the death signal would otherwise leave an orphan. `$0` is the parent's id.
 const ONLY_WITH_PARENT: &str = r#"[ "$PPID" = "$0" ] && exec "$@""#;
 
-/// How long a process may go on after SIGSTOP: on a busy machine, or while the disk has its turn.
+/// The timeout for a process to stop after SIGSTOP, which a busy machine or disk I/O can delay.
 const STOPS_WITHIN_MS: u32 = 10_000;
 
 /// A child process, killed and reaped when dropped.
 #[derive(Debug)]
 pub struct Process {
-    /// Reaped only under this lock, so that no signal ever goes to a stranger who got the id of a dead child.
+    /// Reaped only under this lock, so that a signal never goes to another process that reused the pid.
     child: Mutex<Child>,
 }
 
@@ -48,7 +48,8 @@ impl Process {
             .with_context(|| format!("cannot start {}", command.get_program().to_string_lossy()))
     }
 
-    /// The same some milliseconds faster, for a program that sees to that itself.
+    /// Starts the program without `setpriv`, a few milliseconds faster. The program must request the death signal
+    /// itself.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -72,8 +73,7 @@ impl Process {
         Ok(self.child().try_wait()?)
     }
 
-    /// Stops the process where it stands (SIGSTOP), and returns when every thread has stopped: until then it may go on,
-    /// and say that it leads.
+    /// Sends SIGSTOP and waits until every thread has stopped. Until then the process may still report leadership.
     ///
     /// # Errors
     /// When it has ended, or does not stop.
@@ -105,7 +105,7 @@ impl Process {
         self.signal(Signal::INT)
     }
 
-    /// Tells it what it has SIGUSR1 for.
+    /// Sends SIGUSR1.
     ///
     /// # Errors
     /// When it has ended.
@@ -128,7 +128,7 @@ impl Process {
         stream(&mut self.child())
     }
 
-    /// Sends it a signal, which goes to no stranger who got its id.
+    /// Sends it a signal, safely against pid reuse.
     ///
     /// # Errors
     /// When it has ended.
@@ -153,8 +153,7 @@ impl Drop for Process {
     }
 }
 
-/// Whether every thread of a process has stopped, by the kernel's account: SIGSTOP takes its time. A process that is
-/// not there has not.
+/// Whether the kernel reports every thread of the process as stopped. False if the process does not exist.
 pub(crate) fn is_stopped(pid: u32) -> bool {
     // The state is the word after the name in parentheses.
     let stopped = |thread: io::Result<DirEntry>| {
@@ -182,27 +181,27 @@ fn bound_to_us(command: &Command) -> Command {
     wrapped
 }
 
-struct Order {
+struct SpawnRequest {
     command: Command,
     reply: SyncSender<io::Result<Child>>,
 }
 
 /// Starts the command from the thread that never ends.
 fn spawn(command: Command) -> io::Result<Child> {
-    static SPAWNER: OnceLock<Sender<Order>> = OnceLock::new();
+    static SPAWNER: OnceLock<Sender<SpawnRequest>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
-        let (sender, orders) = mpsc::channel::<Order>();
+        let (sender, requests) = mpsc::channel::<SpawnRequest>();
         let work = move || {
-            for mut order in orders {
-                let _ = order.reply.send(order.command.spawn());
+            for mut request in requests {
+                let _ = request.reply.send(request.command.spawn());
             }
         };
-        // Without this thread nothing can be started; a test cannot go on.
+        // No test can continue without this thread.
         thread::Builder::new().name("testkit-spawner".into()).spawn(work).expect("a thread for the spawner");
         sender
     });
     let (reply, answer) = mpsc::sync_channel(1);
     let gone = || io::Error::other("the spawner thread has ended");
-    spawner.send(Order { command, reply }).map_err(|_| gone())?;
+    spawner.send(SpawnRequest { command, reply }).map_err(|_| gone())?;
     answer.recv().map_err(|_| gone())?
 }

@@ -1,4 +1,4 @@
-//! A TCP proxy that makes a link bad: black holes, resets, delays, connections that one end has lost.
+//! A TCP proxy that injects link faults: black holes, resets, delays and half-open connections.
 //!
 //! It runs on a thread of its own, so a test that blocks its runtime, or pauses its clock, does not stop the traffic.
 //! Chunks of different connections overtake each other when their delays differ ([`Proxy::jitter`]). Within one
@@ -42,7 +42,7 @@ const CHUNK: usize = 16 * 1024;
 /// Chunks in flight per direction: what a network would hold in its buffers.
 const IN_FLIGHT: usize = 64;
 
-/// How many pieces a second pass a throttled link.
+/// A throttled link sends this many pieces per second.
 const PIECES: u32 = 100;
 
 /// Which way the bytes go.
@@ -54,10 +54,10 @@ pub enum Direction {
     ToClient,
 }
 
-/// Which end learns that a connection is over when the link [forgets](Proxy::forget) it.
+/// Which end gets a reset when the link [forgets](Proxy::forget) a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Told {
-    /// Neither: both go on believing in it.
+    /// Neither: both ends still consider it open.
     #[default]
     Nobody,
     /// The client gets a reset.
@@ -86,7 +86,7 @@ pub struct Proxy {
     port: Port,
     link: watch::Sender<Link>,
     disturbed: Arc<AtomicU64>,
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<Command>,
 }
 
 impl Proxy {
@@ -104,12 +104,12 @@ impl Proxy {
     /// When the port is taken.
     pub async fn at(thread: &ProxyThread, port: Port, upstream: &str) -> Result<Self> {
         let (link, disturbed) = (watch::Sender::new(Link::default()), Arc::default());
-        let (orders, inbox) = mpsc::channel(1);
+        let (commands, inbox) = mpsc::channel(1);
         let address = port.address();
         let listener = thread.spawn(bind(address)).await?;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
         thread.spawn(serve(listener, upstream.to_owned(), link.clone(), Arc::clone(&disturbed), inbox));
-        Ok(Self { port, link, disturbed, orders })
+        Ok(Self { port, link, disturbed, commands })
     }
 
     /// Where the client under test connects to.
@@ -156,8 +156,8 @@ impl Proxy {
         self.link.send_modify(|link| change(&mut link.flows[direction as usize]));
     }
 
-    /// Forgets every open connection, as a firewall does that has lost its state: none of their bytes passes any more. An
-    /// end that is not told goes on believing in them until [`heal`](Self::heal) resets them. New connections work.
+    /// Drops every open connection, like a firewall that has lost its state. An end that gets no reset still considers
+    /// the connection open until [`heal`](Self::heal) resets it. New connections work.
     pub fn forget(&self, told: Told) {
         self.link.send_modify(|link| {
             link.forgotten += 1;
@@ -165,7 +165,7 @@ impl Proxy {
         });
     }
 
-    /// How many chunks and connections did not get through as they should have, so far.
+    /// The number of chunks and connections affected by a fault so far.
     #[must_use]
     pub fn disturbed(&self) -> u64 {
         self.disturbed.load(Ordering::Relaxed)
@@ -177,11 +177,11 @@ impl Proxy {
     /// When the proxy's thread has died.
     pub async fn cut(&self) -> Result<()> {
         let (done, answer) = oneshot::channel();
-        self.order(Order::Cut(done)).await?;
+        self.command(Command::Cut(done)).await?;
         Ok(answer.await?)
     }
 
-    /// Ends all of it.
+    /// Ends all faults.
     ///
     /// # Errors
     /// When the port cannot be listened on again.
@@ -192,12 +192,12 @@ impl Proxy {
             *link = Link { cuts, forgotten, reset_below: forgotten, ..Link::default() };
         });
         let (done, answer) = oneshot::channel();
-        self.order(Order::Listen(self.address(), done)).await?;
+        self.command(Command::Listen(self.address(), done)).await?;
         answer.await?.with_context(|| format!("cannot listen on {} again", self.address()))
     }
 
-    async fn order(&self, order: Order) -> Result<()> {
-        self.orders.send(order).await.map_err(|_| anyhow!("the proxy has ended"))
+    async fn command(&self, command: Command) -> Result<()> {
+        self.commands.send(command).await.map_err(|_| anyhow!("the proxy has ended"))
     }
 }
 
@@ -210,7 +210,7 @@ pub struct ProxyThread {
 }
 
 impl ProxyThread {
-    /// The one for this process's own network.
+    /// The shared thread for this process's own network namespace.
     pub(crate) fn shared() -> Result<Self> {
         static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
         let start = || {
@@ -223,10 +223,10 @@ impl ProxyThread {
         Ok(Self { handle: runtime.handle().clone(), _end: None })
     }
 
-    /// One in that network namespace (`/proc/<pid>/ns/net`).
+    /// A thread in that network namespace (`/proc/<pid>/ns/net`).
     ///
     /// # Errors
-    /// When the kernel does not let us in.
+    /// If the namespace cannot be entered.
     pub fn inside(namespace: &Path) -> Result<Self> {
         let file = File::open(namespace).with_context(|| format!("cannot open {}", namespace.display()))?;
         let (end, ended) = oneshot::channel::<()>();
@@ -264,12 +264,12 @@ impl ProxyThread {
 struct Link {
     /// By [`Direction`].
     flows: [Flow; 2],
-    /// Counts cuts: a connection lives as long as the number it was born with.
+    /// The number of cuts. A connection ends when this differs from its value at accept time.
     cuts: u64,
-    /// Counts calls of `forget`: nothing passes on connections that were born with a lower number.
+    /// The number of `forget` calls. Connections accepted at a lower count carry nothing.
     forgotten: u64,
     told: Told,
-    /// Connections that were born with a lower number of `forgotten` are reset.
+    /// Connections accepted while `forgotten` was below this are reset.
     reset_below: u64,
 }
 
@@ -307,7 +307,7 @@ impl Connection {
 
     async fn until(self, reached: impl Fn(&Self, &Link) -> bool) -> Link {
         let link = self.link.clone().wait_for(|link| reached(&self, link)).await.map(|link| *link);
-        // A proxy that has gone ends its connections by itself.
+        // A dropped proxy ends its connections anyway.
         link.unwrap_or_default()
     }
 
@@ -348,7 +348,7 @@ impl Connection {
                 self.disturbed.fetch_add(1, Ordering::Relaxed);
                 reset(&client);
                 reset(&server);
-                // The end that is told loses its connection at once, the other one writes into the void.
+                // Drop, and so reset, the socket of the notified end. The other end's socket stays open and unread.
                 let mut kept = vec![(Told::Server, client), (Told::Client, server)];
                 kept.retain(|(other, _)| link.told == Told::Nobody || link.told == *other);
                 over.await;
@@ -367,7 +367,7 @@ impl Connection {
         let is_whole = |link: &Link| link.flows.iter().all(|flow| !flow.severed);
         self.link.wait_for(is_whole).await.map_err(io::Error::other)?;
         let server = TcpStream::connect(upstream).await?;
-        // Small messages: waiting for more to send would look like a slow server.
+        // Nagle's algorithm would delay small messages and look like a slow server.
         server.set_nodelay(true)?;
         Ok(server)
     }
@@ -413,7 +413,7 @@ impl Connection {
         way: Direction,
     ) -> io::Result<()> {
         while let Some((due, bytes)) = chunks.recv().await {
-            // One that is due before the one ahead of it follows right behind: a connection keeps its order.
+            // A chunk that is due earlier than its predecessor still follows it, which preserves the order.
             sleep_until(due).await;
             let mut rest = bytes.as_slice();
             while !rest.is_empty() {
@@ -438,21 +438,20 @@ impl Connection {
     }
 }
 
-/// Makes the close that follows a reset, with unsent bytes thrown away.
+/// Makes the next close send a reset and discard unsent bytes.
 fn reset(stream: &TcpStream) {
     let _ = stream.set_zero_linger();
 }
 
-/// What only the task that owns the listener can do.
-enum Order {
+/// A command to the task that owns the listener.
+enum Command {
     /// Stop listening and end all connections.
     Cut(oneshot::Sender<()>),
-    /// Listen, unless we do.
+    /// Listen again, if not already listening.
     Listen(SocketAddr, oneshot::Sender<io::Result<()>>),
 }
 
-/// A free port can be taken for a moment: a child that is being started has all our sockets until it becomes another
-/// program.
+/// Binds with retries: a forked child holds all of this process's sockets until it calls `exec`.
 async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let mut tries = 100;
     loop {
@@ -470,23 +469,24 @@ async fn serve(
     upstream: String,
     link: watch::Sender<Link>,
     disturbed: Arc<AtomicU64>,
-    mut orders: mpsc::Receiver<Order>,
+    mut commands: mpsc::Receiver<Command>,
 ) {
     let mut listener = Some(listener);
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             biased;
-            order = orders.recv() => match order {
+            command = commands.recv() => match command {
                 None => return,
-                Some(Order::Cut(done)) => {
-                    // First: a client that reconnects at once would be accepted after the cut, and outlive it.
+                Some(Command::Cut(done)) => {
+                    // Close the listener first, or a client that reconnects at once would be accepted and survive the
+                    // cut.
                     listener = None;
                     link.send_modify(|link| link.cuts += 1);
                     while connections.join_next().await.is_some() {}
                     let _ = done.send(());
                 }
-                Some(Order::Listen(address, done)) => {
+                Some(Command::Listen(address, done)) => {
                     let outcome = match listener {
                         Some(_) => Ok(()),
                         None => bind(address).await.map(|bound| listener = Some(bound)),
@@ -507,7 +507,7 @@ async fn serve(
 
 async fn accept(listener: Option<&TcpListener>) -> Option<TcpStream> {
     match listener {
-        // A connection that died in the backlog is no connection.
+        // Ignore a connection that died in the backlog.
         Some(listener) => listener.accept().await.ok().map(|(stream, _)| stream),
         None => future::pending().await,
     }

@@ -63,13 +63,14 @@ impl RaftOptions {
         Self { secure: true, ..self }
     }
 
-    /// A disk of that many MiB for each member's data, which can be filled. It takes hosts of their own.
+    /// Gives each member a data disk of this size, for full-disk faults. Requires separate hosts.
     #[must_use]
     pub fn disk(self, mebibytes: u32) -> Self {
         Self { disk: Some(mebibytes), ..self }
     }
 
-    /// Another program than `raft-node`, which gets these arguments: one that embeds the member whose URL it is given.
+    /// Runs `program` instead of `raft-node`. It must embed the member; `arguments` builds its command line from the
+    /// member's index and URL.
     #[must_use]
     pub fn embedded_in(
         self,
@@ -158,7 +159,7 @@ impl RaftCluster {
         self.ports.iter().map(|port| port.address().to_string()).collect()
     }
 
-    /// The same with commas between them: the middle of a `raft://…` URL.
+    /// The comma-separated endpoints: the authority of a `raft://…` URL.
     #[must_use]
     pub fn authority(&self) -> String {
         self.endpoints().join(",")

@@ -138,7 +138,7 @@ impl Node {
         self.expect_not_ended()
     }
 
-    /// The same, but it may have been killed.
+    /// Like `expect_running`, but accepts a server that the test has killed.
     pub(crate) fn expect_not_ended(&self) -> Result<()> {
         match self.exit_status()? {
             Some(status) => {
@@ -211,7 +211,7 @@ impl Extra {
 /// Every method that takes a number panics when there is no such server.
 #[derive(Debug)]
 pub struct Servers {
-    // First: a server must be down before its folder goes.
+    // Fields drop in order: the servers must end before their directory is removed.
     nodes: Vec<Arc<Node>>,
     folder: WorkDir,
 }
@@ -249,7 +249,7 @@ impl Servers {
         self.node(i).kill()
     }
 
-    /// SIGSTOP: the server's connections stay open and say nothing.
+    /// SIGSTOP: the server's connections stay open but silent.
     ///
     /// # Errors
     /// When the server is down.
@@ -281,7 +281,7 @@ impl Servers {
 }
 
 impl Drop for Servers {
-    /// A failed test shows the servers' logs: before any server is ended, because the others would log that.
+    /// Prints the servers' logs if the test failed, before ending a server makes the others log that.
     fn drop(&mut self) {
         for node in self.nodes.iter().filter(|_| std::thread::panicking()) {
             eprintln!("---- {} ({}) ----\n{}\n----", node.name(), node.log().display(), node.log_tail());

@@ -1,4 +1,4 @@
-//! [`Service`]: a running coordination service as an administrator sees it, whichever it is.
+//! [`Service`]: an administrator's view of a running coordination service, the same for every backend.
 
 use std::{
     collections::BTreeMap,
@@ -90,16 +90,16 @@ pub trait Service: Send + Sync + 'static {
     async fn watches(&self) -> Result<usize>;
 }
 
-/// A duration, as many times as `TESTKIT_SLOW` says: for a busy machine.
+/// Multiplies a duration by `TESTKIT_SLOW`, for busy machines.
 pub(crate) fn slowed(duration: Duration) -> Duration {
     static FACTOR: OnceLock<u32> = OnceLock::new();
     duration * *FACTOR.get_or_init(|| env::var("TESTKIT_SLOW").ok().and_then(|n| n.parse().ok()).unwrap_or(1))
 }
 
-/// Servers that all tests of a program use while any of them does; a test that stops its servers gets some of its own, one
-/// test at a time: two cores that start several clusters at once start none in time.
+/// Servers shared by the tests of a binary. A test that stops its servers gets its own, one such test at a time,
+/// because two cores cannot start several clusters at once in time.
 ///
-/// They end with the last test that uses them, because a static is never dropped and would leave its folder behind.
+/// The servers end with the last test that uses them: a static is never dropped and would leave its directory behind.
 pub(crate) struct Shared<T> {
     present: Mutex<Weak<T>>,
     own: Semaphore,
@@ -129,9 +129,9 @@ impl<T> Shared<T> {
     }
 }
 
-/// Servers that are used by one test or several.
+/// A test's reference to shared or exclusive servers.
 pub(crate) struct Used<T> {
-    // Before the permit: the next one starts when this one has ended.
+    // Dropped before the permit, so that the next test starts after these servers have ended.
     servers: Arc<T>,
     _permit: Option<SemaphorePermit<'static>>,
 }
@@ -356,8 +356,7 @@ impl Service for ZkService {
     }
 }
 
-/// How long a takeover takes on Raft if the Raft leader changes at the worst moment: the new one gives every session a full
-/// TTL.
+/// The takeover bound on Raft if the Raft leader changes at the worst time and gives every session a full TTL.
 #[cfg(feature = "raft")]
 pub(crate) fn raft_takeover(ttl: Duration) -> Duration {
     ttl * 2 + Profile::Default.raft().failover()
@@ -409,7 +408,7 @@ impl Service for RaftService {
         Some(self.members.data(i))
     }
 
-    /// The one that most members follow: one that is cut off knows nothing newer.
+    /// The leader that most members report. A partitioned member's view is stale.
     async fn leader(&self) -> Result<usize> {
         let mut votes = BTreeMap::new();
         for state in self.admin.status().await.members.into_iter().filter_map(|member| member.state.ok()) {
@@ -426,7 +425,7 @@ impl Service for RaftService {
             return self.members.wait_ready().await;
         }
         until("every member to know a leader", READY_WITHIN, || async {
-            // One may be down by another fault, and will be back; one that has ended by itself will not.
+            // A member killed by another fault will be restarted; one that exited by itself will not.
             (0..self.members.nodes()).try_for_each(|i| self.members.node(i).expect_not_ended())?;
             let members = self.admin.status().await.members;
             let knows =
@@ -444,7 +443,7 @@ impl Service for RaftService {
         raft_takeover(self.ttl)
     }
 
-    /// A group has no roots.
+    /// A Raft group has no roots, so the root becomes a prefix of the name.
     fn election(&self, root: &str, name: &str) -> ElectionName {
         ElectionName::new(format!("{root}.{name}")).expect("tests use short names")
     }
@@ -453,7 +452,7 @@ impl Service for RaftService {
         let record = |place: &CandidateRecord| {
             Ok(Record {
                 key: format!("{}/{}", place.session, place.number),
-                // The group tells an administrator the id only.
+                // The admin API returns only the id, not the value.
                 value: place.id.clone().into_bytes(),
                 session: i64::try_from(place.session)?,
                 // The token is the index of the grant: a waiting candidate has none.
@@ -464,20 +463,20 @@ impl Service for RaftService {
     }
 
     async fn delete(&self, election: &ElectionName, record: &Record) -> Result<bool> {
-        let (session, number) = record.key.split_once('/').context("a key of ours")?;
+        let (session, number) = record.key.split_once('/').context("malformed record key")?;
         let place = CandidateRecord {
             session: session.parse()?,
             number: number.parse()?,
             id: String::new(),
             token: None,
         };
-        // It retries by itself, and is told then that there is nothing left.
+        // The admin client retries, so `false` may mean that an earlier attempt succeeded.
         ensure!(self.admin.remove(election, &place).await?, "{} was removed, now or before", record.key);
         Ok(true)
     }
 
     async fn remove(&self, _root: &str, election: &ElectionName) -> Result<()> {
-        // From the back, so that no other candidate is elected on the way.
+        // Remove from the back, so that no other candidate is elected in between.
         for place in self.admin.queue(election).await?.iter().rev() {
             self.admin.remove(election, place).await?;
         }
@@ -485,7 +484,7 @@ impl Service for RaftService {
     }
 
     async fn watches(&self) -> Result<usize> {
-        let observers = until("every member to tell its observers", READY_WITHIN, || async {
+        let observers = until("every member to report its observers", READY_WITHIN, || async {
             let group = self.admin.status().await;
             Ok(group.members.iter().all(|member| member.state.is_ok()).then_some(group.observers))
         });

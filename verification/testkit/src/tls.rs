@@ -1,4 +1,4 @@
-//! Certificate authorities for one test: of servers on loopback, and of a Raft group.
+//! Test certificate authorities: for servers on loopback, and for a Raft group.
 
 use std::{
     fs,
@@ -74,7 +74,7 @@ impl Certificates {
     }
 }
 
-/// PEM files of an authority that signs for one group, whose name is the usual one: `election`.
+/// The PEM files of an authority for one Raft group with the default name, `election`.
 #[derive(Clone, Debug)]
 pub struct RaftCertificates(Arc<WorkDir>);
 

@@ -1,8 +1,8 @@
 //! Temporary folders that do not pile up, also when test processes are killed.
 //!
-//! A dropped [`WorkDir`] is removed. A SIGKILLed test process drops nothing, and one etcd leaves 64 MB behind; so all
-//! folders of a process live under one folder of its own that holds a locked file, and each new process first removes
-//! the folders that nobody holds any more.
+//! A dropped [`WorkDir`] is removed. But a killed test process drops nothing, and one etcd leaves 64 MB behind. So each
+//! process keeps its folders under one parent with a locked file, and a new process first removes the parents whose
+//! lock is free.
 
 use std::{
     env,
@@ -17,7 +17,7 @@ use tempfile::TempDir;
 /// Where Linux has a file system in memory.
 const MEMORY: &str = "/dev/shm";
 
-/// Beside the folders of the processes, for those that outlive theirs: no process removes what is in it.
+/// The directory for folders saved by [`WorkDir::keep`]. It is never cleaned up.
 const KEPT: &str = "kept";
 
 /// A temporary folder, removed when dropped (unless `TESTKIT_KEEP` is set).
@@ -57,7 +57,7 @@ impl WorkDir {
         Ok(Self { folder })
     }
 
-    /// Keeps the folder for good, because a person will want to read what is in it: no process removes it.
+    /// Keeps the folder permanently, for later inspection, and returns its new path.
     ///
     /// # Errors
     /// When it cannot be moved there.
@@ -78,7 +78,7 @@ impl WorkDir {
     }
 }
 
-/// The folder of this process, with the file whose lock says that the process lives.
+/// This process's parent folder, with the lock that marks it as in use.
 struct Home {
     folder: PathBuf,
     _lock: File,
@@ -89,7 +89,7 @@ fn home() -> Result<&'static Path> {
     home_in(&HOME, &on_disk(env::temp_dir()))
 }
 
-/// Systems that have `/tmp` in memory keep `/var/tmp` on disk: there a server's flush costs what it costs its users.
+/// Prefers `/var/tmp` if `usual` is in memory, so that a server's fsync has a realistic cost.
 fn on_disk(usual: PathBuf) -> PathBuf {
     /// `TMPFS_MAGIC` of `statfs(2)`.
     const IN_MEMORY: i64 = 0x0102_1994;
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_outlives_the_folders_of_processes() {
+    fn a_kept_folder_survives_the_cleanup() {
         let folder = WorkDir::new("kept-").unwrap();
         fs::write(folder.path().join("history"), "what happened").unwrap();
         let before = folder.path().to_owned();

@@ -1,11 +1,12 @@
 //! The worker process of a test cluster: it campaigns or observes, and records what it does and sees (see [`history`]).
 //!
-//! A candidate campaigns again and again, by the single operations or by
-//! [`ElectorExt::lead`](election_core::ElectorExt::lead). While it leads it checks every few milliseconds and writes
-//! numbered units of work through a fence; then it resigns, drops its leadership, or stays, as its seed says. It also drops
-//! campaigns and `lead` itself. It outlives every outage of the service, and ends on SIGTERM and SIGINT: it resigns, closes
-//! its coordinator and records that. On SIGUSR1 it only stops campaigning: a member of a Raft group is needed by the
-//! others until the run is over. A candidate's value is `<id>/<incarnation>/<campaign>`.
+//! A candidate campaigns repeatedly, either with `campaign` and `resign` or with
+//! [`ElectorExt::lead`](election_core::ElectorExt::lead). While it leads, it checks every few milliseconds and writes
+//! numbered units of work through a fence. Its seed decides whether it then resigns, drops the leadership or keeps it,
+//! and when it cancels a campaign or `lead`. Its value is `<id>/<incarnation>/<campaign>`.
+//!
+//! The worker survives every outage of the service. On SIGTERM or SIGINT it resigns, closes its coordinator and exits.
+//! On SIGUSR1 it only stops campaigning, because the others need a Raft member until the run is over.
 
 mod candidate;
 mod sink;
@@ -57,22 +58,22 @@ pub struct Args {
     /// The time between two units of work
     #[arg(long, default_value = "20ms", value_parser = humantime::parse_duration)]
     pub work_every: Duration,
-    /// How long a leadership is held before it is given up, or kept for as long again
+    /// How long a leadership is held before the worker decides whether to give it up
     #[arg(long, default_value = "500ms..6s")]
     pub hold: Range,
-    /// The part of held leaderships that is resigned
+    /// The fraction of leaderships that are resigned
     #[arg(long, default_value_t = 0.6)]
     pub resign: f64,
-    /// The part of held leaderships that is dropped without a resignation. The rest is kept
+    /// The fraction of leaderships that are dropped without a resignation. The rest are kept
     #[arg(long, default_value_t = 0.2)]
     pub drop: f64,
-    /// The part of campaigns whose future is dropped
+    /// The fraction of campaigns whose future is dropped
     #[arg(long, default_value_t = 0.1)]
     pub cancel: f64,
-    /// How long after its begin such a future is dropped
+    /// How long after its start such a future is dropped
     #[arg(long, default_value = "0ms..400ms")]
     pub cancel_after: Range,
-    /// The part of leaderships that `ElectorExt::lead` campaigns for and holds
+    /// The fraction of leaderships that use `ElectorExt::lead`
     #[arg(long, default_value_t = 0.4)]
     pub by_lead: f64,
     /// How long an observation lasts before a new one is begun
@@ -106,7 +107,7 @@ impl FromStr for Range {
         let (min, max) = text.split_once("..").unwrap_or((text, text));
         let read = |part: &str| {
             humantime::parse_duration(part)
-                .with_context(|| format!("{part:?} is no duration: give e.g. 500ms"))
+                .with_context(|| format!("{part:?} is not a duration: give e.g. 500ms"))
         };
         let range = Self(read(min)?, read(max)?);
         ensure!(range.0 <= range.1, "{text} begins above its end: give MIN..MAX");
@@ -114,18 +115,18 @@ impl FromStr for Range {
     }
 }
 
-/// Does what the arguments say until a signal ends it.
+/// Runs the worker until a signal ends it.
 ///
 /// # Errors
-/// When the history or the sink cannot be written, or the service refuses us for good (a wrong URL, no rights).
+/// If the history or the sink cannot be written, or the service fails permanently (a wrong URL, no permission).
 pub async fn run(args: Args) -> Result<()> {
     let parts = [args.resign + args.drop, args.cancel + args.drop, args.by_lead];
-    ensure!(parts.iter().all(|part| (0.0..=1.0).contains(part)), "the parts of a whole add up to at most 1");
+    ensure!(parts.iter().all(|part| (0.0..=1.0).contains(part)), "the fractions must add up to at most 1");
     let incarnation = next_incarnation(&args.history)?;
-    let who = Identity { id: args.id.clone(), incarnation, election: args.election.clone() };
-    let recorder = Arc::new(Recorder::open(&args.history, who)?);
+    let identity = Identity { id: args.id.clone(), incarnation, election: args.election.clone() };
+    let recorder = Arc::new(Recorder::open(&args.history, identity)?);
     let stop = Stop::on_signal()?;
-    // Each process, and each of its incarnations, makes choices of its own.
+    // Give each process and incarnation a different random sequence.
     let mix = |sum: u64, byte| sum.wrapping_mul(0x0100_0000_01b3) ^ u64::from(byte);
     let rng = StdRng::seed_from_u64(args.seed ^ args.id.bytes().fold(u64::from(incarnation), mix));
     let done = match args.mode {
@@ -142,7 +143,7 @@ async fn observe(args: &Args, recorder: &Recorder, mut stop: Stop, mut rng: StdR
     let Some(session) = Session::open(args, recorder, &mut stop).await? else { return Ok(()) };
     for number in 1.. {
         let event = |phase| Event { number: Some(number), ..Event::new(Op::Observe, phase) };
-        // Whatever fault there is, an observation goes on until it is dropped: an end is a defect.
+        // An observation must survive every fault until it is dropped, so its end is a defect.
         let follow = async {
             recorder.record(event(Phase::Invoke))?;
             let mut events = pin!(session.elector.observe());
@@ -175,7 +176,7 @@ struct Session {
 }
 
 impl Session {
-    /// Connects, however long the service is down; `None` if the process is to stop before.
+    /// Connects, retrying for as long as the service is down. `None` if the process is asked to stop first.
     async fn open(args: &Args, recorder: &Recorder, stop: &mut Stop) -> Result<Option<Self>> {
         let mut backoff = backoff();
         while !stop.is_asked() {
@@ -209,7 +210,7 @@ impl Session {
     }
 }
 
-/// Short: the end of an outage is to be noticed soon.
+/// A short backoff, so that the end of an outage is noticed quickly.
 fn backoff() -> Backoff {
     Backoff::new(Duration::from_millis(20), Duration::from_millis(500))
 }
@@ -217,12 +218,12 @@ fn backoff() -> Backoff {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Order {
     GoOn,
-    /// Stop campaigning, and stay.
+    /// Stop campaigning, but keep running.
     Rest,
     End,
 }
 
-/// What signals have told the process to do.
+/// The stop request received through signals.
 #[derive(Clone, Debug)]
 struct Stop(watch::Receiver<Order>);
 
@@ -244,7 +245,7 @@ impl Stop {
         Ok(Self(receiver))
     }
 
-    /// Returns once the process is to stop what it does.
+    /// Waits until the process is asked to stop campaigning or to exit.
     async fn asked(&mut self) {
         self.at_least(Order::Rest).await;
     }
@@ -254,7 +255,7 @@ impl Stop {
     }
 
     async fn at_least(&mut self, least: Order) {
-        // The sender's task ends only after the last order.
+        // The sender lives until it has sent `End`.
         let _ = self.0.wait_for(|order| *order >= least).await;
     }
 

@@ -3,7 +3,7 @@
 #[cfg(feature = "zk")]
 mod admin;
 #[cfg(feature = "zk")]
-mod wire;
+mod expire_session;
 
 use std::{
     fs,
@@ -38,7 +38,7 @@ const TEST_JVM: &[&str] = &["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLev
 /// See [`ZkOptions::measured`].
 const USUAL_JVM: &[&str] = &["-Xmx1000m"];
 
-/// Without a line per four-letter word: we ask often.
+/// Suppresses the log line per four-letter word, because the testkit polls with them.
 const LOG4J: &str = "log4j.rootLogger=INFO, out
 log4j.appender.out=org.apache.log4j.ConsoleAppender
 log4j.appender.out.layout=org.apache.log4j.PatternLayout
@@ -47,7 +47,7 @@ log4j.logger.org.apache.zookeeper.server.NIOServerCnxn=WARN, out
 log4j.additivity.org.apache.zookeeper.server.NIOServerCnxn=false
 ";
 
-/// How a [`Zk`] is started: today's release on one server with its usual settings, until changed.
+/// How a [`Zk`] is started. The default is one server of the current release with the usual settings.
 #[derive(Clone, Debug)]
 pub struct ZkOptions {
     hosts: Vec<Arc<Host>>,
@@ -105,8 +105,8 @@ impl ZkOptions {
     /// Ticks of 100 ms: sessions from 200 ms to 2 s.
     #[must_use]
     pub fn fast(self) -> Self {
-        // The limits are in ticks. Starting takes longer than a session (hence 100); a follower that is out of touch for
-        // longer than the shortest session would cost its clients their sessions (hence 2).
+        // The limits are in ticks. Startup takes longer than a session, hence 100. A follower that is out of touch for
+        // longer than the shortest session would cost its clients their sessions, hence 2.
         self.tick(Duration::from_millis(100)).limits(100, 2)
     }
 
@@ -129,10 +129,10 @@ impl ZkOptions {
         Self { init_limit, sync_limit, ..self }
     }
 
-    /// Demands SASL (DIGEST-MD5) with this name and password of every client.
+    /// Requires SASL (DIGEST-MD5) with this name and password from every client.
     #[must_use]
     pub fn sasl_digest(self, user: impl Into<String>, password: impl Into<String>) -> Self {
-        // Without the last one 3.9.6 and later refuse DIGEST-MD5.
+        // From 3.9.6 on, ZooKeeper refuses DIGEST-MD5 unless `fips-mode` is off.
         Self { sasl: Some((user.into(), password.into())), ..self }
             .line("authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider")
             .line("enforce.auth.enabled=true\nenforce.auth.schemes=sasl\nfips-mode=false")
@@ -145,7 +145,7 @@ impl ZkOptions {
         self.line("enforce.auth.enabled=true\nenforce.auth.schemes=digest")
     }
 
-    /// Opens a TLS port beside the plain one, with a client certificate demanded.
+    /// Opens a TLS port beside the plain one, and requires a client certificate on it.
     #[must_use]
     pub fn tls(self, certificates: &Certificates) -> Self {
         Self { certificates: Some(certificates.clone()), ..self }
@@ -158,7 +158,7 @@ impl ZkOptions {
         self
     }
 
-    /// The same for one server: of a setting that is made twice, the last one counts.
+    /// One more line for server `i`. If a setting appears twice, the last one wins.
     #[must_use]
     pub fn line_of(mut self, i: usize, line: impl Into<String>) -> Self {
         self.extra.push(Some(i), line);
@@ -173,7 +173,7 @@ impl ZkOptions {
         let mut jars: Vec<PathBuf> = JARS.into_iter().filter_map(need::jar).collect();
         if !self.oldest {
             let newer =
-                need::todays_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup installs it")?;
+                need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup installs it")?;
             jars.splice(0..0, newer);
         }
         jars.push(home.to_owned());
@@ -245,7 +245,7 @@ impl Zk {
         Ok(zk)
     }
 
-    /// Writes the files of a server and says how to start it.
+    /// Writes a server's configuration files and returns how to start it.
     fn launch(&self, i: usize) -> Result<Launch> {
         let home = self.folder().join(format!("n{i}"));
         let data = home.join("data");
@@ -332,7 +332,7 @@ impl Zk {
         self.ports.iter().map(|ports| ports.secure.address().to_string()).collect()
     }
 
-    /// [`endpoints`](Self::endpoints) with commas between them: a connect string, and the middle of a `zk://…` URL.
+    /// The comma-separated [`endpoints`](Self::endpoints): a connect string, and the authority of a `zk://…` URL.
     #[must_use]
     pub fn authority(&self) -> String {
         self.endpoints().join(",")

@@ -15,10 +15,10 @@ use testkit::{
 /// A law was broken.
 const VIOLATED: u8 = 1;
 
-/// The command line makes no sense; clap says so with the same code.
-const MISUSED: u8 = 2;
+/// Invalid arguments. clap uses the same exit code.
+const USAGE: u8 = 2;
 
-/// The run proves nothing about a fault that was asked for.
+/// A requested fault did not take effect.
 const NOT_EXERCISED: u8 = 3;
 
 /// The run could not be carried out.
@@ -38,7 +38,7 @@ async fn main() -> ExitCode {
         Ok(asked) => asked,
         Err(error) => {
             eprintln!("error: {error:#}");
-            return ExitCode::from(MISUSED);
+            return ExitCode::from(USAGE);
         }
     };
     let progress = Progress::default();
@@ -52,11 +52,11 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: &Args, kinds: &[&'static Kind], length: Length, progress: &Progress) -> Result<Outcome> {
-    ensure!(is_possible(args.backend), "this machine lacks what the message above says");
+    ensure!(is_possible(args.backend), "a prerequisite is missing: see the message above");
     let folder = args.folder();
     fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     ensure!(fs::read_dir(&folder)?.next().is_none(), "{} is not empty: give a new one", folder.display());
-    // The workers run elsewhere.
+    // An absolute path, because the workers run in another directory.
     let folder = folder.canonicalize()?;
     progress.say(format!("{} with seed {}, {} kinds of faults", args.backend, args.seed, kinds.len()));
     let settings = Settings::new(args.backend, Programs::beside_us()?, &folder, args.seed);

@@ -21,13 +21,13 @@ Examples:
 Exit codes:
   0  no law was broken, and every requested fault was exercised
   1  a law was broken: what happened, pictures, and the command that repeats it are printed
-  2  the command line makes no sense
+  2  the arguments are invalid
   3  no law was broken, but a requested fault was not exercised: the run proves nothing about it
   4  the run could not be carried out";
 
 /// Injects faults into servers and six worker processes, and checks every law of the contract afterwards.
 ///
-/// Each server and each process is on a host of its own, a network namespace, which takes the rights of root.
+/// Each server and process runs in its own network namespace, which requires root.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask chaos", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {
@@ -40,19 +40,19 @@ pub struct Args {
     /// Decides the faults, their order, targets and durations, and what the workers do
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// How many servers there are: 3 or 5. Of five two may fail, and elections go on
+    /// How many servers: 3 or 5. With five, elections continue after two fail
     #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = servers)]
     pub servers: usize,
-    /// On raft: the members contend, too, each in one process with its candidate, beside two clients
+    /// On raft: each member also runs a candidate, in addition to two clients
     #[arg(long)]
     pub members: bool,
-    /// How the servers are set, and how short their sessions are
+    /// The servers' timeouts, and with them the sessions' TTL
     #[arg(long, value_enum, default_value_t)]
     pub tuning: Tuning,
     /// The hosts have IPv6 addresses
     #[arg(long)]
     pub ipv6: bool,
-    /// How many faults are injected at one time; a quarter of them come in pairs otherwise
+    /// How many faults are injected at once; by default a quarter of the rounds have two
     #[arg(long, value_name = "NUMBER")]
     pub at_once: Option<usize>,
     /// Only this fault; may be given more than once
@@ -63,12 +63,12 @@ pub struct Args {
     /// Without it they are removed if the run passed, and are under target/chaos otherwise.
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,
-    /// Print the names of the faults, and do nothing
+    /// List the faults and exit
     #[arg(long)]
     pub list: bool,
 }
 
-/// A fourth server helps nobody: of four, too, only one may fail.
+/// Parses `--servers`. Four would tolerate no more failures than three.
 fn servers(given: &str) -> Result<usize> {
     let known = [3, 5].into_iter().find(|count| count.to_string() == given);
     known.context("give 3 or 5")
@@ -91,7 +91,7 @@ impl Args {
         let named = |name: &String| {
             let kind = faults::find(name)?;
             ensure!(kind.applies_to(self.backend), "the fault {name} makes no sense on {}", self.backend);
-            ensure!(kind.is_possible(), "the fault {name} takes libfaketime: cargo xtask setup");
+            ensure!(kind.is_possible(), "the fault {name} needs libfaketime: cargo xtask setup");
             Ok(kind)
         };
         self.faults.iter().map(named).collect()
@@ -107,7 +107,7 @@ impl Args {
         Ok(Length::For(Duration::from_secs_f64(self.minutes * 60.0)))
     }
 
-    /// What addresses the hosts have.
+    /// The hosts' address family.
     #[must_use]
     pub fn family(&self) -> Family {
         if self.ipv6 { Family::V6 } else { Family::V4 }
@@ -165,16 +165,16 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_the_reason() {
+    fn invalid_arguments_are_rejected_with_a_reason() {
         let parse = |line: &str| Args::try_parse_from(line.split(' '));
-        for (line, says) in [
+        for (line, expected) in [
             ("chaos --backend etcd --fault flood", "there is no fault"),
             ("chaos --backend zk --members", "--members is for raft"),
             ("chaos --backend etcd --fault full-disk", "makes no sense on etcd"),
             ("chaos --backend memory", "memory has no servers"),
         ] {
             let error = parse(line).unwrap().kinds().unwrap_err().to_string();
-            assert!(error.contains(says), "{line}: {error}");
+            assert!(error.contains(expected), "{line}: {error}");
         }
         assert!(parse("chaos --backend etcd --minutes=-1").unwrap().length().is_err());
         assert!(parse("chaos --backend consul").is_err());

@@ -1,4 +1,4 @@
-//! Which faults follow each other, decided by the seed.
+//! The seeded schedule of faults.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::faults::{Area, Kind};
 #[derive(Clone, Debug)]
 pub(super) struct Round {
     pub(super) injections: Vec<Injection>,
-    /// How long nothing happens afterwards.
+    /// The pause after the round.
     pub(super) quiet: Duration,
 }
 
@@ -21,11 +21,11 @@ pub(super) struct Injection {
     pub(super) lasts: Duration,
 }
 
-/// Rounds without end. Each fault comes once before any comes again.
+/// An endless sequence of rounds. Every fault occurs once before any repeats.
 pub(super) struct Plan {
     rng: StdRng,
     kinds: Vec<&'static Kind>,
-    /// Those that are still to come before all come again.
+    /// The faults remaining in the current cycle.
     ahead: Vec<&'static Kind>,
     ttl: Duration,
     /// The servers are workers, too.
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_at_one_time_touch_different_things() {
+    fn concurrent_faults_affect_different_areas() {
         let mut most = 0;
         for round in plan(1, true, Some(3)).take(200) {
             let areas = round.injections.iter().map(|injection| match injection.kind.area {

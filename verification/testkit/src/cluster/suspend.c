@@ -1,6 +1,6 @@
-/* Preloaded into a worker whose machine is suspended, so to speak: it is stopped, and CLOCK_MONOTONIC, on which timers and
- * std::time::Instant live, has not gone on when it is resumed. CLOCK_BOOTTIME has, as in a suspend.
- * The file that ELECTION_SUSPENDED names holds for how long it has slept, in nanoseconds. */
+/* Preloaded into a worker to simulate a suspend of its machine. The worker is paused, and on resuming finds that
+ * CLOCK_MONOTONIC (used by timers and std::time::Instant) has stood still while CLOCK_BOOTTIME has advanced.
+ * The file named by ELECTION_SUSPENDED holds the total suspended time in nanoseconds. */
 #include <fcntl.h>
 #include <stdatomic.h>
 #include <stdint.h>

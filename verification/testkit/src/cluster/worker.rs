@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use election_core::ElectionName;
 use history::{Event, Op, Phase, Stamp, wall_ns};
 
-use super::{Settings, claims};
+use super::{Settings, history_tail};
 use crate::{
     need,
     net::Host,
@@ -30,7 +30,7 @@ use crate::{
 /// How long a worker may take to resign and close.
 const ENDS_WITHIN: Duration = Duration::from_secs(90);
 
-/// The end of the file name of the library that holds back a worker's clock.
+/// The file name suffix of the library that simulates a suspend.
 pub(crate) const SUSPEND_LIBRARY: &str = ".suspend.so";
 
 /// The first port of a worker's proxies, on its host's loopback.
@@ -39,14 +39,14 @@ const FIRST_PROXY: u16 = 9001;
 /// The clocks of a worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum Clock {
-    /// The true ones.
+    /// The real clocks.
     #[default]
     True,
-    /// All run faster (above 1) or slower, from its start on.
+    /// All clocks run at this rate from the worker's start.
     Rate(f64),
     /// The wall clock can be stepped: see [`Worker::step_clock`].
     Steppable,
-    /// Its machine can have been suspended: see [`Worker::has_slept`].
+    /// A suspend of its machine can be simulated: see [`Worker::has_slept`].
     Suspendable,
 }
 
@@ -90,7 +90,7 @@ pub(super) fn arguments(
     args.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]).collect()
 }
 
-/// A process that campaigns or observes on a host of its own, started again and again with the same id.
+/// A process that campaigns or observes on its own host, and keeps its id across restarts.
 pub struct Worker {
     id: String,
     host: Arc<Host>,
@@ -105,7 +105,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// One that is a client of the service.
+    /// A worker that is a client of the service. It is not started yet.
     pub(super) fn new(
         id: String,
         mode: Mode,
@@ -119,7 +119,7 @@ impl Worker {
         Self { id, host, mode, url, election, links, settings, is_fixed: false, node: Mutex::default() }
     }
 
-    /// One that runs already.
+    /// Wraps a process that is already running.
     pub(crate) fn fixed(id: String, host: Arc<Host>, node: Arc<Node>, settings: &Arc<Settings>) -> Self {
         let (mode, url, election, settings) = (Mode::Lead, String::new(), String::new(), settings.clone());
         let node = Mutex::new(Some(node));
@@ -138,12 +138,12 @@ impl Worker {
         &self.host
     }
 
-    /// True if it is a client of ours, whose clocks can be faked.
+    /// Whether it is a client of this library. Only those can have faked clocks.
     pub(crate) fn is_client(&self) -> bool {
         !self.is_fixed
     }
 
-    /// The proxies between it and the servers, in the order of those; empty if there are none.
+    /// Its proxies, in the order of the servers; empty if it connects directly.
     #[must_use]
     pub fn links(&self) -> &[Proxy] {
         self.links.as_ref().map_or(&[], |links| &links.proxies)
@@ -161,37 +161,38 @@ impl Worker {
 
     /// The recent lines of its history.
     fn recent(&self) -> Result<Vec<Event>> {
-        claims::tail(&self.history())
+        history_tail::tail(&self.history())
     }
 
-    /// The file that tells what it does: its history, or the output of a candidate of another library.
+    /// The file that shows its activity: its history, or the output of another library's candidate.
     pub(crate) fn output(&self) -> Result<PathBuf> {
         let is_ours = !self.is_fixed || self.settings.members;
         if is_ours { Ok(self.history()) } else { self.with_node(|node| Ok(node.log().to_owned())) }
     }
 
-    /// The token that it led with at that moment, by its own history. (Of a candidate of another library, the time of its
-    /// last act.)
+    /// The token that it led with at `moment`, according to its history. For another library's candidate, the time of
+    /// its last action.
     pub(crate) fn led_at(&self, moment: Stamp) -> Result<Option<u64>> {
         let events = self.recent()?;
         if events.is_empty() && self.is_fixed {
             let output = self.node().as_ref().map(|node| node.output_since_start()).unwrap_or_default();
-            return Ok(claims::last_act(&output, moment));
+            return Ok(history_tail::last_act(&output, moment));
         }
-        Ok(claims::last_claim(&events, moment))
+        Ok(history_tail::last_claim(&events, moment))
     }
 
-    /// The rate of the clock of its deadlines, compared with the true one, as its checks since then show it; `None` if it
-    /// has not led for long enough.
+    /// The rate of its deadline clock relative to real time, from its checks after `since`. `None` if it has not led
+    /// for long enough.
     pub(crate) fn clock_rate(&self, since: Stamp) -> Result<Option<f64>> {
-        Ok(claims::clock_rate(&self.recent()?, since))
+        Ok(history_tail::clock_rate(&self.recent()?, since))
     }
 
     /// How many seconds its wall clock was ahead of the true one at its last successful check; `None` if it does not lead.
     pub(crate) fn wall_clock_off(&self) -> Result<Option<f64>> {
         let events = self.recent()?;
         let (now, wall) = (Stamp::now(), wall_ns());
-        Ok(claims::last_claim(&events, now).and_then(|_| claims::wall_clock_off(&events, now, wall)))
+        Ok(history_tail::last_claim(&events, now)
+            .and_then(|_| history_tail::wall_clock_off(&events, now, wall)))
     }
 
     /// Starts it, after a SIGKILL if it runs.
@@ -201,7 +202,7 @@ impl Worker {
     pub fn start(&self, clock: Clock) -> Result<()> {
         let mut node = self.node();
         if self.is_fixed {
-            ensure!(clock == Clock::True, "{self} is no client: its clocks are true");
+            ensure!(clock == Clock::True, "{self} is not a client, so its clocks cannot be faked");
             return node.as_ref().context("a fixed worker has a process")?.restart();
         }
         if let Some(node) = node.take() {
@@ -219,7 +220,7 @@ impl Worker {
         };
         let mut args = arguments(&self.settings, &self.id, self.mode, url, &self.election);
         let mut option = |name: &str| args.extend([format!("--{name}"), "0".to_owned()]);
-        // With a false clock it is to wait for its turn, and to lead until it loses that.
+        // A worker with a faked clock must wait for its turn and then keep leading, or the fault would miss.
         if self.settings.steadfast || clock != Clock::True {
             ["resign", "drop"].into_iter().for_each(&mut option);
         }
@@ -244,7 +245,7 @@ impl Worker {
             Clock::Rate(rate) => (Some(faketime()?), vec![("FAKETIME", format!("+0 x{rate}"))]),
             Clock::Steppable => {
                 self.step_clock(0)?;
-                // A wall clock can be set, the others cannot.
+                // Only the wall clock can be stepped.
                 let variables = vec![
                     ("FAKETIME_TIMESTAMP_FILE", file),
                     ("FAKETIME_CACHE_DURATION", "1".to_owned()),
@@ -262,7 +263,8 @@ impl Worker {
         Ok(all.map(|(name, value)| (name.to_owned(), value)).collect())
     }
 
-    /// Compiles the library that holds back its clock: libfaketime cannot fake `CLOCK_MONOTONIC` without `CLOCK_BOOTTIME`.
+    /// Compiles the library that simulates a suspend. libfaketime cannot fake `CLOCK_MONOTONIC` without
+    /// `CLOCK_BOOTTIME`.
     fn suspend_library(&self) -> Result<PathBuf> {
         let file = |ending: &str| self.settings.folder.join(format!("{}{ending}", self.id));
         let (source, library) = (file(".suspend.c"), file(SUSPEND_LIBRARY));
@@ -287,8 +289,8 @@ impl Worker {
         fs::rename(&new, &file).with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Tells a paused [`Clock::Suspendable`] worker how long its machine has been suspended since its start: its
-    /// `CLOCK_MONOTONIC` and its timers have not gone on meanwhile.
+    /// Sets the total time that a paused [`Clock::Suspendable`] worker has been suspended. Its `CLOCK_MONOTONIC`, and
+    /// so its timers, fall behind by that much.
     pub(crate) fn has_slept(&self, slept: Duration) -> Result<()> {
         let (file, ns) = (self.clock_file(), u64::try_from(slept.as_nanos())?);
         // In place: the worker has mapped it.
@@ -296,8 +298,8 @@ impl Worker {
         open.write_all(&ns.to_ne_bytes()).with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Asks it to stop campaigning, and waits until it has. Its session lives on, so that leftover records can be seen; a
-    /// member goes on serving the others. Does nothing when it does not run.
+    /// Asks it to stop campaigning, and waits until it has. Its session stays open, so that leftover records remain
+    /// visible, and a member keeps serving. Does nothing if it is not running.
     pub(crate) async fn retire(&self) -> Result<()> {
         if self.pid().is_none() {
             return Ok(());
@@ -315,7 +317,7 @@ impl Worker {
         if self.pid().is_none() {
             return Ok(());
         }
-        // It connects after it has begun to listen to signals.
+        // It installs its signal handlers before it connects.
         self.wait_for("to begin", |event| event.op != Op::Run).await?;
         self.with_node(Node::interrupt)?;
         let ended =
@@ -326,19 +328,19 @@ impl Worker {
     }
 
     /// Waits until the present process has recorded such an event.
-    async fn wait_for(&self, what: &str, is_it: impl Fn(&Event) -> bool) -> Result<()> {
+    async fn wait_for(&self, what: &str, matches: impl Fn(&Event) -> bool) -> Result<()> {
         until(format!("{self} {what}"), ENDS_WITHIN, || async {
             self.with_node(Node::expect_running)?;
             let (events, pid) = (self.recent()?, self.pid());
-            Ok(events.iter().any(|event| Some(event.pid) == pid && is_it(event)).then_some(()))
+            Ok(events.iter().any(|event| Some(event.pid) == pid && matches(event)).then_some(()))
         })
         .await
     }
 
-    /// Acts on its process.
+    /// Calls `act` with its process.
     ///
     /// # Errors
-    /// When it was never started, and those of the act.
+    /// If it was never started, or `act` fails.
     pub fn with_node<T>(&self, act: impl FnOnce(&Node) -> Result<T>) -> Result<T> {
         act(self.node().as_ref().with_context(|| format!("{self} was never started"))?)
     }

@@ -2,8 +2,8 @@
 //
 //	etcd SERVERS PATH ID SESSION_MS
 //
-// What its documentation offers is used: session.Done ends the leadership, and a campaign; Observe ends it when it shows
-// another leader.
+// It follows the library's documentation: session.Done ends the leadership or the campaign, and so does Observe when it
+// shows another leader.
 package main
 
 import (
@@ -28,7 +28,7 @@ func main() {
 		log.Fatal(err)
 	}
 	stop, _ := signal.NotifyContext(context.Background(), os.Interrupt)
-	// Timeouts as etcdctl has them.
+	// The same timeouts as etcdctl.
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints: servers, DialTimeout: 2 * time.Second,
 		DialKeepAliveTime: 2 * time.Second, DialKeepAliveTimeout: 6 * time.Second,

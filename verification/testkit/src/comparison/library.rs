@@ -1,4 +1,4 @@
-//! [`Library`]: what is compared, and how its candidates are started.
+//! [`Library`]: the libraries under comparison, and how to start their candidates.
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ use crate::{
     service::Service,
 };
 
-/// Where `cargo xtask faults` unpacks the libraries of others.
+/// Where `cargo xtask faults` unpacks the other libraries.
 const PEERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/peers");
 
 /// The folder with the candidates of other libraries.
@@ -32,7 +32,7 @@ const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/comparison");
 /// The port of the members of hashicorp/raft.
 const PORT: u16 = 7001;
 
-/// The shortest that ZooKeeper grants by default.
+/// The session timeout: the shortest that ZooKeeper grants by default.
 const SESSION: Duration = Duration::from_secs(4);
 
 /// A library that elects leaders, on the service that it uses.
@@ -59,7 +59,7 @@ impl Library {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// The head of its column.
+    /// Its column heading.
     pub(super) fn title(self) -> &'static str {
         match self {
             Self::GoEtcd => "etcd: Go's `concurrency.Election`",
@@ -94,7 +94,7 @@ impl Library {
         Ok(())
     }
 
-    /// Its servers, and candidates on hosts of their own.
+    /// Starts its servers and candidates, each on its own host.
     pub(super) async fn start(self, folder: &Path) -> Result<Cluster> {
         let settings = Settings::new(self.backend(), Programs::beside_us()?, folder, 0);
         let settings = Settings { observers: 0, steadfast: true, ..settings.with_tuning(Tuning::Usual) };
@@ -131,10 +131,10 @@ impl Library {
             Self::OursEtcd | Self::OursZk | Self::OursRaft => bail!("ours are workers of the cluster"),
         };
         args.extend(own);
-        // A JVM that starts should take little of the processor from the other libraries.
+        // Keep JVM startup cheap, so that it does not starve the other libraries.
         let java =
             "-Xmx128m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=warn";
-        // Go would ask a proxy for servers in other namespaces.
+        // Without NO_PROXY, Go would use an HTTP proxy to reach servers in other namespaces.
         let env = [("JDK_JAVA_OPTIONS", java), ("NO_PROXY", "*"), ("PYTHONPATH", &peers("python"))];
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         Ok(Launch {
@@ -172,7 +172,7 @@ impl Library {
                 output.lines().next().unwrap_or_default().to_owned()
             }
             Backend::Zk => {
-                let [_, jar] = need::todays_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
+                let [_, jar] = need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
                 versioned(&jar)?
             }
             Backend::Raft | Backend::Memory => return Ok(vec![library]),
@@ -189,7 +189,7 @@ fn peers(path: &str) -> String {
     format!("{PEERS}/{path}")
 }
 
-/// With the Go and the packages there; nothing is fetched.
+/// Builds with the unpacked Go toolchain and packages, without downloading anything.
 fn go_build(name: &str) -> Result<Output> {
     let mut go = Command::new(peers("usr/lib/go-1.24/bin/go"));
     go.env("GOROOT", peers("usr/lib/go-1.24")).env("GOPATH", peers("usr/share/gocode"));
@@ -198,7 +198,7 @@ fn go_build(name: &str) -> Result<Output> {
     go.output().context("no Go to compile with: start it by cargo xtask faults")
 }
 
-/// Today's Curator, or the machine's.
+/// The unpacked current Curator, or else the distribution's.
 fn curator_jars() -> Vec<PathBuf> {
     let jar = |part| {
         let (name, today) = (format!("curator-{part}"), peers(&format!("usr/share/java/curator-{part}.jar")));
@@ -207,14 +207,14 @@ fn curator_jars() -> Vec<PathBuf> {
     ["recipes", "framework", "client"].into_iter().filter_map(jar).collect()
 }
 
-/// Today's ZooKeeper and Curator before those of the machine, which bring what both need.
+/// The current ZooKeeper and Curator, followed by the distribution's jars, which supply their dependencies.
 fn java_class_path() -> Result<String> {
-    let zookeeper = need::todays_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
+    let zookeeper = need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
     let jars = zookeeper.into_iter().chain(curator_jars()).map(|jar| jar.display().to_string());
     Ok(jars.chain([interop::class_path()?]).collect::<Vec<_>>().join(":"))
 }
 
-/// What a jar is called in full: `zookeeper.jar` is a link to `zookeeper-3.9.3.jar`.
+/// A jar's name and version: `zookeeper.jar` is a link to `zookeeper-3.9.3.jar`.
 fn versioned(jar: &Path) -> Result<String> {
     let jar = jar.canonicalize()?;
     let name = jar.file_stem().unwrap_or_default().to_string_lossy();
@@ -247,7 +247,7 @@ fn hashicorp(settings: Settings, folder: &Path) -> Result<Cluster> {
     })
 }
 
-/// It has neither records nor sessions, and whoever leads the group is the leader: the last one to act.
+/// A [`Service`] without records or sessions. Its leader is the member that acted last.
 struct HashicorpService {
     addresses: Vec<String>,
     nodes: Vec<Arc<Node>>,
@@ -274,7 +274,7 @@ impl Service for HashicorpService {
     }
 
     async fn ready(&self) -> Result<()> {
-        // The time to find their leader.
+        // Give the members time to elect a leader.
         tokio::time::sleep(Duration::from_secs(3)).await;
         Ok(())
     }
@@ -287,7 +287,7 @@ impl Service for HashicorpService {
         SESSION
     }
 
-    /// One for each member, the leader first.
+    /// One synthetic record per member, the leader first.
     async fn records(&self, _root: &str, _election: &ElectionName) -> Result<Vec<Record>> {
         let leader = self.leader().await?;
         let others = (0..self.nodes.len()).filter(|i| *i != leader);

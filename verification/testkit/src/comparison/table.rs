@@ -1,4 +1,4 @@
-//! [`Table`]: all trials in Markdown.
+//! [`Table`]: the results of all trials as Markdown.
 
 use std::{fmt, fs, path::Path};
 
@@ -18,7 +18,7 @@ impl Table {
         Ok(Self(trials.with_context(|| format!("{} has other lines than trials", file.display()))?))
     }
 
-    /// Those of one cell.
+    /// The trials of one library and fault.
     pub(super) fn trials(&self, library: Library, row: &Row) -> Vec<&Trial> {
         let fits = |trial: &&Trial| trial.library == library.name() && trial.fault == row.fault;
         self.0.iter().filter(fits).collect()
@@ -51,7 +51,7 @@ fn two_led(trials: &[&Trial]) -> String {
         (_, 0) => NONE.to_owned(),
         (0, all) => format!("0 of {all}"),
         (some, all) if longest == 0.0 => format!("**{some} of {all}**, one act"),
-        // They were not watched for longer.
+        // The overlap outlasted the observation.
         (some, all) if longest > WATCHED.as_secs_f64() => format!("**{some} of {all}**, over 10 s"),
         (some, all) => format!("**{some} of {all}**, {}", duration(longest)),
     }

@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use super::Etcd;
 use crate::{READY_WITHIN, Record, tls::Certificates, until};
 
-/// A paused server accepts connections and says nothing: then the next one is asked.
+/// A paused server accepts connections but never responds; after this time the next one is tried.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// An administrator's connection to one of the servers, past every proxy.
+/// An administrator's direct connection to one of the servers, bypassing all proxies.
 ///
 /// It is bound to the server that answered first; take a new one after that server was killed or paused.
 #[derive(Clone)]
@@ -52,7 +52,7 @@ impl Etcd {
     }
 
     async fn admin_at(&self, i: usize, options: ConnectOptions) -> Result<EtcdAdmin> {
-        // With one server there is no next one to ask, and its disk may keep it waiting.
+        // A single server has no fallback, and a slow disk may delay it.
         let within = if self.nodes() == 1 { ANSWER_WITHIN * 10 } else { ANSWER_WITHIN };
         let mut options = options.with_timeout(within).with_connect_timeout(within);
         let mut scheme = "http";
@@ -76,7 +76,7 @@ impl Etcd {
         let member = status.header().context("an answer without a header")?.member_id();
         let promoted = until("another leader of the cluster", READY_WITHIN, || async {
             let leader = self.leader().await?;
-            // Only the leader can; it may have changed meanwhile, and is asked for again.
+            // Only the current leader can transfer leadership. If it has changed, the next iteration retries.
             if leader != i
                 && let Ok(admin) = self.admin_at(leader, ConnectOptions::new()).await
             {
@@ -88,7 +88,7 @@ impl Etcd {
     }
 }
 
-/// A connection is made lazily, so a read has to show that the server answers.
+/// Connects and performs a read, because the client connects lazily.
 async fn connect(url: String, options: ConnectOptions) -> Result<Client> {
     let client = Client::connect([url], Some(options)).await?;
     client.kv_client().get("testkit", Some(GetOptions::new().with_count_only())).await?;
@@ -138,7 +138,7 @@ impl EtcdAdmin {
         Ok(self.client.kv_client().delete(key, None).await?.deleted() > 0)
     }
 
-    /// Deletes everything under `prefix` and says how much there was.
+    /// Deletes everything under `prefix` and returns the number of keys.
     ///
     /// # Errors
     /// When the server refuses.
@@ -175,7 +175,7 @@ impl EtcdAdmin {
         Ok(answer.header().context("an answer without a header")?.revision())
     }
 
-    /// Forgets the store's history up to now, so that a watch from an older revision is cancelled by the server.
+    /// Compacts the store up to the current revision, so that the server cancels watches from older revisions.
     ///
     /// # Errors
     /// When nothing was written since the last compaction.

@@ -1,4 +1,4 @@
-//! Workers whose clocks are wrong while they lead.
+//! Clock faults in a leading worker: wrong rates, wall-clock steps, and suspend.
 
 use std::{fs, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     until,
 };
 
-/// How long a worker may wait for its turn: those before it lead for a few seconds each.
+/// The timeout for a worker to be elected. Each candidate ahead of it leads for a few seconds.
 const LEADS_WITHIN: Duration = Duration::from_secs(90);
 
 /// How far the measured rate may be from the requested one.
@@ -27,9 +27,9 @@ const STEP_TOLERANCE: f64 = 60.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClockFault {
-    /// All clocks run far too fast, which costs validity and nothing else.
+    /// All clocks run much too fast, which only shortens the validity.
     Fast,
-    /// All clocks run as slowly as the backend's drift bound can allow for.
+    /// All clocks run as slowly as the backend's largest drift bound allows.
     Slow,
     /// The wall clock is set an hour forward, then an hour back.
     Steps,
@@ -41,7 +41,7 @@ impl ClockFault {
     fn rate(self, backend: Backend) -> f64 {
         match (self, backend) {
             (Self::Fast, _) => 1.5,
-            // With larger bounds its renewals would come too close to each other to be proofs.
+            // A larger drift bound would leave too small a gap between renewals for ZooKeeper's proof.
             (Self::Slow, Backend::Zk) => 0.76,
             (Self::Slow, _) => 0.66,
             (Self::Steps | Self::Suspended, _) => 1.0,
@@ -57,7 +57,7 @@ impl ClockFault {
     }
 }
 
-/// Restarts a waiting worker with a false clock, and lets it lead with that.
+/// Restarts a waiting worker with a faked clock, and lets it become leader.
 pub(super) struct FalseClock {
     what: ClockFault,
     victim: Option<Victim>,
@@ -131,7 +131,7 @@ async fn restart(worker: &Worker, clock: Clock) -> Result<()> {
     worker.start(clock)
 }
 
-/// Cuts a leader with a false clock off from the servers until another one leads: only its deadline ends its claim.
+/// Cuts the leader off from the servers long enough for a takeover, so that only its deadline can end its claim.
 async fn cut_off(cluster: &Cluster, worker: &Worker) -> Result<Exercise> {
     let fault = NetworkFault::begin(Rule::around(worker.host(), cluster.servers(), Packets::Dropped))?;
     let led = worker.led_at(Stamp::now())?.is_some();
@@ -150,7 +150,7 @@ async fn suspend(worker: &Worker, lasts: Duration) -> Result<Exercise> {
     sleep(lasts).await;
     worker.has_slept(Duration::from_nanos(Stamp::now().boot_ns - asleep.boot_ns))?;
     worker.with_node(|node| node.resume())?;
-    // Time to work again, and to lead beside its successor if it believes that it does.
+    // Let it run again. If it wrongly believes that it still leads, it now overlaps with its successor.
     sleep(lasts / 2).await;
     let why = if faked { "did not lead any more when it fell asleep" } else { "has true clocks" };
     Ok(Exercise::when(led && faked, format!("{worker} {why}")))

@@ -1,4 +1,4 @@
-//! Partitions, lost and refused packets, and links that carry everything, but not as they should.
+//! Network faults: partitions, lost and rejected packets, and slow, reordering or half-open links.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,18 +22,18 @@ pub(super) enum Shape {
     OneWay,
     /// Between the leader's host and all servers: connections are reset and refused.
     Refused,
-    /// The same, by a firewall that says so.
+    /// Like `Refused`, but a firewall rejects the packets with ICMP.
     Prohibited,
     /// Between the leader's server and the other servers; the leader's link to it stays up.
     LeadersServer,
     /// Between the server that leads and the other servers.
     ServerLeader,
-    /// The same, and one of the others is restarted at that moment: it has forgotten when it last heard that leader, and
-    /// could vote for another too soon.
+    /// Like `ServerLeader`, while one follower restarts. That follower forgets when it last heard the leader, and could
+    /// vote for another too soon.
     ServerLeaderAndVoter,
     /// Between two servers; both see the others.
     Bridge,
-    /// Between all servers and workers, a part of all packets.
+    /// Between all hosts, for a percentage of the packets.
     Loss,
 }
 
@@ -112,7 +112,7 @@ impl Fault for Partition {
                 format!("{percent} % of all packets")
             }
         };
-        // A leader that can go on by another server may outlast this.
+        // Name the leader as the target only if no server is: it may continue through another server.
         let victim = self.victim.as_ref().filter(|_| self.server.is_none());
         Ok(Aim { target, pid: victim.and_then(|victim| victim.worker(cluster).pid()), ..Aim::default() })
     }
@@ -150,14 +150,14 @@ impl Fault for Partition {
     }
 }
 
-/// What is wrong with a link. Proxies do it: the kernel may lack `netem`.
+/// A link fault. Proxies implement these, because the kernel may lack `netem`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Link {
-    /// Every byte is delayed, to and from each server by another time.
+    /// Every byte is delayed, by a different amount for each server and direction.
     Slow,
-    /// Every chunk is delayed by a time of its own: connections overtake each other.
+    /// Every chunk gets a random delay, so connections overtake each other.
     Reorders,
-    /// Open connections are forgotten; one end may be told, the other one believes in them. New ones work.
+    /// Open connections are silently dropped; at most one end gets a reset. New connections work.
     HalfOpen,
     /// Requests arrive and are carried out; answers come when the fault is over, or never.
     NoReplies,
@@ -169,7 +169,7 @@ pub(super) struct BadLinks {
     rng: StdRng,
     victim: Option<Victim>,
     all: bool,
-    /// The chunks and connections of the leader that were hit before.
+    /// The count of the leader's disturbed chunks and connections before this fault.
     before: u64,
 }
 
@@ -223,7 +223,7 @@ impl Fault for BadLinks {
     }
 
     async fn heal(&mut self, cluster: &Cluster, injected: Injected) -> Result<Exercise> {
-        // Late replies, or lost ones.
+        // Decide whether the held replies arrive late or are lost.
         let lost = self.link == Link::NoReplies && self.rng.random_bool(0.5);
         let hits = self.hits(cluster) - self.before;
         for proxy in self.proxies(cluster) {

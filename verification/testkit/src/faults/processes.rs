@@ -1,4 +1,4 @@
-//! Signals to workers and servers, restarts, and a disk that is full.
+//! Process faults: killed and paused workers and servers, rolling restarts, and a full disk.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::{
 pub(super) enum Act {
     /// SIGKILL, and a restart.
     Kill,
-    /// SIGSTOP and SIGCONT: connections stay open and say nothing.
+    /// SIGSTOP and SIGCONT: connections stay open but silent.
     Pause,
 }
 
@@ -32,9 +32,9 @@ pub(super) enum Target {
     LeadersServer,
     /// The server that leads the others.
     ServerLeader,
-    /// That one, and as many others as may fail with it: of five servers one, of three none.
+    /// The leading server and others, up to the largest minority: two of five, or one of three.
     Minority,
-    /// That one, and as many others as make a majority.
+    /// The leading server and enough others to form a majority.
     Majority,
 }
 
@@ -53,7 +53,7 @@ impl Processes {
         Box::new(Self { act, target, rng, victim: None, servers: Vec::new() })
     }
 
-    /// Acts on the worker, or on all servers.
+    /// Applies `act` to the target worker, or to each target server.
     fn each(&self, cluster: &Cluster, mut act: impl FnMut(&Node) -> Result<()>) -> Result<()> {
         match &self.victim {
             Some(victim) if self.servers.is_empty() => victim.worker(cluster).with_node(act),
@@ -91,7 +91,8 @@ impl Fault for Processes {
         }
         let target = names(cluster, &self.servers);
         Ok(match self.servers[..] {
-            // It may be a worker, too; of several, the histories tell.
+            // A single server may also be a worker, so record its pid. For several, the checker infers the effect from
+            // their histories.
             [server] => Aim { target, pid: cluster.service().node(server).id(), effect, token: None },
             _ => Aim { target, ..Aim::default() },
         })
@@ -107,7 +108,7 @@ impl Fault for Processes {
     }
 
     async fn heal(&mut self, cluster: &Cluster, injected: Injected) -> Result<Exercise> {
-        // Before it is resumed, and records that it does not lead any more.
+        // Check before it resumes and records its loss.
         let hit = self.victim.as_ref().map_or(Ok(Exercise::Done), |victim| victim.was_hit(cluster, injected));
         if self.act == Act::Pause {
             let mut stopped = true;
@@ -135,7 +136,7 @@ impl Fault for Processes {
     }
 }
 
-/// Ends one server after the other in good order, and goes on when it serves again, as an upgrade does.
+/// Restarts the servers gracefully one at a time, waiting for each to serve again, as an upgrade does.
 #[derive(Default)]
 pub(super) struct RollingRestart {
     restarted: usize,
@@ -184,7 +185,7 @@ const NO_SPACE: &str = "No space left on device";
 /// The exit code of a member that cannot go on now, and can later.
 const TEMPORARY_FAILURE: i32 = 3;
 
-/// A member writes little, and mostly into space that its store has claimed before: a snapshot needs a new file.
+/// A member writes little, mostly into preallocated space, so it may notice only at its next snapshot.
 const NOTICED_WITHIN: Duration = Duration::from_secs(30);
 
 fn filler(cluster: &Cluster, server: usize) -> Result<String> {
@@ -209,7 +210,7 @@ impl Fault for FullDisk {
         match cluster.servers()[server].run("dd", &["if=/dev/zero", &output, "bs=16k"]) {
             Err(error) if format!("{error:#}").contains(NO_SPACE) => Ok(()),
             Err(error) => Err(error),
-            Ok(_) => bail!("the disk has no end"),
+            Ok(_) => bail!("the disk never filled up"),
         }
     }
 
@@ -220,7 +221,7 @@ impl Fault for FullDisk {
         let noticed = || async { Ok(node.output_since_start().contains(NO_SPACE).then_some(())) };
         until("a member to notice", NOTICED_WITHIN, noticed).await?;
         if cluster.settings().members {
-            // The process goes on as a client of the others, and tries to be a member again.
+            // An embedding process continues as a client of the others, and tries to rejoin.
             return Ok(());
         }
         let status = until("it to end", NOTICED_WITHIN, || async { node.exit_status() }).await?;
@@ -234,7 +235,7 @@ impl Fault for FullDisk {
         cluster.servers()[server].run("rm", &["-f", &filler(cluster, server)?])?;
         let noticed = node.output_since_start().contains(NO_SPACE);
         if !cluster.settings().members {
-            // As its supervisor does.
+            // Restart it, as a supervisor would.
             node.restart()?;
         }
         cluster.service().ready().await?;

@@ -1,4 +1,4 @@
-//! [`LineProcess`]: a program that is spoken with in lines.
+//! [`LineProcess`]: a child process with a line protocol on its standard input and output.
 
 use std::{
     collections::VecDeque,
@@ -19,10 +19,10 @@ use tokio::{
 use super::Process;
 use crate::{WorkDir, until};
 
-/// How many of its lines a message shows.
+/// The number of recent lines included in error messages.
 const SHOWN: usize = 20;
 
-/// The program, what it says and what it said last. It is killed when dropped.
+/// A child process with line-based input and output, killed when dropped.
 #[derive(Debug)]
 pub struct LineProcess {
     process: Process,
@@ -55,7 +55,7 @@ impl LineProcess {
         let input = process.take(|child| child.stdin.take());
         let output = process.take(|child| child.stdout.take()).context("no standard output")?;
         let (sender, lines) = mpsc::unbounded_channel();
-        // Reading blocks, so it has a thread; that ends with the program.
+        // Reading blocks, so it gets a thread, which ends with the program.
         thread::spawn(move || {
             BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
@@ -65,39 +65,43 @@ impl LineProcess {
     /// Writes a line to it.
     ///
     /// # Errors
-    /// When it does not listen any more.
+    /// If its input is closed.
     pub fn write(&mut self, line: &str) -> Result<()> {
         let input = self.input.as_mut().context("its input has been ended")?;
-        // In one write.
+        // A single write, so that the line arrives whole.
         input.write_all(format!("{line}\n").as_bytes()).context("the program has stopped listening")
     }
 
-    /// Its next line, waited for.
+    /// Waits for its next line.
     ///
     /// # Errors
-    /// When there is none within `bound`, or it has ended; the message has what it said, and its complaints.
+    /// If none arrives within `bound`, or it has exited. The message includes its recent output.
     pub async fn read(&mut self, bound: Duration) -> Result<String> {
         match timeout(bound, self.lines.recv()).await {
             Ok(Some(line)) => Ok(self.keep(line)),
-            Ok(None) => bail!("the program has ended; {}", self.account()),
-            Err(_) => bail!("not a word within {bound:?}; {}", self.account()),
+            Ok(None) => bail!("the program has ended; {}", self.recent_output()),
+            Err(_) => bail!("no output within {bound:?}; {}", self.recent_output()),
         }
     }
 
-    /// Passes over all lines up to one that `is_it` turns into something, and returns that.
+    /// Skips lines until `matching` returns a value, and returns that.
     ///
     /// # Errors
-    /// As [`read`](Self::read), and those of `is_it`.
-    pub async fn find<T>(&mut self, bound: Duration, is_it: impl Fn(&str) -> Result<Option<T>>) -> Result<T> {
+    /// As [`read`](Self::read), or if `matching` fails.
+    pub async fn find<T>(
+        &mut self,
+        bound: Duration,
+        matching: impl Fn(&str) -> Result<Option<T>>,
+    ) -> Result<T> {
         let search = async {
             loop {
-                if let Some(found) = is_it(&self.read(bound).await?)? {
+                if let Some(found) = matching(&self.read(bound).await?)? {
                     return anyhow::Ok(found);
                 }
             }
         };
         let found = timeout(bound, search).await;
-        found.unwrap_or_else(|_| bail!("no such line within {bound:?}; {}", self.account()))
+        found.unwrap_or_else(|_| bail!("no such line within {bound:?}; {}", self.recent_output()))
     }
 
     /// A line that has arrived already; `None` if there is none.
@@ -108,7 +112,7 @@ impl LineProcess {
         match self.lines.try_recv() {
             Ok(line) => Ok(Some(self.keep(line))),
             Err(TryRecvError::Empty) => Ok(None),
-            Err(TryRecvError::Disconnected) => bail!("the program has ended; {}", self.account()),
+            Err(TryRecvError::Disconnected) => bail!("the program has ended; {}", self.recent_output()),
         }
     }
 
@@ -125,8 +129,8 @@ impl LineProcess {
         let status = until("a program to end", bound, || async { self.process.exit_status() }).await;
         match status {
             Ok(status) if status.success() => Ok(()),
-            Ok(status) => bail!("the program ended with {status}; {}", self.account()),
-            Err(error) => Err(error.context(self.account())),
+            Ok(status) => bail!("the program ended with {status}; {}", self.recent_output()),
+            Err(error) => Err(error.context(self.recent_output())),
         }
     }
 
@@ -136,13 +140,13 @@ impl LineProcess {
         line
     }
 
-    /// What it said last, and the end of its complaints.
-    fn account(&self) -> String {
+    /// Its recent standard output and standard error, for an error message.
+    fn recent_output(&self) -> String {
         let errors = fs::read(self.folder.path().join("stderr")).unwrap_or_default();
         let errors = String::from_utf8_lossy(&errors);
         let lines: Vec<&str> = errors.lines().collect();
         let said: Vec<&String> = self.last.iter().rev().collect();
-        format!("it said {said:?} and complained:\n{}", lines[lines.len().saturating_sub(SHOWN)..].join("\n"))
+        format!("stdout: {said:?}, stderr:\n{}", lines[lines.len().saturating_sub(SHOWN)..].join("\n"))
     }
 }
 

@@ -11,7 +11,7 @@ use super::*;
 /// Long enough for a byte to cross a loopback proxy on a busy machine.
 const SOON: Duration = Duration::from_secs(5);
 
-/// Long enough to believe that nothing comes.
+/// How long to wait before concluding that nothing arrives.
 const SILENCE: Duration = Duration::from_millis(150);
 
 /// A server that sends back what it gets, and the proxy in front of it.
@@ -130,7 +130,7 @@ async fn a_cut_ends_also_when_clients_reconnect_at_once() {
     let address = proxy.address();
     let hasty = move || async move {
         loop {
-            // Ended by the cut, it tries again in the same moment, as ZooKeeper's client does.
+            // Reconnects immediately after the cut, as ZooKeeper's client does.
             if let Ok(mut stream) = TcpStream::connect(address).await {
                 let _ = stream.read_u8().await;
             }
@@ -176,7 +176,7 @@ async fn a_delay_shifts_every_byte_and_keeps_the_order() {
 }
 
 #[tokio::test]
-async fn a_throttled_link_takes_apart_what_was_sent_together() {
+async fn a_throttled_link_splits_a_single_write() {
     let (proxy, _server) = echo().await;
     let mut stream = connect(&proxy).await;
     proxy.throttle(Direction::ToClient, 1000);
@@ -240,7 +240,7 @@ async fn a_forgotten_connection_is_silent_and_a_new_one_is_not() {
 }
 
 #[tokio::test]
-async fn who_is_told_of_a_forgotten_connection_has_lost_it_at_once() {
+async fn the_notified_end_of_a_forgotten_connection_is_reset_at_once() {
     let (proxy, _server) = echo().await;
     let mut stream = connect(&proxy).await;
     stream.write_u8(1).await.unwrap();

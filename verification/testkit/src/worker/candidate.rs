@@ -1,4 +1,4 @@
-//! The mode `lead`.
+//! The worker's `lead` mode: campaigns, checks and writes fenced work.
 
 use std::{
     path::PathBuf,
@@ -49,7 +49,7 @@ struct Worker<'a> {
     backoff: Backoff,
 }
 
-/// The outcome of a campaign, or of `lead`; inside it that of the work.
+/// The result of a campaign or of `lead`, containing the result of the work.
 type Ended = election_core::Result<Result<()>>;
 
 impl Worker<'_> {
@@ -73,7 +73,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// By the single operations: campaign, check, resign or drop. `None` if the campaign was dropped.
+    /// One leadership through `campaign`, then `resign` or a drop. `None` if the campaign was dropped.
     async fn by_campaign(&mut self, elector: &RecordingElector<'_>) -> Result<Option<Ended>> {
         let cancel = self.rng.random_bool(self.args.cancel);
         let patience = self.args.cancel_after.draw(&mut self.rng);
@@ -105,10 +105,10 @@ impl Worker<'_> {
         Ok(Some(Ok(Ok(()))))
     }
 
-    /// By [`ElectorExt::lead`]. `None` if it was dropped.
+    /// One leadership through [`ElectorExt::lead`]. `None` if the future was dropped.
     async fn by_lead(&mut self, elector: &RecordingElector<'_>) -> Result<Option<Ended>> {
         let drop_after = self.rng.random_bool(self.args.cancel + self.args.drop).then(|| {
-            // While it campaigns, or while it leads.
+            // The drop can fall in the campaign or in the leadership.
             self.args.cancel_after.draw(&mut self.rng) + self.args.hold.draw(&mut self.rng)
         });
         let (args, writer, stop, rng) = (self.args, &self.writer, self.stop.clone(), &mut self.rng);
@@ -126,7 +126,7 @@ impl Worker<'_> {
             () = self.stop.asked() => if elector.leads() { Some(leading.as_mut().await) } else { None },
         };
         match ended {
-            // `lead` campaigns again by itself; what is left is work that was dropped with its leadership.
+            // `lead` retries campaigns itself, so this error means that the work was dropped with its leadership.
             Some(Err(error)) if error.kind() == Kind::SessionLost => Ok(Some(Ok(Ok(())))),
             Some(ended) => Ok(Some(ended)),
             None => elector.abandon(leading, "lead was dropped").map(|()| None),
@@ -149,21 +149,21 @@ async fn hold(args: &Args, rng: &mut StdRng, mut stop: Stop, handle: &RecordedHa
         }
     };
     let ended = handle.hold(args.check_every, end).await?;
-    // A lost leadership is resigned, too: it must harm no other.
+    // Resign or drop a lost leadership too: that must not harm the successor.
     Ok(ended.unwrap_or_else(|| Leave::draw(rng, 0.5, 0.5)))
 }
 
 /// Writes units of work on a thread beside the checks.
 struct Writer<'a> {
-    /// Without it there is no work.
+    /// The sink's path. Without it, no work is written.
     path: Option<PathBuf>,
     every: Duration,
     id: &'a str,
-    /// Open from one leadership to the next, unless the work of the one before still has it.
+    /// The open sink, reused across leaderships unless the previous one's work still holds it.
     sink: Arc<Mutex<Option<Sink>>>,
 }
 
-/// The work of one leadership. It stops when this is dropped; its last writes are the fence's concern.
+/// The work of one leadership. Dropping it stops the work without waiting; the fence must catch any late write.
 struct Work {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<()>>>,

@@ -12,7 +12,7 @@ use rusqlite::{Connection, TransactionBehavior};
 /// How long a writer waits for another one. Short: a process that is paused in a transaction locks out all others.
 const BUSY: Duration = Duration::from_millis(100);
 
-/// Append only, without a key that would hide a unit that was done twice.
+/// Append-only, with no unique key that would hide a unit done twice.
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS units (place INTEGER PRIMARY KEY AUTOINCREMENT, \
      unit INTEGER NOT NULL, token INTEGER NOT NULL, writer TEXT NOT NULL)";
 
@@ -30,10 +30,10 @@ impl Sink {
     pub fn open(path: &Path) -> Result<Self> {
         let open = || -> Result<Connection> {
             let database = Connection::open(path)?;
-            // While the file is created others wait longer than for a unit.
+            // A longer timeout during setup, which other processes may be doing concurrently.
             database.busy_timeout(BUSY * 100)?;
             database.pragma_update(None, "journal_mode", "WAL")?;
-            // A killed process loses nothing either way; only the host's power would.
+            // Only a power loss could lose unsynced data, not a killed process.
             database.pragma_update(None, "synchronous", "OFF")?;
             SqlFence::create_table(&database)?;
             database.execute_batch(SCHEMA)?;
@@ -44,7 +44,7 @@ impl Sink {
         Ok(Self { database })
     }
 
-    /// The first unit that is not done. Admits the token before it reads, so that nothing older is added later.
+    /// The next unit to do. Checks the token first, so that no older leader can write after this read.
     ///
     /// # Errors
     /// `Fenced` if a newer leader has written; else what SQLite says.

@@ -5,13 +5,13 @@ use std::{net::SocketAddr, time::Duration};
 use anyhow::{Context, Result, anyhow};
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Error, Permission};
 
-use super::{Zk, wire};
+use super::{Zk, expire_session};
 use crate::Record;
 
-/// A paused server accepts connections and says nothing: then the next one is asked.
+/// A paused server accepts connections but never responds; after this time the next one is tried.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// An administrator's session at one of the servers, past every proxy.
+/// An administrator's direct session on one of the servers, bypassing all proxies.
 ///
 /// It is bound to the server that answered first; take a new one after that server was killed or paused.
 pub struct ZkAdmin {
@@ -137,7 +137,7 @@ impl ZkAdmin {
     /// # Errors
     /// When it has ended already.
     pub async fn expire(&self, session: i64) -> Result<()> {
-        wire::close_session(self.server, session, self.digest.as_deref()).await
+        expire_session::close_session(self.server, session, self.digest.as_deref()).await
     }
 
     /// Lets only the users that this session authenticated as access the znode.
@@ -150,7 +150,7 @@ impl ZkAdmin {
         Ok(())
     }
 
-    /// The client itself, for what is not here.
+    /// The underlying client.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client

@@ -1,8 +1,8 @@
-//! Short runs of chaos: the worst that each service can meet, each fault once.
+//! Short chaos runs that inject the hardest faults for each service once.
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
 
-mod mutations;
+mod history_mutations;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -39,7 +39,8 @@ async fn etcd_breaks_no_law() -> anyhow::Result<()> {
     support::chaos(Backend::Etcd, &faults).await
 }
 
-/// In two halves, because its sessions are the longest: else the last one would be alone for minutes.
+/// ZooKeeper's faults are split over two tests, because its long sessions would make a single test take minutes longer
+/// than the rest.
 #[tokio::test(flavor = "multi_thread")]
 async fn zookeeper_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
@@ -58,7 +59,7 @@ async fn zookeeper_breaks_no_law() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zookeeper_breaks_no_law_either() -> anyhow::Result<()> {
+async fn zookeeper_breaks_no_law_part_two() -> anyhow::Result<()> {
     let faults = [
         "pause-leader",
         "cut-leaders-server",
@@ -73,7 +74,7 @@ async fn zookeeper_breaks_no_law_either() -> anyhow::Result<()> {
     support::chaos(Backend::Zk, &faults).await
 }
 
-/// Its members contend, beside two clients, so that a fault of a server is one of a candidate, too.
+/// The members campaign too, so a fault of a server also hits a candidate.
 #[tokio::test(flavor = "multi_thread")]
 async fn raft_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
@@ -109,8 +110,8 @@ async fn raft_of_five_breaks_no_law() -> anyhow::Result<()> {
     support::run(Backend::Raft, &faults, 1, None, five).await.map(drop)
 }
 
-/// The leader is paused behind a firewall that refuses its packets, and a server is restarted, all at once and over IPv6. No
-/// lie that is put into the history of that run goes unnoticed.
+/// Pauses the leader, rejects its packets with a firewall and restarts a server, all at once and over IPv6. Then checks
+/// that every mutation of that run's history is detected.
 async fn three_faults_at_once(backend: Backend) -> anyhow::Result<()> {
     if !need::has(Tool::Ipv6) {
         return Ok(());
@@ -118,8 +119,8 @@ async fn three_faults_at_once(backend: Backend) -> anyhow::Result<()> {
     let faults = ["pause-leader", "prohibit", "kill-server"];
     let ipv6 = |settings| Settings { family: Family::V6, ..settings };
     if let Some(outcome) = support::run(backend, &faults, 1, Some(3), ipv6).await? {
-        mutations::all_are_found(&outcome.history, &outcome.metadata);
-        mutations::a_short_pause_is_rejected(&outcome.history, &outcome.metadata);
+        history_mutations::all_are_found(&outcome.history, &outcome.metadata);
+        history_mutations::a_short_pause_is_rejected(&outcome.history, &outcome.metadata);
     }
     Ok(())
 }
@@ -147,7 +148,7 @@ fn runner(arguments: &[&str]) -> Command {
 }
 
 #[tokio::test]
-async fn the_runner_tells_its_seed_what_happened_and_the_worst_margin() -> anyhow::Result<()> {
+async fn the_runner_prints_its_seed_the_faults_and_the_worst_margin() -> anyhow::Result<()> {
     if !is_possible(Backend::Raft) {
         return Ok(());
     }
@@ -173,7 +174,7 @@ async fn the_runner_tells_its_seed_what_happened_and_the_worst_margin() -> anyho
 }
 
 #[tokio::test]
-async fn the_runner_refuses_a_fault_that_it_does_not_know() -> anyhow::Result<()> {
+async fn the_runner_rejects_an_unknown_fault() -> anyhow::Result<()> {
     let output = runner(&["--backend", "raft", "--fault", "flood"]).output().await?;
     let error = String::from_utf8(output.stderr)?;
     assert_eq!(output.status.code(), Some(2), "{error}");

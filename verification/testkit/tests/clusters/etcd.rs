@@ -1,4 +1,4 @@
-//! The laws on three etcd servers of today's release.
+//! The conformance laws on three etcd servers of the current release.
 
 use election_core::conformance::conformance_tests;
 use testkit::conformance::etcd;

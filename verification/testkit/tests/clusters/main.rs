@@ -1,9 +1,9 @@
-//! The laws on three servers, and on a Raft group whose members contend or of which two may fail.
+//! The conformance laws on three servers, on an embedded Raft member, and on a Raft group of five.
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
 
 mod etcd;
-mod faults;
+mod library_comparison;
 mod raft_five;
 mod raft_members;
 mod zk;

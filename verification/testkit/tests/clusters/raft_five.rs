@@ -1,5 +1,5 @@
-//! An embedded Raft group of five processes: two of them may fail. The laws that are here are those about faults; the
-//! others ask nothing of the group that three members do not show: see `conformance/raft.rs`.
+//! The laws about faults on a Raft group of five, which tolerates two failures. `conformance/raft.rs` covers the other
+//! laws with three members.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_testkit-raft-node");
 
-/// Far above every bound: how fast they are is what the laws are about.
+/// Far above every bound; the laws test the timing.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 async fn group(needs: Needs) -> Option<impl Fixture> {
@@ -43,8 +43,7 @@ conformance_tests! { @themes (group)
     }
 }
 
-/// Two members are killed, the Raft leader among them, and elections go on. Without a third there is no majority, and
-/// nobody leads.
+/// Elections continue after two members are killed, including the Raft leader. After a third, the leadership is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn elections_go_on_without_two_members_and_end_without_three() -> Result<()> {
     let cluster = RaftCluster::start(RaftOptions::new(PROGRAM).nodes(5).secure()).await?;
@@ -57,7 +56,7 @@ async fn elections_go_on_without_two_members_and_end_without_three() -> Result<(
     victims.by_ref().take(2).try_for_each(|node| node.kill())?;
     let token = before.token();
     drop(before);
-    // A session may end before the three that are left have a Raft leader: then one campaigns again.
+    // The session may expire before the remaining three elect a Raft leader, so retry.
     let again = async {
         loop {
             match elector.campaign(Candidate::new("b")?).await {

@@ -1,5 +1,4 @@
-//! The laws on a process that is a member of the Raft group itself, and its Raft leader, among clients: all but those about
-//! links that are cut and services that are stopped.
+//! The conformance laws with a process that embeds the Raft leader, except those that cut links or stop the service.
 
 use election_core::conformance::{Fixture, Needs, conformance_tests};
 use testkit::conformance::raft::Members;

@@ -1,10 +1,10 @@
-//! The hardest case: the server that leads the service is cut off from the others, and our client knows no other.
+//! The hardest case: the service's leading server is cut off from the others, and the client knows no other server.
 //!
-//! It cannot learn that it was deposed, and answers keep-alives and pings as the leader it was until it misses its quorum.
-//! The next leader gives every session its whole time anew, so with equal timeouts nobody is harmed: the old one has given
-//! up before that time begins. But it may have been frozen meanwhile, or be set to more patience than the others. Then
-//! whoever counts its answers leads on beside his successor, in this very test: `etcd-keep-alive-trusted` and
-//! `zk-pings-trusted` of `cargo xtask zoo` show it.
+//! That server cannot learn that it was deposed, and answers keep-alives and pings until it notices its lost quorum.
+//! The next leader gives every session a full TTL, so with equal timeouts this is harmless: the old leader has stepped
+//! down before that TTL starts. But the old leader may have been paused, or have longer timeouts than the others. Then
+//! a client that trusts its responses overlaps with its successor, as the mutants `etcd-keep-alive-trusted` and
+//! `zk-pings-trusted` do in these tests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 const ROOT: &str = "hard";
 
-/// The server that has more patience than the others: of ZooKeeper's it is the one that is elected if all know the same.
-const PATIENT: usize = 2;
+/// The server with longer timeouts than the others. ZooKeeper elects this one, the highest id, if all logs are equal.
+const SLOW_SERVER: usize = 2;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing() -> Result<()> {
@@ -34,7 +34,7 @@ async fn a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing() -> Result
     for trial in 0..super::trials()? {
         depose(&service, &hosts, trial, async |server, first| {
             server.pause()?;
-            // Until the deadline is so near that a renewal which was sent into the pause would move it.
+            // Wait until the deadline is so near that a renewal sent during the pause would extend it.
             let remains = || first.valid_until().map(|until| until.saturating_duration_since(first.now()));
             while remains().is_ok_and(|remains| remains > Duration::from_millis(200)) {
                 sleep(Duration::from_millis(2)).await;
@@ -46,30 +46,30 @@ async fn a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing() -> Result
     Ok(())
 }
 
-/// The others elect within 1 s, and the next leader lets the session live for 6.5 s more: the successor leads after 8 s at
-/// the latest. The old one misses its quorum after 4 to 8 s, and what it answered in the last 2 s before that (renewals are
-/// that far apart) would be good for nearly 6 s more: until 8 s at the earliest, and 10 s on average.
+/// The others elect within 1 s and the new leader extends the session by 6.5 s, so the successor leads after at most 8
+/// s. The old leader notices its lost quorum after 4 to 8 s. A response from its last 2 s (the renewal interval) would
+/// be valid for almost 6 s more: until 8 s at the earliest, and 10 s on average.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_etcd_that_was_cut_off_proves_nothing() -> Result<()> {
     let Some((_net, hosts)) = hosts(Tool::Etcd)? else { return Ok(()) };
     let options = EtcdOptions::new().on(hosts.clone());
     let options = options.timing(Duration::from_millis(50), Duration::from_millis(500));
-    let etcd = Etcd::start(options.flag_of(PATIENT, "--election-timeout=4000")).await?;
-    // The least that the patient one grants. It would say so, too, if the others granted less.
+    let etcd = Etcd::start(options.flag_of(SLOW_SERVER, "--election-timeout=4000")).await?;
+    // The smallest TTL that the slow server grants. It would report this TTL even if the others granted less.
     cut_off(&EtcdService::over(etcd, Duration::from_secs(6)), &hosts).await
 }
 
-/// The others give their leader up after 1 s and elect, and the next one lets the session live for 2 s more; the old one
+/// The others abandon their leader after 1 s and elect a new one, which extends the session by 2 s. The old leader
 /// answers pings for 6 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_zookeeper_that_was_cut_off_proves_nothing() -> Result<()> {
     let Some((_net, hosts)) = hosts(Tool::ZooKeeper)? else { return Ok(()) };
     let options = ZkOptions::new().on(hosts.clone()).tick(Duration::from_millis(100)).limits(100, 10);
-    let zk = Zk::start(options.line_of(PATIENT, "syncLimit=60")).await?;
+    let zk = Zk::start(options.line_of(SLOW_SERVER, "syncLimit=60")).await?;
     cut_off(&ZkService::over(zk, Duration::from_secs(2)), &hosts).await
 }
 
-/// A network with three hosts for servers, if the machine has what it takes.
+/// A network with three server hosts; `None` if a prerequisite is missing.
 fn hosts(servers: Tool) -> Result<Option<(Net, Vec<Arc<Host>>)>> {
     if !need::has(servers) || !need::has(Tool::Namespaces) {
         return Ok(None);
@@ -81,7 +81,7 @@ fn hosts(servers: Tool) -> Result<Option<(Net, Vec<Arc<Host>>)>> {
 
 async fn cut_off(service: &dyn Service, hosts: &[Arc<Host>]) -> Result<()> {
     for trial in 0..super::trials()? {
-        service.promote(PATIENT).await?;
+        service.promote(SLOW_SERVER).await?;
         depose(service, hosts, trial, async |_, _| Ok(())).await?;
     }
     Ok(())
@@ -93,7 +93,8 @@ async fn process(service: &dyn Service, at: &[usize]) -> Result<Arc<dyn Coordina
     Ok(election::connect(&service.url(&endpoints.join(","), ROOT)).await?)
 }
 
-/// Cuts the server that leads off, does to it what `disturb` does besides, and sees until when who led through it leads.
+/// Cuts off the leading server, applies `disturb` to it, and checks that its client stops leading before the successor
+/// starts.
 async fn depose(
     service: &dyn Service,
     hosts: &[Arc<Host>],
@@ -116,13 +117,13 @@ async fn depose(
             }
         }
     });
-    // The session of the administrator may have ended with the server of the last trial.
+    // The administrator's session may have ended with the previous trial's server.
     let queued = || async {
         let records = service.records(ROOT, &election).await.unwrap_or_default();
         Ok((records.len() == 2).then_some(()))
     };
     until("the second candidate", READY_WITHIN, queued).await?;
-    // At different phases of the renewals.
+    // Hit a different phase of the renewal interval in each trial.
     sleep(service.ttl() / 2 + service.ttl() / 10 * u32::try_from(trial % 5)?).await;
     first.check()?;
 
@@ -145,7 +146,7 @@ async fn depose(
             }
         }
     });
-    let successor = successor.await.context("nobody leads")??;
+    let successor = successor.await.context("no successor was elected")??;
     successor.check()?;
     let claimed = cut.elapsed();
     println!(

@@ -1,12 +1,12 @@
-//! The hard cases by name: a few faults, again and again, on three servers in namespaces of their own.
+//! Named fault scenarios that election libraries often get wrong, each repeated on three servers in network namespaces.
 //!
-//! Who trusts what a server says by itself fails here (`zk-pings-trusted` and `etcd-keep-alive-trusted` of
-//! `cargo xtask zoo`): the histories are kept, and judged by `servers/kept.rs`.
+//! A client that trusts a single server's response fails here, as the mutants `zk-pings-trusted` and
+//! `etcd-keep-alive-trusted` do. `servers/recorded_histories.rs` checks histories recorded with them.
 //!
-//! `HARD_TRIALS=50 cargo test -p testkit --test hard_cases -- --include-ignored` makes as many trials of each as you have
-//! time for; without a number it is one. Those that are not ignored are in every run of `cargo xtask test --all`; of the
-//! others the test `chaos` has a trial on one service at least. A trial that did not exercise its fault does not count, and is
-//! made again; a test fails if more of them are missed than were asked for.
+//! `HARD_TRIALS=50 cargo test -p testkit --test hard_cases -- --include-ignored` runs 50 trials of each; the default is
+//! one. `cargo xtask test --all` runs the tests that are not ignored, and the `chaos` test covers each ignored fault on
+//! at least one service. A trial whose fault did not take effect is repeated; a test fails if more trials miss than
+//! were requested.
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
 
@@ -19,14 +19,14 @@ use std::env;
 use anyhow::{Context, Result};
 use testkit::{Backend, cluster::Settings};
 
-/// How many trials there are, unless somebody has time for more.
+/// The default number of trials.
 const TRIALS: usize = 1;
 
 fn trials() -> Result<usize> {
     env::var("HARD_TRIALS").map_or(Ok(TRIALS), |count| count.parse().context("HARD_TRIALS"))
 }
 
-/// A member that was restarted does not know how lately it heard the Raft leader.
+/// A restarted member does not know when it last heard from the Raft leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_raft_voter_restarted_within_the_vote_lease() -> Result<()> {
     hard(Backend::Raft, &["restart-voter"], steadfast).await
@@ -36,12 +36,12 @@ async fn hard(backend: Backend, faults: &[&str], adapt: fn(Settings) -> Settings
     support::run(backend, faults, trials()?, None, adapt).await.map(drop)
 }
 
-/// Leaders that lead on until they lose it, so that no resignation forestalls the fault.
+/// Leaders never resign, so that the fault cannot miss them.
 fn steadfast(settings: Settings) -> Settings {
     Settings { steadfast: true, ..settings }
 }
 
-/// Leaders that resign every few seconds, for faults of somebody who waits and is to lead with it.
+/// Leaders resign every few seconds, for faults that hit a waiting candidate and need it to become leader.
 fn in_turn(settings: Settings) -> Settings {
     settings
 }
@@ -76,21 +76,21 @@ macro_rules! cases {
 cases! {
     /// The leader's link to its server is up, and that server is cut off from the others: it answers keep-alives and
     /// pings as if nothing had happened.
-    server_cut_off: ["cut-leaders-server"], steadfast, ignore = "chaos has one";
+    server_cut_off: ["cut-leaders-server"], steadfast, ignore = "the chaos test runs one trial";
     /// The server that leads the others is paused, deposed meanwhile, and goes on as if it still led.
-    leading_server_paused: ["pause-server-leader"], steadfast, ignore = "chaos has one";
+    leading_server_paused: ["pause-server-leader"], steadfast, ignore = "the chaos test runs one trial";
     /// SIGSTOP of the worker that leads, for longer than its session lasts.
-    leader_paused: ["pause-leader"], steadfast, ignore = "chaos has one";
-    /// Its machine sleeps: the deadline goes on, and its timers do not.
-    leader_suspended: ["suspend"], in_turn, ignore = "chaos has one";
-    /// Its clocks run too fast, or as slow as it allows for.
-    clock_rates: ["clock-fast", "clock-slow"], in_turn, ignore = "chaos has one";
-    /// Its wall clock is an hour off, and back again.
-    wall_clock_steps: ["clock-step"], in_turn, ignore = "chaos has one";
+    leader_paused: ["pause-leader"], steadfast, ignore = "the chaos test runs one trial";
+    /// The leader's machine is suspended: its deadline approaches, but its timers stand still.
+    leader_suspended: ["suspend"], in_turn, ignore = "the chaos test runs one trial";
+    /// The leader's clocks run too fast, or as slowly as its drift bound allows.
+    clock_rates: ["clock-fast", "clock-slow"], in_turn, ignore = "the chaos test runs one trial";
+    /// The leader's wall clock is stepped an hour forward and back.
+    wall_clock_steps: ["clock-step"], in_turn, ignore = "the chaos test runs one trial";
     /// Two servers do not see each other, and both see the third.
-    bridge: ["bridge"], steadfast, ignore = "chaos has one";
-    /// The session of somebody who waits is ended: he must not lead when his turn comes.
-    waiter_whose_session_ended: ["end-waiter"], in_turn, ignore = "chaos has one";
+    bridge: ["bridge"], steadfast, ignore = "the chaos test runs one trial";
+    /// A waiting candidate's session is ended: it must not lead when its turn comes.
+    waiter_whose_session_ended: ["end-waiter"], in_turn, ignore = "the chaos test runs one trial";
     /// An administrator deletes the leader's record.
-    record_deleted: ["delete-leader"], steadfast, ignore = "chaos has one";
+    record_deleted: ["delete-leader"], steadfast, ignore = "the chaos test runs one trial";
 }

@@ -10,8 +10,8 @@ use testkit::service::{Service, ZkService};
 use testkit::zk::{Zk, ZkOptions};
 use tokio::time::timeout;
 
+use crate::helpers::SOON;
 use crate::laws::{self, Side, Theirs};
-use crate::ours::SOON;
 
 /// Long enough for a JVM that shares two cores with others.
 const SESSION: Duration = Duration::from_secs(6);

@@ -9,8 +9,8 @@ use testkit::interop::{Elect, Listen};
 use testkit::need::{self, Tool};
 use testkit::service::{EtcdService, Service};
 
+use crate::helpers::SOON;
 use crate::laws::{self, Side, Theirs};
-use crate::ours::SOON;
 
 struct Etcdctl(EtcdService);
 
@@ -44,7 +44,7 @@ struct Candidate {
     /// `None` once it has resigned: that ends it.
     elect: Option<Elect>,
     listen: Listen,
-    /// What it told last.
+    /// The last value that its observer reported.
     seen: String,
     path: String,
 }
@@ -64,7 +64,7 @@ impl Theirs for Candidate {
 
     async fn sees(&mut self, value: &str) -> Result<()> {
         let mut seen = self.listen.next_leader(SOON).await?;
-        // It tells of every write to the leader's record, and our renewals are such.
+        // etcdctl reports every write to the leader's record, including this library's renewals.
         while seen == self.seen {
             seen = self.listen.next_leader(SOON).await?;
         }

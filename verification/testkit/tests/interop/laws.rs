@@ -1,4 +1,4 @@
-//! What holds between their candidates and ours, whoever they are.
+//! The laws of an election shared by this library's candidates ("ours") and another library's ("theirs").
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use election_core::{Coordinator, Elector};
 use testkit::service::Service;
 use testkit::until;
 
-use crate::ours::{SOON, assert_waits, campaign, vacant, won, won_by};
+use crate::helpers::{SOON, assert_waits, campaign, vacant, won, won_by};
 
 const ROOT: &str = "election";
 
-/// Servers on which their candidates contend with ours.
+/// Another library, with the servers that it runs on.
 #[async_trait]
 pub(crate) trait Side: Send + Sync {
     /// The servers.
@@ -25,10 +25,10 @@ pub(crate) trait Side: Send + Sync {
 /// A candidate of theirs, which is killed when dropped, and an observer of theirs.
 #[async_trait]
 pub(crate) trait Theirs: Send {
-    /// Waits until it believes to lead.
+    /// Waits until it reports leadership.
     async fn leads(&mut self) -> Result<()>;
 
-    /// Whether it has said by now that it leads.
+    /// Whether it has reported leadership so far.
     fn leads_now(&mut self) -> bool;
 
     /// Waits until the observer sees the candidate with this value lead.
@@ -42,14 +42,14 @@ pub(crate) fn has_resigned<T>() -> Result<T> {
     bail!("it has resigned before")
 }
 
-/// Their servers, and us on them.
-pub(crate) struct Stage<S> {
+/// The other library, and a coordinator of ours on the same servers.
+pub(crate) struct Fixture<S> {
     side: S,
     coordinator: Arc<dyn Coordinator>,
     elector: Arc<dyn Elector>,
 }
 
-impl<S: Side> Stage<S> {
+impl<S: Side> Fixture<S> {
     pub(crate) async fn new(side: S) -> Result<Self> {
         let url = side.service().url(&side.service().endpoints().join(","), ROOT);
         let coordinator = election::connect(&url).await?;
@@ -74,14 +74,14 @@ impl<S: Side> Stage<S> {
         .await
     }
 
-    /// Ends the session of the leader's record, as time would.
+    /// Ends the session of the leader's record, as an expiry would.
     async fn end_first_session(&self) -> Result<()> {
         let (service, election) = (self.side.service(), self.elector.election());
         let first = service.records(ROOT, election).await?.remove(0).key;
         until("the end of the leader's record", SOON, || async {
             let records = service.records(ROOT, election).await?;
             let Some(record) = records.iter().find(|record| record.key == first) else { return Ok(Some(())) };
-            // A renewal of ours may have moved it to another lease: then again.
+            // A renewal may have moved the record to another lease, so repeat until it is gone.
             let _ = service.end_session(record.session).await;
             Ok(None)
         })
@@ -90,21 +90,21 @@ impl<S: Side> Stage<S> {
 }
 
 /// Ours, theirs, ours again, seen by observers of both sides.
-pub(crate) async fn we_take_turns(stage: Stage<impl Side>) -> Result<()> {
-    let mut events = stage.elector.observe();
-    let first = won(campaign(&stage.elector, "ours", "our value")).await?;
+pub(crate) async fn we_take_turns(fixture: Fixture<impl Side>) -> Result<()> {
+    let mut events = fixture.elector.observe();
+    let first = won(campaign(&fixture.elector, "ours", "our value")).await?;
     assert_eq!(won_by(&mut events, "our value").await?.token, first.token());
 
-    let mut theirs = stage.theirs("their value").await?;
+    let mut theirs = fixture.theirs("their value").await?;
     theirs.sees("our value").await?;
     assert!(!theirs.leads_now(), "they lead while we do");
 
-    stage.elector.resign(first).await?;
+    fixture.elector.resign(first).await?;
     theirs.leads().await?;
     theirs.sees("their value").await?;
     let their_lead = won_by(&mut events, "their value").await?;
 
-    let mut second = campaign(&stage.elector, "ours-again", "our second value");
+    let mut second = campaign(&fixture.elector, "ours-again", "our second value");
     assert_waits(&mut second).await;
     theirs.resign().await?;
     let second = won(second).await?;
@@ -114,99 +114,97 @@ pub(crate) async fn we_take_turns(stage: Stage<impl Side>) -> Result<()> {
     );
     theirs.sees("our second value").await?;
     assert_eq!(won_by(&mut events, "our second value").await?.token, second.token());
-    stage.elector.resign(second).await?;
+    fixture.elector.resign(second).await?;
     vacant(&mut events).await?;
-    Ok(stage.coordinator.close().await?)
+    Ok(fixture.coordinator.close().await?)
 }
 
-pub(crate) async fn an_observer_that_comes_late_sees_their_leader(stage: Stage<impl Side>) -> Result<()> {
-    stage.theirs("theirs").await?.leads().await?;
-    won_by(&mut stage.elector.observe(), "theirs").await?;
+pub(crate) async fn an_observer_that_comes_late_sees_their_leader(fixture: Fixture<impl Side>) -> Result<()> {
+    fixture.theirs("theirs").await?.leads().await?;
+    won_by(&mut fixture.elector.observe(), "theirs").await?;
     Ok(())
 }
 
-pub(crate) async fn the_queue_is_one(stage: Stage<impl Side>) -> Result<()> {
-    let mut a = stage.theirs("a").await?;
+pub(crate) async fn both_libraries_share_one_queue(fixture: Fixture<impl Side>) -> Result<()> {
+    let mut a = fixture.theirs("a").await?;
     a.leads().await?;
-    let mut b = campaign(&stage.elector, "b", "b");
-    stage.wait_for("b").await?;
-    let mut c = stage.theirs("c").await?;
+    let mut b = campaign(&fixture.elector, "b", "b");
+    fixture.wait_for("b").await?;
+    let mut c = fixture.theirs("c").await?;
 
     assert_waits(&mut b).await;
     a.resign().await?;
     let b = won(b).await?;
-    assert!(!c.leads_now(), "who came last leads first");
-    stage.elector.resign(b).await?;
+    assert!(!c.leads_now(), "the last candidate overtook the queue");
+    fixture.elector.resign(b).await?;
     c.leads().await
 }
 
-pub(crate) async fn a_candidate_of_theirs_that_gives_up_is_skipped(stage: Stage<impl Side>) -> Result<()> {
-    let first = won(campaign(&stage.elector, "first", "first")).await?;
-    let mut theirs = stage.theirs("theirs").await?;
-    let mut last = campaign(&stage.elector, "last", "last");
-    stage.wait_for("last").await?;
+pub(crate) async fn a_candidate_of_theirs_that_gives_up_is_skipped(
+    fixture: Fixture<impl Side>,
+) -> Result<()> {
+    let first = won(campaign(&fixture.elector, "first", "first")).await?;
+    let mut theirs = fixture.theirs("theirs").await?;
+    let mut last = campaign(&fixture.elector, "last", "last");
+    fixture.wait_for("last").await?;
     theirs.resign().await?;
     assert_waits(&mut last).await;
-    stage.elector.resign(first).await?;
+    fixture.elector.resign(first).await?;
     won(last).await?.check()?;
     Ok(())
 }
 
-pub(crate) async fn their_leader_s_death_is_noticed_when_its_session_goes(
-    stage: Stage<impl Side>,
-) -> Result<()> {
-    let mut theirs = stage.theirs("theirs").await?;
+pub(crate) async fn we_lead_after_their_session_has_gone(fixture: Fixture<impl Side>) -> Result<()> {
+    let mut theirs = fixture.theirs("theirs").await?;
     theirs.leads().await?;
-    let mut ours = campaign(&stage.elector, "ours", "ours");
-    stage.wait_for("ours").await?;
-    // Killed, not asked: nobody removes the record.
+    let mut ours = campaign(&fixture.elector, "ours", "ours");
+    fixture.wait_for("ours").await?;
+    // Killed without resigning, so its record stays.
     drop(theirs);
     assert_waits(&mut ours).await;
-    stage.end_first_session().await?;
+    fixture.end_first_session().await?;
     won(ours).await?.check()?;
     Ok(())
 }
 
-pub(crate) async fn they_lead_after_our_session_has_gone(stage: Stage<impl Side>) -> Result<()> {
-    let ours = won(campaign(&stage.elector, "ours", "ours")).await?;
-    let mut theirs = stage.theirs("theirs").await?;
-    stage.end_first_session().await?;
+pub(crate) async fn they_lead_after_our_session_has_gone(fixture: Fixture<impl Side>) -> Result<()> {
+    let ours = won(campaign(&fixture.elector, "ours", "ours")).await?;
+    let mut theirs = fixture.theirs("theirs").await?;
+    fixture.end_first_session().await?;
     theirs.leads().await?;
     tokio::time::timeout(SOON, ours.lost()).await?;
     assert!(ours.check().is_err());
     Ok(())
 }
 
-pub(crate) async fn another_election_of_theirs_is_none_of_our_business(
-    stage: Stage<impl Side>,
-) -> Result<()> {
-    let mut theirs = stage.side.join(&format!("/{ROOT}/billing2"), "theirs").await?;
+pub(crate) async fn their_other_election_does_not_block_ours(fixture: Fixture<impl Side>) -> Result<()> {
+    let mut theirs = fixture.side.join(&format!("/{ROOT}/billing2"), "theirs").await?;
     theirs.leads().await?;
-    won(campaign(&stage.elector, "ours", "ours")).await?.check()?;
+    won(campaign(&fixture.elector, "ours", "ours")).await?.check()?;
     Ok(())
 }
 
-/// Every law as a test on `side(number of servers)` of the module; nothing where the tools are missing.
+/// Generates a test per law on the module's `side(number of servers)`. The tests are skipped if a tool is missing.
 macro_rules! hold {
     () => {
         $crate::laws::hold! {
             we_take_turns on 1: we_take_turns_on_one_server;
             we_take_turns on 3: we_take_turns_on_three_servers;
             an_observer_that_comes_late_sees_their_leader on 1: an_observer_that_comes_late_sees_their_leader;
-            the_queue_is_one on 1: the_queue_is_one;
+            both_libraries_share_one_queue on 1: both_libraries_share_one_queue;
             a_candidate_of_theirs_that_gives_up_is_skipped on 1: a_candidate_of_theirs_that_gives_up_is_skipped;
-            their_leader_s_death_is_noticed_when_its_session_goes on 1:
-                their_leader_s_death_is_noticed_when_its_session_goes;
+            we_lead_after_their_session_has_gone on 1:
+                we_lead_after_their_session_has_gone;
             they_lead_after_our_session_has_gone on 1: they_lead_after_our_session_has_gone;
-            another_election_of_theirs_is_none_of_our_business on 1:
-                another_election_of_theirs_is_none_of_our_business;
+            their_other_election_does_not_block_ours on 1:
+                their_other_election_does_not_block_ours;
         }
     };
     ($($law:ident on $servers:literal: $test:ident;)*) => {
         $(#[tokio::test]
         async fn $test() -> anyhow::Result<()> {
             let Some(side) = side($servers).await? else { return Ok(()) };
-            $crate::laws::$law($crate::laws::Stage::new(side).await?).await
+            $crate::laws::$law($crate::laws::Fixture::new(side).await?).await
         })*
     };
 }

@@ -12,7 +12,7 @@ use testkit::{
 const SOON: Duration = Duration::from_secs(20);
 
 #[tokio::test]
-async fn records_are_seen_deleted_and_forgotten() -> anyhow::Result<()> {
+async fn records_are_listed_deleted_and_compacted() -> anyhow::Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
@@ -49,7 +49,7 @@ async fn three_servers_survive_faults_and_keep_their_data() -> anyhow::Result<()
 
     let leader = etcd.leader().await?;
     etcd.pause(leader)?;
-    // Also a connection that a paused server accepts and never answers must not stop the administrator.
+    // The administrator must get past a paused server, which accepts connections but never responds.
     until("what was kept", SOON, || async {
         let kept = async { etcd.admin().await?.records("/kept").await }.await;
         Ok(kept.ok().filter(|kept| kept.len() == 1).map(drop))
@@ -88,7 +88,7 @@ async fn a_user_reaches_only_what_was_granted() -> anyhow::Result<()> {
     let admin = etcd.admin().await?;
     admin.add_user("app", "secret", "/election/").await?;
     admin.enable_auth("root-secret").await?;
-    assert!(admin.records("/").await.is_err(), "the door is locked");
+    assert!(admin.records("/").await.is_err(), "authentication is required");
     etcd.admin_as("root", "root-secret").await?.put("/elsewhere", b"1").await?;
     assert!(etcd.admin_as("root", "wrong").await.is_err());
     let url = format!("http://{}", etcd.endpoints()[0]);

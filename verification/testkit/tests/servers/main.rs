@@ -1,4 +1,4 @@
-//! What the other tests rely on: servers, the networks and clocks under their faults, and recorded histories.
+//! Tests of the testkit itself: its servers, networks and faked clocks. Also the SQL fence and recorded histories.
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
 

@@ -1,4 +1,4 @@
-//! The network of hosts that the clusters under fault run on.
+//! The network of namespaces that test clusters run on, and its faults.
 
 use std::{
     env, fs,
@@ -18,14 +18,14 @@ use testkit::{
     until,
 };
 
-/// What this program does instead of testing, in a process of its own.
+/// Selects the role that this binary plays when a test runs it as a child process.
 const ROLE: &str = "TESTKIT_ROLE";
 
 const PORT: u16 = 7777;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// How a connection ended. A packet lost is sent again after a second, so that half of them lost is survived.
+/// The outcome of a call. Lost packets are retransmitted after a second, so a call can survive 50 % loss.
 #[derive(Debug, PartialEq)]
 enum Call {
     Answered,
@@ -94,7 +94,7 @@ fn listener(host: &Host) -> Process {
     process
 }
 
-/// Says something from one host to the other.
+/// Sends a ping from one host to the other and waits up to `patience` seconds for the echo.
 fn call(from: &Host, to: &Host, patience: u32) -> Call {
     let talk = format!(
         "exec 3<>/dev/tcp/{}/{PORT} || exit 7; echo ping >&3; read -r word <&3; [ \"$word\" = ping ]",
@@ -129,7 +129,7 @@ fn hosts_talk_until_a_fault_begins_and_again_afterwards() {
 }
 
 #[test]
-fn the_same_over_ipv6() {
+fn faults_also_work_over_ipv6() {
     packets_are_lost_and_refused(Family::V6);
 }
 
@@ -138,7 +138,7 @@ fn packets_are_lost_and_refused(family: Family) {
     let _b = listener(&b);
     assert_eq!(call(&a, &b, 10), Call::Answered);
 
-    // Not both ways: the refusal has to find its way back.
+    // One direction only, so that the rejections below can reach the caller.
     let lost = NetworkFault::begin([Rule::new(&a, &b, Packets::Dropped)]).unwrap();
     assert_eq!(call(&a, &b, 1), Call::Unanswered);
     for packets in [Packets::Reset, Packets::Prohibited] {
@@ -152,12 +152,12 @@ fn packets_are_lost_and_refused(family: Family) {
 }
 
 #[test]
-fn half_a_link_carries_one_way() {
+fn a_one_way_fault_drops_one_direction_only() {
     let Some((_net, a, b)) = two_hosts() else { return };
     let (_a, _b) = (listener(&a), listener(&b));
     let fault = NetworkFault::begin([Rule::new(&a, &b, Packets::Dropped)]).unwrap();
     assert_eq!(call(&a, &b, 1), Call::Unanswered);
-    // One attempt to connect, perhaps its repetition after a second, and nothing that went the other way.
+    // One SYN, perhaps its retransmission after a second, and nothing in the other direction.
     assert!((1..=2).contains(&fault.hits().unwrap()));
     assert_eq!(call(&b, &a, 1), Call::Unanswered, "the answer to the attempt goes the way that is cut");
     assert!(fault.end().unwrap() > 1);

@@ -19,7 +19,7 @@ async fn connect(postgres: &Postgres) -> Result<Client> {
     Ok(client)
 }
 
-/// `None` if the successor was faster, and Postgres wants the transaction to be begun anew.
+/// Checks a token and returns the rows changed; `None` on a serialization failure, which requires a new transaction.
 async fn admit(client: &Client, token: i64) -> Result<Option<u64>> {
     match client.execute(SqlFence::CHECK_TOKEN, &[&"billing", &token]).await {
         Ok(rows) => Ok(Some(rows)),
@@ -29,7 +29,7 @@ async fn admit(client: &Client, token: i64) -> Result<Option<u64>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_of_the_past_writes_nothing_at_any_isolation_level() -> Result<()> {
+async fn a_stale_leader_writes_nothing_at_any_isolation_level() -> Result<()> {
     if !need::has(Tool::Postgres) {
         return Ok(());
     }
@@ -40,7 +40,7 @@ async fn a_leader_of_the_past_writes_nothing_at_any_isolation_level() -> Result<
         let begin = format!("BEGIN ISOLATION LEVEL {level}");
         old.batch_execute("DELETE FROM election_fence").await?;
 
-        // The successor waits for the write that it would have overtaken.
+        // The successor blocks on the old leader's open transaction.
         old.batch_execute(&begin).await?;
         ensure!(admit(&old, 7).await? == Some(1), "{level}");
         new.batch_execute(&begin).await?;
@@ -72,7 +72,7 @@ async fn a_leader_of_the_past_writes_nothing_at_any_isolation_level() -> Result<
     Ok(())
 }
 
-/// What is offered, and whether it must be admitted.
+/// A sequence of (election, token, whether the fence must accept it).
 const OFFERS: [(&str, u64, bool); 6] = [
     ("billing", 7, true),
     ("billing", 7, true),
@@ -82,7 +82,7 @@ const OFFERS: [(&str, u64, bool); 6] = [
     ("billing-2", 3, true),
 ];
 
-/// A refusal says what the highest token is.
+/// Asserts the expected result. A rejection must report the highest token.
 fn judge(admitted: election_core::Result<()>, token: u64, highest: u64, expected: bool) -> Result<()> {
     match admitted {
         Ok(()) => ensure!(expected, "{token} was admitted after {highest}"),
@@ -141,7 +141,7 @@ async fn the_fence_through_tokio_postgres() -> Result<()> {
     Ok(())
 }
 
-/// The same for each database, whose types differ.
+/// A macro, because each database has its own types.
 macro_rules! offers_through_sqlx {
     ($pool:expr) => {
         sqlx::query(SqlFence::CREATE_TABLE).execute(&$pool).await?;
@@ -185,7 +185,7 @@ async fn the_fence_through_sqlx() -> Result<()> {
     Ok(())
 }
 
-/// `docs/fencing.md` shows the statement as it is typed there.
+/// `docs/fencing.md` must show the same SQL as the code.
 #[test]
 fn the_docs_show_this_fence() {
     let page = include_str!("../../../../docs/fencing.md").split_whitespace().collect::<Vec<_>>().join(" ");

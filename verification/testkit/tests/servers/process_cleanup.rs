@@ -1,4 +1,4 @@
-//! What the testkit starts ends with the test process, also when that is killed.
+//! Everything that the testkit starts ends with the test process, even if that is killed.
 
 use std::{
     env, fs,
@@ -60,7 +60,7 @@ async fn a_killed_test_process_leaves_nothing() {
     assert!(lives(child));
     victim.kill().unwrap();
     until("the child to end", SOON, || async { Ok((!lives(child)).then_some(())) }).await.unwrap();
-    // Folders of the dead go when the next process makes its first.
+    // The next process removes a dead process's folders when it creates its first.
     let _own = WorkDir::new("next-").unwrap();
     assert!(!folder.exists() || env::var_os("TESTKIT_KEEP").is_some(), "{} is left", folder.display());
 }
@@ -68,7 +68,7 @@ async fn a_killed_test_process_leaves_nothing() {
 #[tokio::test]
 async fn a_child_outlives_the_thread_that_asked_for_it() {
     let child = thread::spawn(sleeper).join().unwrap();
-    // The signal would come at the end of the thread; anything the kernel does meanwhile takes far less.
+    // A death signal would be sent when the thread ends, well within this time.
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(child.exit_status().unwrap().is_none());
     child.pause().unwrap();

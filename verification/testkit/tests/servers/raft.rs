@@ -19,8 +19,8 @@ async fn three_members_form_a_group_and_come_back() -> anyhow::Result<()> {
     raft.resume(0)
 }
 
-/// The request arrives, the answer does not, and the connection is reset: the campaign goes on with the record that it has,
-/// or takes it back if it was given up.
+/// The request arrives, but the response is lost and the connection reset. The campaign must continue with its existing
+/// record, or withdraw that record if it was cancelled.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_whose_reply_was_lost_is_found_again() -> anyhow::Result<()> {
     let options = RaftOptions::new(env!("CARGO_BIN_EXE_testkit-raft-node")).secure();
@@ -39,7 +39,7 @@ async fn a_campaign_whose_reply_was_lost_is_found_again() -> anyhow::Result<()> 
         until("the queue to be as wanted", Duration::from_secs(20), found).await
     };
     for given_up in [false, true, false, true] {
-        // Afterwards there is a connection, whatever became of the last one: nobody makes one over half a link.
+        // Reconnect first, because no connection can be opened over a half-severed link.
         elector.campaign(Candidate::new("before")?).await?.resign().await?;
         links.iter().for_each(|link| link.sever_one_way(Direction::ToClient));
         let campaigning = tokio::spawn({

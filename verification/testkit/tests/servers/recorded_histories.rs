@@ -1,7 +1,7 @@
-//! Histories of real servers in which a law was broken, kept so that the checker goes on seeing it.
+//! Regression tests of the checker, on histories from real servers in which a law was broken.
 //!
-//! Each was recorded by `hard_cases`. Those that are named after a planted defect (`cargo xtask zoo` lists them) are one
-//! trial, as the processes wrote it. A history that breaks a law without one belongs here, too: shortened, if it is long.
+//! `hard_cases` recorded each of them. Those named after a mutant are one unedited trial. A history that breaks a law
+//! without a mutant belongs here too, shortened if it is long.
 
 use std::path::Path;
 
@@ -24,8 +24,8 @@ fn broken(report: &Report, law: Law) -> Vec<&str> {
         .collect()
 }
 
-/// A follower that is cut off answers its clients' pings. A leader that takes them for proof leads on, while its
-/// session has ended and the next one leads.
+/// A partitioned follower still answers its clients' pings. A leader that takes those as proof keeps leading after its
+/// session has expired and a successor has been elected.
 #[test]
 fn a_leader_that_trusts_pings_leads_beside_its_successor() -> Result<()> {
     let report = check_recorded("zk-pings-trusted")?;
@@ -38,40 +38,40 @@ fn a_leader_that_trusts_pings_leads_beside_its_successor() -> Result<()> {
     Ok(())
 }
 
-/// etcd's leader is paused and deposed meanwhile; leases that it went on to keep alive have ended at its successor. Who
-/// takes its answers for proof finds its record gone and knows no reason.
+/// etcd's leader is paused and deposed, and keeps renewing leases that have expired at its successor. A client that
+/// takes its responses as proof loses its record unexpectedly.
 #[test]
 fn a_leader_that_trusts_keep_alives_loses_its_record_unawares() -> Result<()> {
     let report = check_recorded("etcd-keep-alive-trusted")?;
     let lost = broken(&report, Law::L4);
     assert_eq!(lost.len(), 2, "{report}");
     assert!(
-        lost.iter().all(|says| says.contains("was deleted by") && says.contains("no administrator did it"))
+        lost.iter()
+            .all(|message| message.contains("was deleted by") && message.contains("no administrator did it"))
     );
     Ok(())
 }
 
-/// Nothing was planted: ZooKeeper 3.8.0 brings back the record of a leader that has long gone, and shows it to whoever
-/// begins to observe. See "A ZooKeeper that forgets" in `docs/safety.md`.
+/// No mutant: ZooKeeper 3.8.0 resurrects the record of a long-gone leader and shows it to new observers. See
+/// `docs/safety.md`.
 #[test]
-fn a_zookeeper_that_forgets_shows_a_leader_of_the_past() -> Result<()> {
+fn zookeeper_3_8_0_shows_observers_a_stale_leader() -> Result<()> {
     let report = check_recorded("zk-3.8.0-forgets")?;
     let older = broken(&report, Law::S6);
-    // The part of the history that is kept says nothing about that leader's own time.
+    // The shortened history does not include that leader's own term.
     assert_eq!(older.len(), 4, "{report}");
     assert!(older[0].contains("reported the older token 21474836482"), "{}", older[0]);
     Ok(())
 }
 
-/// Nothing was planted, and the servers were etcd 3.5.16: their leader was paused and deposed, and revoked what it believed
-/// expired as soon as it woke. The lease had been kept alive, and the record compared, at its successor. Since then every
-/// renewal replaces the lease.
+/// No mutant: the leader of an etcd 3.5.16 cluster was paused and deposed. On resuming, it revoked a lease that its
+/// successor had kept alive and whose record had been compared. This is why every renewal replaces the lease.
 #[test]
-fn a_lease_that_is_kept_alive_is_revoked_by_a_leader_of_the_past() -> Result<()> {
+fn a_deposed_etcd_leader_revokes_a_live_lease() -> Result<()> {
     let report = check_recorded("etcd-3.5.16-revokes")?;
     assert_eq!(broken(&report, Law::L4).len(), 2, "{report}");
     let too_soon = broken(&report, Law::S1);
     assert_eq!(too_soon.len(), 2, "{report}");
-    assert!(too_soon.iter().all(|says| says.contains("before the deadline of")), "{report}");
+    assert!(too_soon.iter().all(|message| message.contains("before the deadline of")), "{report}");
     Ok(())
 }

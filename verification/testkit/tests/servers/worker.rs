@@ -1,4 +1,4 @@
-//! What a single worker process does: with faked clocks it stamps its lines with true time, and sees the false one.
+//! Tests of a single worker process: real timestamps under faked clocks, and its handling of signals.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use testkit::{READY_WITHIN, WorkDir, need, need::Tool, until};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Nobody listens where it connects to: it tries again and again, and writes that down.
+/// A worker whose service is unreachable, so it keeps retrying and records each attempt.
 fn worker(folder: &WorkDir) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_testkit-worker"));
     command.args(["--url", "etcd://127.0.0.1:1", "--election", "e", "--id", "a"]);
@@ -43,7 +43,7 @@ async fn stamps_are_true_in_a_process_whose_clocks_are_faked() -> anyhow::Result
     Ok(())
 }
 
-/// As the fault `clock-step` does it: without this it would prove nothing.
+/// The mechanism of the `clock-step` fault, which would prove nothing if the process did not see the step.
 #[tokio::test]
 async fn a_step_of_the_wall_clock_is_seen_by_the_process_and_moves_no_stamp() -> anyhow::Result<()> {
     if !need::has(Tool::Faketime) {
@@ -78,9 +78,9 @@ async fn a_step_of_the_wall_clock_is_seen_by_the_process_and_moves_no_stamp() ->
     Ok(())
 }
 
-/// The end of a run waits for everybody to rest, also for those to whom the service is away.
+/// The end of a run waits for every worker to stop campaigning, even one that cannot reach the service.
 #[tokio::test]
-async fn a_worker_without_a_service_rests_until_it_is_to_end() -> anyhow::Result<()> {
+async fn a_disconnected_worker_stops_campaigning_and_exits_on_signals() -> anyhow::Result<()> {
     let folder = WorkDir::new("rest-")?;
     let history = folder.path().join("alone.jsonl");
     let mut command = Command::new(env!("CARGO_BIN_EXE_testkit-worker"));

@@ -96,7 +96,7 @@ async fn a_client_without_the_right_certificate_is_refused() -> anyhow::Result<(
 }
 
 #[tokio::test]
-async fn sasl_is_demanded_of_everybody() -> anyhow::Result<()> {
+async fn sasl_is_required_of_every_client() -> anyhow::Result<()> {
     if !need::has(Tool::ZooKeeper) {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Short runs of chaos.
+//! Runs a short chaos test and asserts that it passed.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
 use std::{env, path::Path};
@@ -14,13 +14,13 @@ use testkit::{
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The same for everybody, until somebody wants another: `CHAOS_SEED=8 cargo test …`.
+/// The default seed. Override it with `CHAOS_SEED=8 cargo test …`.
 const SEED: u64 = 20_260_101;
 
-/// Three servers and six processes each: more of them on two cores would be late for no fault of theirs.
+/// Limits concurrent clusters. Each has three servers and six workers, and more would miss time bounds on two cores.
 static TURNS: Semaphore = Semaphore::const_new(3);
 
-/// The right to have a cluster of one's own.
+/// Waits for a permit to run a cluster.
 pub(crate) async fn turn() -> Result<SemaphorePermit<'static>> {
     Ok(TURNS.acquire().await?)
 }
@@ -30,7 +30,8 @@ pub(crate) async fn chaos(backend: Backend, faults: &[&str]) -> Result<()> {
     run(backend, faults, 1, None, |settings| settings).await.map(drop)
 }
 
-/// The same until each was exercised that often, on settings of the caller's choice. `None` where the machine lacks something.
+/// Like [`chaos`], until each fault was exercised `times` times, with settings changed by `adapt`. `None` if a
+/// prerequisite is missing.
 pub(crate) async fn run(
     backend: Backend,
     faults: &[&str],
@@ -45,7 +46,7 @@ pub(crate) async fn run(
     let seed = env::var("CHAOS_SEED").map_or(Ok(SEED), |seed| seed.parse().context("CHAOS_SEED"))?;
     println!("seed {seed}: CHAOS_SEED sets another");
     let mut kinds = faults.iter().map(|name| faults::find(name)).collect::<Result<Vec<&Kind>>>()?;
-    // Those that need false clocks are left out without libfaketime, which is said, and under CI is a failure.
+    // Without libfaketime, skip the clock faults with a message; under CI that fails.
     kinds.retain(|kind| kind.is_possible() || need::has(Tool::Faketime));
     let folder = WorkDir::new("chaos-")?;
     let programs = Programs {

@@ -1,4 +1,4 @@
-//! The command `cargo xtask faults`, with one fault, one library of others and ours.
+//! `cargo xtask faults` with one fault, on Curator and on this library.
 
 use std::process::Command;
 
@@ -8,9 +8,9 @@ use testkit::{
     need::{self, Tool},
 };
 
-/// Curator's latch looks at its record only when its connection changes.
+/// Curator's latch rechecks its record only when its connection state changes.
 #[test]
-fn the_table_tells_a_library_that_notices_from_one_that_does_not() -> Result<()> {
+fn the_table_shows_which_library_misses_a_deleted_record() -> Result<()> {
     if !need::has(Tool::Curator) || !need::has(Tool::Namespaces) {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Faults for several libraries: see [`testkit::comparison`].
+//! Compares election libraries under the same faults: see [`testkit::comparison`].
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

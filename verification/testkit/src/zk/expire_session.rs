@@ -41,8 +41,8 @@ pub(super) async fn close_session(server: SocketAddr, session: i64, digest: Opti
     timeout(DONE_WITHIN, end).await?
 }
 
-/// Asks for both at once, to give the owner the least time to come between. Tells whether there was such a session;
-/// `None` when the connection was dropped first.
+/// Pipelines the attach and the close, to leave the owner the least time to reconnect. Returns whether the session
+/// existed; `None` if the connection was dropped first.
 async fn attach_and_close(server: SocketAddr, session: i64, digest: Option<&str>) -> Result<Option<bool>> {
     let mut stream = TcpStream::connect(server).await?;
     let mut requests = bytes(&connect_request(session));
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_generator_is_javas() {
+    fn the_generator_matches_java_util_random() {
         let mut random = JavaRandom::new(42);
         // new java.util.Random(42).nextInt(), twice.
         assert_eq!(random.next_int(), -1_170_105_035);

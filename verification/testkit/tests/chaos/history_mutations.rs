@@ -1,4 +1,4 @@
-//! Lies put into a true history. Each must be found by the law it breaks.
+//! Mutations of a real, valid history. The checker must report each under the law that it breaks.
 
 use std::collections::HashSet;
 
@@ -7,9 +7,9 @@ use history::{Event, History, Op, Phase, View};
 
 type Mutation = (&'static str, Law, fn(&mut History, &mut RunMetadata, &Marks));
 
-/// Where to put them.
+/// The leaderships that the mutations are applied to.
 pub(crate) struct Marks {
-    /// Tokens of two leaderships of different processes, one after the other, of which the first was resigned.
+    /// The tokens of two consecutive leaderships of different processes. The first was resigned.
     old: u64,
     new: u64,
 }
@@ -45,7 +45,7 @@ const ALL: [Mutation; 10] = [
         let win = history.events.iter_mut().find(|event| is_win(event) && event.token == Some(new));
         win.unwrap().token = Some(old);
     }),
-    ("a row written by a leader of the past", Law::S3, |_, metadata, _| {
+    ("a row written by a stale leader", Law::S3, |_, metadata, _| {
         let rows = metadata.sink.as_mut().unwrap();
         let first = rows[0].token;
         let later = rows.iter_mut().rfind(|row| row.token > first).unwrap();
@@ -114,7 +114,7 @@ const ALL: [Mutation; 10] = [
     }),
 ];
 
-/// Applies each of them to a copy, and fails if the checker overlooks it.
+/// Applies each mutation to a copy of the history, and fails if the checker misses it.
 pub(crate) fn all_are_found(history: &History, metadata: &RunMetadata) {
     let marks = Marks::find(history, &metadata.election).expect("the run went on until there were two");
     for (name, law, mutate) in ALL {
@@ -135,7 +135,7 @@ pub(crate) fn all_are_found(history: &History, metadata: &RunMetadata) {
     }
 }
 
-/// The same run is worth nothing if its pause was over at once: the leader did not lose what it had by it.
+/// The same run must be rejected if its pause ended at once, before the leader's deadline.
 pub(crate) fn a_short_pause_is_rejected(history: &History, metadata: &RunMetadata) {
     let mut history = history.clone();
     let is_pause = |event: &Event| event.fault.as_ref().is_some_and(|fault| fault.kind == "pause-leader");

@@ -1,4 +1,4 @@
-//! [`Acts`]: what candidates did as leaders, and whether two led at the same time.
+//! [`LeaderActivity`]: when each candidate acted as leader, and whether two did so at the same time.
 
 use std::{
     fs::{File, OpenOptions},
@@ -11,24 +11,24 @@ use history::{Event, Op, Phase};
 
 use crate::cluster::{Cluster, Worker};
 
-/// One leadership of one process: the moments of its acts, on `CLOCK_MONOTONIC`, in nanoseconds.
+/// One leadership of one process, with the times of its actions in nanoseconds of `CLOCK_MONOTONIC`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Term {
     process: usize,
-    /// Tells the terms of one of ours apart.
+    /// Distinguishes the leaderships of this library's workers.
     token: Option<u64>,
     acts: Vec<u64>,
 }
 
-/// What candidates write while they run, since a moment.
-pub(super) struct Acts {
-    /// Of each candidate, with the beginning of a line that is being written.
+/// Tails the output of all candidates.
+pub(super) struct LeaderActivity {
+    /// Each candidate's output file, with its incomplete last line.
     files: Vec<(File, Vec<u8>)>,
     terms: Vec<Term>,
 }
 
-impl Acts {
-    /// From now on.
+impl LeaderActivity {
+    /// Starts at the current end of each candidate's output.
     pub(super) fn of(cluster: &Cluster) -> Result<Self> {
         let open = |worker: &Worker| {
             let mut file = OpenOptions::new().create(true).read(true).append(true).open(worker.output()?)?;
@@ -38,7 +38,7 @@ impl Acts {
         Ok(Self { files: cluster.candidates().iter().map(open).collect::<Result<_>>()?, terms: Vec::new() })
     }
 
-    /// Reads on.
+    /// Reads the new output.
     pub(super) fn update(&mut self) -> Result<()> {
         for (process, (file, rest)) in self.files.iter_mut().enumerate() {
             file.read_to_end(rest)?;
@@ -49,7 +49,7 @@ impl Acts {
         Ok(())
     }
 
-    /// Those that have acted after that moment, the last one first.
+    /// The processes that acted after `moment`, most recent first.
     pub(super) fn leaders_since(&self, moment: u64) -> Vec<usize> {
         let last = |term: &Term| Some((*term.acts.last()?, term.process));
         let mut leaders: Vec<_> =
@@ -73,8 +73,8 @@ impl Acts {
     }
 }
 
-/// A line `leads` begins a term, and each number is an act; of ours, each successful check is. What else a candidate says is
-/// its library's.
+/// Parses one line. `leads` starts a term and a number is an action; in a history, every successful check is an action.
+/// Other lines are log output.
 fn take(terms: &mut Vec<Term>, process: usize, line: &str) {
     let last = |terms: &[Term]| terms.iter().rposition(|term| term.process == process);
     if line == "leads" {
@@ -91,8 +91,8 @@ fn take(terms: &mut Vec<Term>, process: usize, line: &str) {
     }
 }
 
-/// For how long two acted at the same time: from the first act of one after the other had begun, to its last one before the
-/// other ended. Zero if there was one such act only, `None` if there was none.
+/// The longest overlap of two leaders: from the old one's first action after the new one started, to its last action
+/// before the new one ended. Zero for a single such action, `None` for none.
 fn two_led(terms: &[Term]) -> Option<Duration> {
     let mut longest = None;
     for (old, new) in terms.iter().flat_map(|old| terms.iter().map(move |new| (old, new))) {
@@ -112,7 +112,7 @@ fn two_led(terms: &[Term]) -> Option<Duration> {
     longest
 }
 
-/// The longest time in which nobody acted, of those that ended after `moment`.
+/// The longest gap between two actions, among the gaps that ended after `moment`.
 fn nobody_led(terms: &[Term], moment: u64) -> Duration {
     let mut acts: Vec<u64> = terms.iter().flat_map(|term| &term.acts).copied().collect();
     acts.sort_unstable();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checks_of_ours_are_acts() {
+    fn successful_checks_count_as_actions() {
         let mut terms = Vec::new();
         for (phase, token, began_ns) in
             [(Phase::Ok, 7, 1), (Phase::Ok, 7, 2), (Phase::Fail, 7, 3), (Phase::Ok, 9, 4)]
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn two_lead_while_the_old_one_acts_after_the_new_one_has_begun() {
+    fn the_overlap_is_the_old_leaders_activity_after_the_new_one_started() {
         let nanos = |terms: &[Term]| two_led(terms).map(|time| time.as_nanos());
         assert_eq!(nanos(&[term(0, &[1, 2, 3]), term(1, &[4, 5])]), None);
         assert_eq!(nanos(&[term(0, &[1, 2, 6, 9]), term(1, &[4, 10])]), Some(3));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_leads_between_two_acts() {
+    fn the_leaderless_time_is_the_longest_gap_between_actions() {
         let terms = [term(0, &[1, 9, 10]), term(1, &[15, 16])];
         assert_eq!(nobody_led(&terms, 12), Duration::from_nanos(5));
         assert_eq!(nobody_led(&terms, 15), Duration::from_nanos(1));

@@ -1,4 +1,4 @@
-//! What an administrator can do to an election.
+//! An administrator's actions as faults: deleting a record, ending a session, compacting the store.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(super) struct Removal {
     role: Role,
     what: Removed,
     victim: Option<Victim>,
-    /// Whether there was something to remove, if the service has said so.
+    /// Whether there was something to remove; `None` if the service did not respond.
     done: Option<bool>,
 }
 
@@ -37,7 +37,7 @@ impl Fault for Removal {
         let victim = self.victim.insert(Victim::find(cluster, self.role).await?);
         let (worker, record) = (victim.worker(cluster), &victim.entry.record);
         let token = u64::try_from(record.order).ok().filter(|token| *token > 0);
-        // With its session a process loses every leadership, also one that it has just won.
+        // Ending a session removes all of the process's leaderships, even one that it has just won.
         let by_process = token.is_none() || self.what == Removed::Session;
         let target = format!("{worker}, record {}", record.key);
         Ok(Aim { target, effect: Effect::Deposes, token, pid: worker.pid().filter(|_| by_process) })
@@ -56,8 +56,8 @@ impl Fault for Removal {
     async fn heal(&mut self, cluster: &Cluster, injected: Injected) -> Result<Exercise> {
         let Some(victim) = &self.victim else { return Ok(no_target()) };
         let own = &victim.entry.record;
-        let is_it = |record: &Record| (&record.key, record.order) == (&own.key, own.order);
-        let is_there = cluster.records().await.map(|records| records.iter().any(is_it));
+        let is_own = |record: &Record| (&record.key, record.order) == (&own.key, own.order);
+        let is_there = cluster.records().await.map(|records| records.iter().any(is_own));
         match (self.done, is_there) {
             (Some(true), Ok(false)) => {}
             (Some(true), Ok(true)) => return Ok(Exercise::Harmless("the record is still there".into())),
@@ -73,7 +73,7 @@ impl Fault for Removal {
 
 const COMPACT_EVERY: Duration = Duration::from_millis(200);
 
-/// Compacts all the time.
+/// Compacts the store repeatedly.
 #[derive(Default)]
 pub(super) struct Compaction {
     compacted: u32,

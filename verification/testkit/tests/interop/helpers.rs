@@ -1,4 +1,4 @@
-//! Words that the tests of interoperability share.
+//! Helpers that drive this library's candidates and observers in the interoperability tests.
 
 use std::{sync::Arc, time::Duration};
 

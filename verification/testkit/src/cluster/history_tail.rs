@@ -1,4 +1,4 @@
-//! Whether a worker led at some moment, by its own history, while that grows.
+//! Reads the tail of a running worker's history: whether it led at a given time, and how its clocks ran.
 
 use std::{
     fs::File,
@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result};
 use history::{Event, Op, Phase, Stamp};
 
-/// A leader writes a few hundred lines a second, of some 300 bytes: the last ten seconds and more.
+/// At a few hundred lines of about 300 bytes per second, this covers at least ten seconds.
 const TAIL: u64 = 1024 * 1024;
 
 /// The last lines of a history.
@@ -23,12 +23,12 @@ pub(super) fn tail(history: &Path) -> Result<Vec<Event>> {
     file.seek(SeekFrom::Start(start))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
-    // The first and the last may be cut: by us, or because they are being written.
+    // The first line may be cut by the seek, and the last may be incomplete.
     Ok(bytes.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect())
 }
 
-/// How many seconds the wall clock of a process was ahead of the true one at its last successful check; `None` if it has
-/// not made one. `now` and `wall_ns` are one moment on true clocks.
+/// The offset in seconds of a process's wall clock at its last successful check; `None` if there was none. `now` and
+/// `wall_ns` are the same instant on the real clocks.
 pub(super) fn wall_clock_off(events: &[Event], now: Stamp, wall_ns: u64) -> Option<f64> {
     let leads = |event: &&Event| (event.op, event.phase) == (Op::Check, Phase::Ok);
     let check = events.iter().rev().find(leads)?;
@@ -40,13 +40,13 @@ pub(super) fn wall_clock_off(events: &[Event], now: Stamp, wall_ns: u64) -> Opti
 pub(super) fn last_claim(events: &[Event], moment: Stamp) -> Option<u64> {
     let mut before = events.iter().rev().filter(|event| event.mono_ns <= moment.mono_ns);
     let last = before.find(|event| decides(event));
-    // A resign that went well is no claim.
+    // Only a successful check or campaign means a claim; a successful resignation does not.
     let claims = |event: &&Event| matches!(event.op, Op::Check | Op::Campaign) && event.phase == Phase::Ok;
     last.filter(claims).and_then(|event| event.token)
 }
 
-/// The last act before that moment, of a candidate that prints the time of each (see [`comparison`](crate::comparison)); it
-/// acts every 5 ms, and its machine is busy.
+/// The time of the last action of another library's candidate (see [`comparison`](crate::comparison)), if that was
+/// shortly before `moment`. It acts every 5 ms; the tolerance is for a busy machine.
 pub(crate) fn last_act(output: &str, moment: Stamp) -> Option<u64> {
     const ACTS_EVERY_NS: u64 = 200_000_000;
     let acts = output.lines().filter_map(|line| line.parse::<u64>().ok());
@@ -54,7 +54,7 @@ pub(crate) fn last_act(output: &str, moment: Stamp) -> Option<u64> {
     last.filter(|act| act + ACTS_EVERY_NS >= moment.mono_ns)
 }
 
-/// True for what begins, confirms or ends a claim.
+/// Whether the event begins, confirms or ends a claim.
 fn decides(event: &Event) -> bool {
     match event.op {
         Op::Check | Op::Lost | Op::Resign | Op::Drop | Op::Close | Op::Run => true,
@@ -63,10 +63,10 @@ fn decides(event: &Event) -> bool {
     }
 }
 
-/// The rate of the clock that deadlines live on, compared with the true one, as the checks since `since` show it; `None`
-/// if there are none, or they are not far enough apart.
+/// The rate of the deadline clock relative to real time, from the checks after `since`. `None` if they span too short a
+/// time.
 pub(super) fn clock_rate(events: &[Event], since: Stamp) -> Option<f64> {
-    /// Enough to tell a rate from a delay between two looks at clocks.
+    /// Long enough to distinguish a rate from a delay between the two clock reads.
     const APART_NS: u64 = 200_000_000;
     let checks: Vec<(u64, u64)> = events
         .iter()
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_that_of_the_deadlines_clock() {
+    fn the_rate_is_measured_on_the_deadline_clock() {
         let check = |mono_ns, clock_ns| Event {
             clock_ns: Some(clock_ns),
             ..at(mono_ns, Op::Check, Phase::Ok, Some(1))
