@@ -7,23 +7,23 @@ use crate::node::Node;
 
 /// A member of the group that does not campaign: it only votes, stores the state and answers requests.
 ///
-/// In a process that also campaigns, use [`RaftCoordinator`](crate::RaftCoordinator), which embeds a member. When
-/// dropped, the member stops at once, as in a crash; [`shutdown`](Self::shutdown) hands the Raft leadership over first.
+/// In a process that also campaigns, use [`RaftCoordinator`](crate::RaftCoordinator), which embeds a member. Dropping
+/// the member stops it at once, as a crash would; [`shutdown`](Self::shutdown) transfers the Raft leadership first.
 pub struct RaftMember(Node);
 
 impl RaftMember {
-    /// Starts the member that [`RaftConfig::node`] describes, without waiting for the others. It does wait until it can listen: until
-    /// its name resolves, its address is assigned and its port is free. The log says so.
+    /// Starts the member that [`RaftConfig::node`] describes, without waiting for the other members. It does wait, and
+    /// logs why, until it can listen: until its name resolves, its address is assigned and its port is free.
     ///
     /// # Errors
-    /// As [`RaftCoordinator::connect`](crate::RaftCoordinator::connect) in a member.
+    /// The same as [`RaftCoordinator::connect`](crate::RaftCoordinator::connect) for a member.
     ///
     /// # Cancel safety
     /// Dropping the future stops what was started.
     pub async fn start(config: &RaftConfig) -> Result<Self> {
         config.validate()?;
         let Some(own) = &config.node else {
-            return invalid("node is missing: give the place in the list of the member to start".into());
+            return invalid("node is missing: give the id of the member to start".into());
         };
         Ok(Self(Node::start(config.clone(), own.clone(), config.security()?).await?))
     }
@@ -34,8 +34,8 @@ impl RaftMember {
         self.0.leader()
     }
 
-    /// Waits until a Raft leader has committed something since this member started: the group is formed and has a
-    /// majority.
+    /// Waits until the group is formed and has a majority, that is, until a Raft leader has committed an entry since
+    /// this member started. Returns that leader's id.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
@@ -43,7 +43,7 @@ impl RaftMember {
         self.0.ready().await
     }
 
-    /// Waits until the member has stopped by itself, and says why.
+    /// Waits until the member has stopped by itself, and returns the reason.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
@@ -51,7 +51,7 @@ impl RaftMember {
         self.0.failed().await.into()
     }
 
-    /// Hands the Raft leadership over, if the member has it, and stops.
+    /// Transfers the Raft leadership, if the member has it, and stops.
     ///
     /// # Cancel safety
     /// Dropping the future stops the member at once.

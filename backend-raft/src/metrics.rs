@@ -1,4 +1,4 @@
-//! The metrics of a member, beside those of [`election_embedded::metrics`]. The README's table is made of both (a test compares them).
+//! The Raft metrics of a member, in addition to [`election_embedded::metrics`]. A test checks that the README lists both.
 
 use std::time::Duration;
 
@@ -11,52 +11,52 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 macro_rules! metrics {
     ($($name:ident = $text:literal, $sort:ident, $unit:ident, $what:literal;)*) => {
         $(pub(crate) const $name: &str = concat!("election_raft_", $text);)*
-        /// Every metric that is set here.
+        /// Every metric of this crate.
         const ALL: &[Metric] = &[$(($name, Sort::$sort, Unit::$unit, $what)),*];
     };
 }
 
 metrics! {
-    LEADER = "leader_id", Gauge, Count, "id of the Raft leader that this member is in touch with, 0 if none";
-    SERVES = "serves", Gauge, Count, "1 while this member serves as Raft leader";
+    LEADER_ID = "leader_id", Gauge, Count, "id of the Raft leader that this member is in contact with, 0 if none";
+    IS_LEADER = "is_leader", Gauge, Count, "1 while this member serves as Raft leader";
     TERM = "term", Gauge, Count, "Raft term";
-    MEMBERS = "voters", Gauge, Count, "voting members";
-    LAST = "log_last_index", Gauge, Count, "index of the last log entry on this member";
-    COMMITTED = "log_committed_index", Gauge, Count, "index of the last entry known to be committed";
-    APPLIED = "log_applied_index", Gauge, Count, "index of the last entry applied";
-    LAG = "apply_lag_entries", Gauge, Count, "entries of the log that are not applied yet";
-    ENTRIES = "log_entries", Gauge, Count, "entries in the log on disk";
-    LOG_BYTES = "log_bytes", Gauge, Bytes, "size of the file with vote and log";
-    SNAPSHOT_INDEX = "snapshot_index", Gauge, Count, "index that the newest snapshot goes up to";
+    VOTERS = "voters", Gauge, Count, "voting members";
+    LAST_INDEX = "log_last_index", Gauge, Count, "index of the last log entry on this member";
+    COMMITTED_INDEX = "log_committed_index", Gauge, Count, "index of the last entry known to be committed";
+    APPLIED_INDEX = "log_applied_index", Gauge, Count, "index of the last entry applied";
+    APPLY_LAG = "apply_lag_entries", Gauge, Count, "log entries that are not applied yet";
+    LOG_ENTRIES = "log_entries", Gauge, Count, "entries in the log on disk";
+    LOG_BYTES = "log_bytes", Gauge, Bytes, "size of the write-ahead log";
+    SNAPSHOT_INDEX = "snapshot_index", Gauge, Count, "last index covered by the newest snapshot";
     SNAPSHOT_BYTES = "snapshot_bytes", Gauge, Bytes, "size of the newest snapshot";
-    SNAPSHOT_AGE = "snapshot_age_seconds", Gauge, Seconds, "since the newest snapshot was written, or found at the start";
-    SILENT = "silent_members", Gauge, Count, "members that do not answer this Raft leader; 0 on the others";
-    OFFICES = "offices_total", Counter, Count, "how often this member began to serve as Raft leader";
-    FSYNC = "fsync_seconds", Histogram, Seconds, "to make one batch of the log durable";
-    BATCH = "fsync_jobs", Histogram, Count, "appends and votes that shared an fsync";
+    SNAPSHOT_AGE = "snapshot_age_seconds", Gauge, Seconds, "time since the newest snapshot was written or loaded";
+    UNREACHABLE_MEMBERS = "unreachable_members", Gauge, Count, "members that do not answer this Raft leader; 0 on followers";
+    LEADERSHIPS = "leaderships_total", Counter, Count, "times that this member became the Raft leader";
+    FSYNC_TIME = "fsync_seconds", Histogram, Seconds, "time to make one batch of log writes durable";
+    FSYNC_BATCH = "fsync_batch_size", Histogram, Count, "appends and votes that shared one fsync";
 }
 
-/// Lets Prometheus scrape this process at `address` (`host:port`, the host a number). Call it before connecting, from
-/// within a tokio runtime, and once: it installs the process's recorder.
+/// Serves this process's metrics to Prometheus at `address` (`IP:port`). Call it once, before connecting, from within
+/// a tokio runtime: it installs the global metrics recorder.
 ///
 /// # Errors
-/// `InvalidConfig` if the address cannot be listened on, if there is a recorder already, or if this crate was built
-/// without its feature `prometheus`.
+/// `InvalidConfig` if the address cannot be bound, if a recorder is already installed, or if this crate was built
+/// without the feature `prometheus`.
 pub fn serve_metrics(address: &str) -> Result<()> {
-    let wrong = |error: &dyn std::fmt::Display| {
+    let invalid = |error: &dyn std::fmt::Display| {
         Error::invalid_config(format!("metrics is {address:?}: {error}")).backend(crate::config::BACKEND)
     };
     #[cfg(feature = "prometheus")]
     {
-        let address: std::net::SocketAddr = address.parse().map_err(|error| wrong(&error))?;
+        let address: std::net::SocketAddr = address.parse().map_err(|error| invalid(&error))?;
         let exporter = PrometheusBuilder::new().with_http_listener(address);
-        with_buckets(exporter).and_then(PrometheusBuilder::install).map_err(|error| wrong(&error))
+        with_buckets(exporter).and_then(PrometheusBuilder::install).map_err(|error| invalid(&error))
     }
     #[cfg(not(feature = "prometheus"))]
-    Err(wrong(&"this crate was built without its feature `prometheus`"))
+    Err(invalid(&"this crate was built without its feature `prometheus`"))
 }
 
-/// Without buckets the exporter shows quantiles, which cannot be added up over members.
+/// Without buckets the exporter reports quantiles, which cannot be aggregated across members.
 #[cfg(feature = "prometheus")]
 fn with_buckets(mut exporter: PrometheusBuilder) -> Result<PrometheusBuilder, BuildError> {
     // From 0.1 ms to 3.3 s, and from 1 to 2,048.
@@ -75,15 +75,15 @@ fn all() -> impl Iterator<Item = &'static Metric> {
     ALL.iter().chain(metrics::ALL)
 }
 
-/// Tells the recorder what there is.
+/// Registers the descriptions of all metrics with the recorder.
 pub(crate) fn describe() {
     metrics::describe(ALL);
     metrics::describe(metrics::ALL);
 }
 
-/// One fsync and how much shared it.
-pub(crate) fn fsync(took: Duration, jobs: usize) {
-    metrics::shared(FSYNC, took, BATCH, jobs);
+/// Records one fsync.
+pub(crate) fn fsync(took: Duration, batch_size: usize) {
+    metrics::shared(FSYNC_TIME, took, FSYNC_BATCH, batch_size);
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
-//! [`StateMachineAdapter`]: openraft's view of the replicated state.
+//! [`StateMachineAdapter`]: the [`Replica`] as openraft's state machine.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use election_embedded::blocking;
 use futures::{Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -12,16 +13,15 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use crate::state_machine::{Member, Outcome, Replica, State};
 use crate::store::SnapshotFile;
 use crate::types::{LogId, Membership, NodeId, Snapshot, SnapshotMeta, TypeConfig};
-use election_embedded::blocking;
 
-/// The replica, with a place on disk for its snapshots.
-///
-/// The state lives in memory. After a restart it is the last snapshot plus the log, so a snapshot is on disk before the log entries
-/// that it replaces are purged.
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachineAdapter>;
+
+/// The state lives in memory. After a restart it is rebuilt from the last snapshot and the log, so a snapshot must be
+/// on disk before the log entries that it covers are purged.
 pub(crate) struct StateMachineAdapter {
     replica: Replica,
     file: Arc<SnapshotFile>,
-    /// The last entry applied, and the members by then.
+    /// The last applied entry, and the membership as of that entry.
     applied: Option<LogId>,
     membership: Membership,
 }
@@ -32,8 +32,7 @@ impl StateMachineAdapter {
     }
 }
 
-/// The members in a membership. While a change is half done, a majority of those from before it is needed too: until then they are
-/// the voters.
+/// During joint consensus the old voters are reported, because their majority is still required.
 fn members(membership: &Membership) -> Vec<Member> {
     let membership = membership.membership();
     let voters = membership.get_joint_config().first().cloned().unwrap_or_default();
@@ -91,7 +90,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
         let (file, saved) = (self.file.clone(), meta.clone());
         let install = move || {
-            // Decoded before it is saved: a snapshot that cannot be read must not replace one that can.
+            // Decode first: a corrupt snapshot must not replace a good one.
             let state = State::decode(&snapshot).map_err(io::Error::other)?;
             file.save(&saved, &snapshot)?;
             Ok(state)
@@ -112,7 +111,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     }
 }
 
-/// The state as of one entry.
+/// A copy of the state as of one log entry, which is encoded and saved on a blocking thread.
 pub(crate) struct SnapshotBuilder {
     meta: SnapshotMeta,
     state: State,
@@ -138,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_member_votes_once_its_admission_is_complete() {
+    fn a_new_member_is_a_voter_only_after_the_joint_consensus() {
         let voters = |membership: openraft::Membership<NodeId, _>| -> Vec<NodeId> {
             let members = members(&Membership::new(None, membership));
             members.iter().filter(|member| member.votes).map(|member| member.id).collect()

@@ -1,4 +1,4 @@
-//! What members say to each other, for openraft. To the transport it is bytes.
+//! Raft RPCs between members. The transport carries them as opaque bytes.
 
 use bytes::Bytes;
 use openraft::raft::{
@@ -10,27 +10,25 @@ use serde::{Deserialize, Serialize};
 use crate::network::Failure;
 use crate::types::{LogId, NodeId, SnapshotMeta, TypeConfig, Vote};
 
-/// Part of a snapshot. Parts arrive in order; the last one is answered when the snapshot is installed.
+/// Chunks are sent in order. The last one is answered once the snapshot is installed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotPart {
+pub(crate) struct SnapshotChunk {
     /// The Raft leader's vote.
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
-    /// Where in the snapshot these bytes belong.
+    /// The position of `bytes` in the snapshot.
     pub(crate) offset: u64,
     pub(crate) bytes: Bytes,
-    /// Whether they are the last ones.
     pub(crate) last: bool,
 }
 
-/// A request to take over the Raft leadership (openraft's own type has no encoding).
+/// A serializable form of openraft's `TransferLeaderRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Transfer {
-    /// The present leader's vote.
+pub(crate) struct TransferLeader {
+    /// The current leader's vote.
     pub(crate) from: Vote,
-    /// Who shall lead.
     pub(crate) to: NodeId,
-    /// What it must have on disk first.
+    /// The entry that the target must have on disk before it starts an election.
     pub(crate) last: Option<LogId>,
 }
 
@@ -39,46 +37,44 @@ pub(crate) enum RaftRequest {
     Append(AppendEntriesRequest<TypeConfig>),
     Vote(VoteRequest<TypeConfig>),
     PreVote(VoteRequest<TypeConfig>),
-    Snapshot(SnapshotPart),
-    Transfer(Transfer),
+    Snapshot(SnapshotChunk),
+    Transfer(TransferLeader),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum RaftResponse {
-    /// And how many commits the member's data directory has now.
+    /// With the number of commits in the responder's data directory.
     Append(AppendEntriesResponse<TypeConfig>, u64),
-    /// To `Vote` and `PreVote`, and the same.
+    /// Answers `Vote` and `PreVote`, with the number of commits as above.
     Vote(VoteResponse<TypeConfig>, u64),
-    /// To the last part of a snapshot: the member's vote.
+    /// Answers the last chunk of a snapshot, with the responder's vote.
     Snapshot(Vote),
-    /// To every other part.
+    /// Answers every other chunk.
     Done,
     Transfer(TransferLeaderResponse<TypeConfig>),
 }
 
 impl RaftRequest {
-    /// For whom it speaks: the Raft leader, or a candidate.
+    /// The leader or candidate that the request claims to come from.
     pub(crate) fn sender(&self) -> NodeId {
         let vote = match self {
             Self::Append(rpc) => &rpc.vote,
             Self::Vote(rpc) | Self::PreVote(rpc) => &rpc.vote,
-            Self::Snapshot(part) => &part.vote,
+            Self::Snapshot(chunk) => &chunk.vote,
             Self::Transfer(transfer) => &transfer.from,
         };
         vote.leader_id.node_id
     }
 }
 
-/// Encodes a message.
 pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Failure> {
-    postcard::to_stdvec(message).map(Bytes::from).map_err(garbled)
+    postcard::to_stdvec(message).map(Bytes::from).map_err(malformed)
 }
 
-/// Decodes one.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
-    postcard::from_bytes(bytes).map_err(garbled)
+    postcard::from_bytes(bytes).map_err(malformed)
 }
 
-fn garbled(error: postcard::Error) -> Failure {
-    Failure::Forbidden { why: format!("bytes that are no message: {error}") }
+fn malformed(error: postcard::Error) -> Failure {
+    Failure::Forbidden { why: format!("malformed Raft message: {error}") }
 }

@@ -1,4 +1,4 @@
-//! openraft's network: how a member reaches the others.
+//! openraft's network: the RPCs that a member sends to the others.
 
 mod append_coalescing;
 pub(crate) mod snapshot_receiver;
@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, stream_append_sequential};
 use openraft::raft::{
@@ -18,166 +19,175 @@ use openraft::raft::{
 use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use tokio::runtime::Handle;
 
-use self::append_coalescing::merged;
+use self::append_coalescing::coalesce;
 use crate::network::{
-    BootTracker, CallError, Hello, NodeClient, NodeClientConfig, Request, Response, Security, Sender,
+    BootTracker, CallError, Hello, NodeClient, NodeClientConfig, Request, Response, Security, Sender, Status,
     VerifyPeer, limits,
 };
-use crate::raft_messages::{self, RaftRequest, RaftResponse, SnapshotPart, Transfer};
+use crate::raft_messages::{self, RaftRequest, RaftResponse, SnapshotChunk, TransferLeader};
 use crate::types::{NodeId, Snapshot, TypeConfig, Vote};
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
-/// How long an answer to entries may take: it includes an fsync over there, and the way over a slow link. Entries that are given up
-/// are sent again, behind themselves, and then nothing moves any more. A connection that breaks or falls silent ends the wait.
-const APPEND_PATIENCE: Duration = limits::WRITE_TIMEOUT;
-/// How many bytes of a snapshot travel in one message.
-const PART_BYTES: usize = 512 * 1024;
-/// How long after a node could not be reached the next attempt to send it a snapshot begins.
-const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+/// Long, because the reply includes the follower's fsync and possibly a slow link. Entries that time out are sent again
+/// behind their first copy, which stalls replication. A broken or silent connection ends the wait sooner.
+const APPEND_TIMEOUT: Duration = limits::WRITE_TIMEOUT;
+const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
+/// Short, so that a node that comes back gets its entries soon. The client has its own backoff for reconnecting.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The other members. Each is reached over three connections, so that neither a batch of entries nor a
-/// snapshot delays a heartbeat.
+/// The connections to the other members. There are three to each, so that neither a batch of entries nor a snapshot
+/// delays a heartbeat.
 #[derive(Clone)]
-pub(crate) struct Peers(Arc<Shared>);
-
-struct Shared {
-    own: NodeId,
-    reach: Reach,
-    lanes: Mutex<BTreeMap<NodeId, Lanes>>,
+pub(crate) struct Peers {
+    config: Arc<PeersConfig>,
+    clients: Arc<Mutex<BTreeMap<NodeId, [NodeClient; 3]>>>,
 }
 
-/// How this member reaches others.
-pub(crate) struct Reach {
+pub(crate) struct PeersConfig {
     pub(crate) cluster: String,
-    /// As whom it speaks.
+    /// This member's id, and the identity that it presents in handshakes.
+    pub(crate) id: NodeId,
     pub(crate) sender: Sender,
-    /// The addresses that this process was given. They come before what the group says: an id is never used twice,
-    /// and only here can it be known by which way a member is reached from here.
+    /// The member list that this process was given. Its addresses override those in the log: ids are never reused, and
+    /// only the local configuration knows how a member is reached from here.
     pub(crate) list: BTreeMap<NodeId, String>,
     pub(crate) security: Security,
-    pub(crate) recognise: VerifyPeer,
-    /// What is known of the other members' processes.
+    pub(crate) verify: VerifyPeer,
     pub(crate) boots: Arc<BootTracker>,
 }
 
-type Lanes = [NodeClient; 3];
-
-#[derive(Debug, Clone, Copy)]
-enum Lane {
+/// The purpose of each of the three connections.
+#[derive(Clone, Copy)]
+enum Traffic {
     Control,
     Log,
     Snapshot,
 }
 
 impl Peers {
-    /// The members in the list, and whoever is called later.
-    pub(crate) fn new(own: NodeId, reach: Reach) -> Self {
-        let peers = Self(Arc::new(Shared { own, reach, lanes: Mutex::default() }));
-        for (id, address) in peers.0.reach.list.iter().filter(|(id, _)| **id != own) {
-            peers.lanes(*id, address);
+    /// Starts with the listed members. Others are added when they are first called.
+    pub(crate) fn new(config: PeersConfig) -> Self {
+        let peers = Self { config: Arc::new(config), clients: Arc::default() };
+        for (id, address) in peers.listed_others() {
+            peers.client(*id, address);
         }
         peers
     }
 
-    /// The connections to a node, which is at `address` if this process was given no other one.
-    fn lanes(&self, id: NodeId, address: &str) -> Lanes {
-        let Reach { cluster, sender, list, security, recognise, .. } = &self.0.reach;
-        let address = list.get(&id).map_or(address, String::as_str);
-        let link = || {
-            NodeClient::new(NodeClientConfig {
-                address: address.into(),
-                hello: Hello::new(cluster, *sender, id),
-                security: security.clone(),
-                recognise: Some(recognise.clone()),
-                runtime: Handle::current(),
-            })
-        };
-        let mut lanes = self.0.lanes.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = || std::array::from_fn(|_| link());
-        let known = lanes.entry(id).or_insert_with(fresh);
-        if known[0].address() != address {
-            *known = fresh();
-        }
-        known.clone()
+    /// The client for short messages to a member. `address` is used only if the member is not in the list.
+    pub(crate) fn client(&self, id: NodeId, address: &str) -> NodeClient {
+        self.client_for(Traffic::Control, id, address)
     }
 
-    /// The connection for short messages to a node at `address`.
-    pub(crate) fn link(&self, id: NodeId, address: &str) -> NodeClient {
-        let [control, ..] = self.lanes(id, address);
-        control
+    /// The clients for short messages to all members. Each carries a probe or a heartbeat every few seconds, so their
+    /// handshake errors are current.
+    pub(crate) fn clients(&self) -> Vec<(NodeId, NodeClient)> {
+        let clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        clients.iter().map(|(id, [control, ..])| (*id, control.clone())).collect()
     }
 
-    /// A connection to a node as anybody makes one: neither end remembers the other for it. For the questions before
-    /// it is known whether the two belong to one group at all.
-    pub(crate) fn introduction(&self, id: NodeId, address: &str) -> NodeClient {
-        let Reach { cluster, list, security, .. } = &self.0.reach;
+    /// A new client that does not identify as a member, so that neither side records the other's data directory. For
+    /// requests made before the two are known to belong to the same group.
+    pub(crate) fn anonymous_client(&self, id: NodeId, address: &str) -> NodeClient {
+        self.connect(id, address, Sender::Client, None)
+    }
+
+    /// An anonymous client for every other listed node.
+    pub(crate) fn anonymous_clients(&self) -> Vec<(NodeId, NodeClient)> {
+        self.listed_others().map(|(id, address)| (*id, self.anonymous_client(*id, address))).collect()
+    }
+
+    pub(crate) fn boots(&self) -> &Arc<BootTracker> {
+        &self.config.boots
+    }
+
+    /// The member list that this process was given.
+    pub(crate) fn list(&self) -> &BTreeMap<NodeId, String> {
+        &self.config.list
+    }
+
+    fn listed_others(&self) -> impl Iterator<Item = (&NodeId, &String)> {
+        self.list().iter().filter(|(id, _)| **id != self.config.id)
+    }
+
+    fn resolve<'a>(&'a self, id: NodeId, address: &'a str) -> &'a str {
+        self.list().get(&id).map_or(address, String::as_str)
+    }
+
+    fn connect(&self, id: NodeId, address: &str, sender: Sender, verify: Option<VerifyPeer>) -> NodeClient {
         NodeClient::new(NodeClientConfig {
-            address: list.get(&id).map_or(address, String::as_str).into(),
-            hello: Hello::new(cluster, Sender::Client, id),
-            security: security.clone(),
-            recognise: None,
+            address: self.resolve(id, address).into(),
+            hello: Hello::new(&self.config.cluster, sender, id),
+            security: self.config.security.clone(),
+            recognise: verify,
             runtime: Handle::current(),
         })
     }
 
-    /// The connections for short messages, by node. One of them or a heartbeat goes to each member every few seconds, so these know
-    /// who refuses to talk to this node now.
-    pub(crate) fn links(&self) -> Vec<(NodeId, NodeClient)> {
-        let lanes = self.0.lanes.lock().unwrap_or_else(PoisonError::into_inner);
-        lanes.iter().map(|(id, [control, ..])| (*id, control.clone())).collect()
+    fn client_for(&self, traffic: Traffic, id: NodeId, address: &str) -> NodeClient {
+        let PeersConfig { sender, verify, .. } = &*self.config;
+        let connect = || std::array::from_fn(|_| self.connect(id, address, *sender, Some(verify.clone())));
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = clients.entry(id).or_insert_with(connect);
+        if known[0].address() != self.resolve(id, address) {
+            *known = connect();
+        }
+        known[traffic as usize].clone()
     }
 
-    /// What is known of the other members' processes.
-    pub(crate) fn boots(&self) -> &Arc<BootTracker> {
-        &self.0.reach.boots
+    fn peer(&self, target: NodeId, node: &BasicNode, traffic: Traffic) -> Peer {
+        let client = self.client_for(traffic, target, &node.addr);
+        let retry_interval =
+            if let Traffic::Snapshot = traffic { SNAPSHOT_RETRY_INTERVAL } else { RETRY_INTERVAL };
+        Peer { own: self.config.id, target, client, retry_interval, boots: self.boots().clone() }
     }
+}
 
-    /// The list that this process was given.
-    pub(crate) fn list(&self) -> &BTreeMap<NodeId, String> {
-        &self.0.reach.list
-    }
-
-    fn peer(&self, target: NodeId, node: &BasicNode, lane: Lane) -> Peer {
-        let link = self.lanes(target, &node.addr)[lane as usize].clone();
-        // The link itself keeps a node that is down from being hammered; waiting longer would only delay the first entries to
-        // a node that has come back.
-        let pause = if let Lane::Snapshot = lane { SNAPSHOT_PAUSE } else { Duration::from_millis(20) };
-        Peer { own: self.0.own, target, link, pause, boots: self.boots().clone() }
-    }
+/// Asks a node for its status. Boxed, because it has many callers.
+pub(crate) fn fetch_status(
+    client: &NodeClient,
+    timeout: Duration,
+) -> BoxFuture<'_, Result<Status, CallError>> {
+    Box::pin(async move {
+        match client.call(Request::Status, timeout).await? {
+            Response::Status(status) => Ok(status),
+            other => Err(CallError::Connection(format!("an unexpected answer {other:?}"))),
+        }
+    })
 }
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
-        self.peer(target, node, Lane::Log)
+        self.peer(target, node, Traffic::Log)
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
-        self.peer(target, node, Lane::Control)
+        self.peer(target, node, Traffic::Control)
     }
 
     async fn new_snapshot_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
-        self.peer(target, node, Lane::Snapshot)
+        self.peer(target, node, Traffic::Snapshot)
     }
 }
 
-/// One of the other members.
+/// openraft's client for one member and one kind of traffic.
 pub(crate) struct Peer {
     own: NodeId,
     target: NodeId,
-    link: NodeClient,
-    /// The time between two attempts at a node that cannot be reached.
-    pause: Duration,
+    client: NodeClient,
+    retry_interval: Duration,
     boots: Arc<BootTracker>,
 }
 
 impl Peer {
-    async fn call(&self, action: RPCTypes, request: &RaftRequest, patience: Duration) -> Rpc<RaftResponse> {
+    async fn call(&self, action: RPCTypes, request: &RaftRequest, timeout: Duration) -> Rpc<RaftResponse> {
         let answered = async {
             let request = Request::Peer(raft_messages::encode(request)?);
-            match self.link.call(request, patience).await? {
+            match self.client.call(request, timeout).await? {
                 Response::Peer(response) => Ok(raft_messages::decode(&response)?),
                 other => Err(CallError::Connection(format!("an unexpected answer {other:?}"))),
             }
@@ -190,14 +200,8 @@ impl Peer {
             CallError::Timeout(timeout) => {
                 RPCError::Timeout(Timeout { action, id: self.own, target: self.target, timeout })
             }
-            CallError::Connection(_)
-            | CallError::Refused(_)
-            | CallError::WrongDataDirectory(_)
-            | CallError::ClusterRecreated { .. }
-            | CallError::TwoClusters(_)
-            | CallError::Stalled(_)
-            | CallError::Tls(_) => RPCError::Unreachable(Unreachable::new(&error)),
             CallError::Failure(_) => RPCError::Network(NetworkError::new(&error)),
+            _ => RPCError::Unreachable(Unreachable::new(&error)),
         }
     }
 
@@ -205,16 +209,16 @@ impl Peer {
         &self,
         vote: Vote,
         snapshot: Snapshot,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let Snapshot { meta, snapshot } = snapshot;
         let mut offset = 0;
         loop {
-            let end = snapshot.len().min(offset + PART_BYTES);
+            let end = snapshot.len().min(offset + SNAPSHOT_CHUNK_BYTES);
             let last = end == snapshot.len();
             let bytes = snapshot.slice(offset..end);
-            let part = SnapshotPart { vote, meta: meta.clone(), offset: offset as u64, bytes, last };
-            match self.call(RPCTypes::InstallSnapshot, &RaftRequest::Snapshot(part), patience).await? {
+            let chunk = SnapshotChunk { vote, meta: meta.clone(), offset: offset as u64, bytes, last };
+            match self.call(RPCTypes::InstallSnapshot, &RaftRequest::Snapshot(chunk), timeout).await? {
                 RaftResponse::Snapshot(vote) => return Ok(SnapshotResponse::new(vote)),
                 RaftResponse::Done if !last => offset = end,
                 _ => return Err(StreamingError::from(self.unexpected())),
@@ -222,19 +226,17 @@ impl Peer {
         }
     }
 
-    /// Waits until the node can be reached.
-    async fn answers(&self, patience: Duration) {
-        while let Err(error) = self.link.call(Request::Status, patience).await {
+    async fn wait_until_reachable(&self, timeout: Duration) {
+        while let Err(error) = self.client.call(Request::Status, timeout).await {
             if matches!(error, CallError::Failure(_)) {
                 return;
             }
-            tokio::time::sleep(self.pause).await;
+            tokio::time::sleep(self.retry_interval).await;
         }
     }
 
     fn unexpected(&self) -> RPCError<TypeConfig> {
-        let error =
-            CallError::Connection(format!("node {} gave the answer to another question", self.target));
+        let error = CallError::Connection(format!("node {} gave an unexpected answer", self.target));
         RPCError::Network(NetworkError::new(&error))
     }
 }
@@ -260,14 +262,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> openraft::base::BoxFuture<'s, Rpc<openraft::base::BoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, Rpc<openraft::base::BoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>>>
     where
         S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // Heartbeats tell what is committed, too. They have a connection of their own, and openraft waits no longer for them than
-        // the one interval that it offers here.
-        let input = merged(input, option.hard_ttl());
-        stream_append_sequential(self, input, RPCOption::new(APPEND_PATIENCE))
+        // Heartbeats carry the commit index too, on their own connection. So holding it back here for one heartbeat
+        // interval, which is what `option` offers, delays nothing.
+        let input = coalesce(input, option.hard_ttl());
+        stream_append_sequential(self, input, RPCOption::new(APPEND_TIMEOUT))
     }
 
     async fn vote(
@@ -275,7 +277,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        // It includes an fsync over there, and openraft waits no longer than this either.
+        // The hard limit, because the reply includes the voter's fsync. openraft would not wait longer.
         match self.call(RPCTypes::Vote, &RaftRequest::Vote(rpc), option.hard_ttl()).await? {
             RaftResponse::Vote(response, commits) => {
                 self.boots.record_commits(self.target, commits);
@@ -303,12 +305,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let patience = option.soft_ttl();
+        let timeout = option.soft_ttl();
         let send = async {
-            let sent = self.send_snapshot(vote, snapshot, patience).await;
-            // Before each attempt the snapshot is read from the disk, and nothing is applied meanwhile: not for a node that is down.
+            let sent = self.send_snapshot(vote, snapshot, timeout).await;
+            // Each attempt loads the snapshot from disk, which blocks the state machine. Do not retry while the node is down.
             if let Err(StreamingError::Unreachable(_) | StreamingError::Timeout(_)) = &sent {
-                self.answers(patience).await;
+                self.wait_until_reachable(timeout).await;
             }
             sent
         };
@@ -323,7 +325,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
-        let request = RaftRequest::Transfer(Transfer {
+        let request = RaftRequest::Transfer(TransferLeader {
             from: *req.from_leader(),
             to: *req.to_node_id(),
             last: req.last_log_id().copied(),
@@ -335,7 +337,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(self.pause)))
+        Some(Backoff::new(std::iter::repeat(self.retry_interval)))
     }
 }
 
@@ -348,17 +350,18 @@ pub(crate) mod tests {
     use crate::tests::samples::vote;
     use election_embedded::testing::members::answering_at;
 
-    /// How member 1 reaches the others: whoever answers is the right one.
+    /// The peers of member 1, without verification of their identity.
     pub(super) fn peers() -> Peers {
-        let reach = Reach {
+        let config = PeersConfig {
             cluster: "c".into(),
+            id: 1,
             sender: Sender::Member { id: 1, boot: election_embedded::testing::boot(1) },
             list: [].into(),
             security: Security::Plaintext,
-            recognise: Arc::new(|_, _| Box::pin(async { Ok(()) })),
+            verify: Arc::new(|_, _| Box::pin(async { Ok(()) })),
             boots: Arc::default(),
         };
-        Peers::new(1, reach)
+        Peers::new(config)
     }
 
     /// openraft reads the snapshot from the disk before each attempt.
@@ -372,17 +375,23 @@ pub(crate) mod tests {
         let never = std::future::pending::<ReplicationClosed>();
         let option = RPCOption::new(Duration::from_secs(1));
         let mut sending = Box::pin(peer.full_snapshot(vote(), snapshot, never, option));
-        // Its host swallows what is sent to it; then it refuses.
+        // First the host accepts connections and never answers, then it refuses them.
         let silent = std::net::TcpListener::bind(&address).unwrap();
-        assert!(timeout(SNAPSHOT_PAUSE * 4, &mut sending).await.is_err(), "it would be read again and again");
+        assert!(
+            timeout(SNAPSHOT_RETRY_INTERVAL * 4, &mut sending).await.is_err(),
+            "the snapshot would be reloaded repeatedly"
+        );
         drop(silent);
-        assert!(timeout(SNAPSHOT_PAUSE * 3, &mut sending).await.is_err(), "it would be read again and again");
+        assert!(
+            timeout(SNAPSHOT_RETRY_INTERVAL * 3, &mut sending).await.is_err(),
+            "the snapshot would be reloaded repeatedly"
+        );
         answering_at(&address, |request| {
             assert!(matches!(request, Request::Status), "{request:?}");
             Ok(Response::Done)
         })
         .await;
-        let sent = timeout(Duration::from_secs(30), sending).await.expect("it hears that the node is there");
+        let sent = timeout(Duration::from_secs(30), sending).await.expect("the node is reachable now");
         assert!(matches!(sent, Err(StreamingError::Timeout(_))), "{sent:?}");
     }
 }

@@ -1,7 +1,7 @@
-//! openraft's runtime: tokio, with the suspend-aware clock.
+//! openraft's runtime: tokio, with a clock that counts suspended time.
 //!
-//! openraft measures leases and election timeouts with `AsyncRuntime::Instant`. Tokio's stands still while
-//! the machine is suspended, so a leader that slept for an hour would wake up inside its old lease.
+//! openraft measures leases and election timeouts with `AsyncRuntime::Instant`. Tokio's clock stops while the machine
+//! is suspended, so a leader that slept for an hour would wake up inside its old lease.
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -98,12 +98,12 @@ impl AsyncRuntime for BootRuntime {
         TokioRuntime::sleep(duration)
     }
 
-    /// Tokio's shortest sleep is a millisecond. openraft waits for a microsecond between two reports of what is on disk, which is
-    /// over by the time that a timer could be set.
+    /// openraft sleeps for a microsecond between two flush reports, and tokio's timers have a resolution of one
+    /// millisecond. So a sleep that short completes immediately.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let remaining = deadline.remaining();
         if remaining < Duration::from_micros(2) && !time_waits_for_us() {
-            // Long ago: a moment that tokio has not passed yet by its own clock, which it reads now and then, would be waited for.
+            // Far in the past, because tokio's timer compares deadlines with a cached time.
             let now = tokio::time::Instant::now();
             return tokio::time::sleep_until(now.checked_sub(Duration::from_secs(3600)).unwrap_or(now));
         }
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_passes_openrafts_suite_for_runtimes() {
+    fn passes_openrafts_runtime_test_suite() {
         openraft_rt::testing::Suite::<BootRuntime>::test_all();
     }
 }

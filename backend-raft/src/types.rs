@@ -1,16 +1,14 @@
-//! The types that this backend gives to openraft. Nothing of them appears in a public signature.
+//! openraft's type configuration. None of these types appears in a public signature.
 
 use std::sync::Arc;
 
 use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 
-use crate::raft_adapter::StateMachineAdapter;
 use crate::raft_runtime::BootRuntime;
 use crate::state_machine::{Command, Outcome};
 
 openraft::declare_raft_types!(
-    /// What is replicated, and on which runtime. Of a command there is one copy: the log, those who send it to the others and
-    /// the state machine share it.
+    /// Commands are in an `Arc`, so that the log, the replication tasks and the state machine share one copy.
     pub(crate) TypeConfig:
         D = Arc<Command>,
         R = Outcome,
@@ -30,4 +28,3 @@ pub(crate) type Membership = openraft::type_config::alias::StoredMembershipOf<Ty
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, bytes::Bytes>;
 pub(crate) type CommittedLeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachineAdapter>;

@@ -225,7 +225,7 @@ fn the_crash_of_the_raft_leader_ends_no_leadership_elsewhere() {
 /// The sessions are too short to outlive a crash of the Raft leader.
 #[test]
 fn a_raft_leader_that_is_told_to_stop_hands_over_and_nobody_loses_anything() {
-    const HANDED_OVER: &str = "the Raft leadership was handed over";
+    const HANDED_OVER: &str = "the Raft leadership was transferred";
     let (stops, handovers) = (Cell::new(0), Cell::new(0));
     let stop = |cluster: &mut Cluster, leader| {
         let (before, begun) = (cluster.count(HANDED_OVER), Instant::now());

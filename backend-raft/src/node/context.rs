@@ -1,59 +1,79 @@
-//! [`NodeContext`]: the state that all tasks of a node share.
+//! [`NodeContext`]: the state that all tasks of a node share, and common queries on it.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_embedded::read_index::ReadIndex;
+use openraft::async_runtime::WatchReceiver;
 
 use super::engine::RaftEngine;
 use crate::config::RaftTiming;
-use crate::network::{BootInfo, ConnectionInfo, Failure, Response};
+use crate::network::BootInfo;
+use crate::raft_adapter::Raft;
 use crate::raft_network::Peers;
-use crate::state_machine::{Incarnation, Replica};
-use crate::store::{Identity as Own, LogStore};
-use crate::types::{NodeId, Raft};
+use crate::state_machine::{Incarnation, Member, MemberState, Replica};
+use crate::store::LogStore;
+use crate::types::{Membership, NodeId};
 
-pub(super) type Reply = Result<Response, Failure>;
-
-/// What a service is made of.
-pub(crate) struct NodeContext {
-    pub(crate) identity: Own,
-    /// This process, as it introduces itself to the others.
-    pub(crate) boot: BootInfo,
-    /// Whether it was started to join a group.
-    pub(crate) joins: bool,
-    /// Whether nothing was ever voted or logged in its data directory when it was started.
-    pub(crate) pristine: bool,
-    pub(crate) raft: Raft,
-    pub(crate) engine: Arc<RaftEngine>,
-    pub(crate) peers: Peers,
-    pub(crate) replica: Replica,
-    pub(crate) log: LogStore,
-    pub(crate) reads: ReadIndex,
-    pub(crate) timing: RaftTiming,
-    /// No vote is given before this moment: see `RaftService::may_vote`.
-    pub(crate) votes_from: Instant,
-    /// When another member, as Raft leader, has spoken to this node last.
-    pub(crate) heard_leader: Mutex<Option<Instant>>,
+pub(super) struct NodeContext {
+    pub(super) id: NodeId,
+    pub(super) cluster: String,
+    /// Identifies this run of the node, and its data directory, in handshakes.
+    pub(super) boot: BootInfo,
+    /// Whether the node was started to join a group rather than to form one.
+    pub(super) joins: bool,
+    /// Whether the data directory held no vote and no log entry at startup.
+    pub(super) started_empty: bool,
+    pub(super) timing: RaftTiming,
     /// How long a write or a quorum round may take.
-    pub(crate) patience: Duration,
-    /// As whom this process asks its own member. The same as it asks the others: its session is one.
-    pub(crate) own: ConnectionInfo,
+    pub(super) quorum_timeout: Duration,
+    pub(super) raft: Raft,
+    pub(super) engine: Arc<RaftEngine>,
+    pub(super) peers: Peers,
+    pub(super) replica: Replica,
+    pub(super) log: LogStore,
+    pub(super) reads: ReadIndex,
+    /// When this node last accepted an `AppendEntries` request.
+    pub(super) last_leader_contact: Mutex<Option<Instant>>,
 }
 
 impl NodeContext {
-    /// Whether another member has spoken to this node as Raft leader so lately.
-    pub(super) fn heard_leader_within(&self, period: Duration) -> bool {
-        let heard = *self.heard_leader.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.is_some_and(|heard| Instant::now().saturating_duration_since(heard) < period)
+    /// Whether this node is the Raft leader, has passed its barrier, and is in contact with a quorum.
+    pub(super) fn is_serving(&self) -> bool {
+        self.replica.serving().is_some()
+    }
+
+    /// The members according to the applied state.
+    pub(super) fn members(&self) -> Vec<Member> {
+        self.replica.members().borrow().clone()
+    }
+
+    /// The latest membership in the log, which may not be committed.
+    pub(super) fn latest_membership(&self) -> Arc<Membership> {
+        self.raft.metrics().borrow_watched().membership_config.clone()
+    }
+
+    /// The address of a member: from this process's member list, or else from the log.
+    pub(super) fn address_of(&self, id: NodeId) -> Option<String> {
+        let listed = self.peers.list().get(&id).cloned();
+        listed.or_else(|| Some(self.latest_membership().membership().get_node(&id)?.addr.clone()))
+    }
+
+    pub(super) fn was_removed(&self, id: NodeId) -> bool {
+        self.replica.member_state(id) == Some(MemberState::Removed)
+    }
+
+    /// The id to suggest for a new member.
+    pub(super) fn free_id(&self) -> NodeId {
+        self.replica.used_ids().0
     }
 }
 
-/// Whether `incarnation` is the data directory that `id` belongs to: by the group's roll or, as long as that does
-/// not say, the first one that this node has seen. A node that lost its disk comes back with another one.
-pub(super) async fn recognise(
+/// Whether `incarnation` identifies the data directory of member `id`. The replicated member registry decides; if it
+/// has no entry yet, the first incarnation that this node saw does. A node that lost its disk has a new incarnation.
+pub(super) async fn owns_directory(
     replica: &Replica,
     log: &LogStore,
     id: NodeId,
@@ -67,4 +87,9 @@ pub(super) async fn recognise(
         Some(known) => Ok(known == incarnation),
         None => log.recognise(id, incarnation).await,
     }
+}
+
+/// Formats ids for a message: `1, 2, 3`.
+pub(super) fn comma_separated(ids: impl IntoIterator<Item = NodeId>) -> String {
+    ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
 }

@@ -1,9 +1,8 @@
-//! [`RaftEngine`]: openraft as the [`Engine`].
+//! [`RaftEngine`]: the [`Engine`] on openraft.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::clock::Instant;
 use election_embedded::{Engine, spawn};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -13,133 +12,113 @@ use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
 
-use crate::network::Failure;
-use crate::network::limits::MAX_PENDING_WRITES;
+use crate::network::{Failure, limits};
+use crate::raft_adapter::Raft;
 use crate::state_machine::{Command, Outcome};
-use crate::types::{NodeId, Raft, TypeConfig};
+use crate::types::{NodeId, TypeConfig};
 
+type Proposal = (Arc<Command>, ProgressResponder<TypeConfig, ClientWriteResult<TypeConfig>>);
+
+/// The failure for a request that arrives after Raft has stopped.
 pub(super) fn fatal(error: impl std::fmt::Display) -> Failure {
     Failure::Stopped { why: error.to_string() }
 }
 
-type Proposal = (Arc<Command>, ProgressResponder<TypeConfig, ClientWriteResult<TypeConfig>>);
-
-/// Hands commands to openraft, those of one moment together: it makes one batch of what waits, with one flush and one message to
-/// each member.
-pub(crate) struct RaftEngine {
+pub(super) struct RaftEngine {
     raft: Raft,
     proposals: mpsc::Sender<Proposal>,
     /// How long a write or a quorum round may take.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl RaftEngine {
-    pub(super) fn start(raft: Raft, patience: Duration) -> Self {
-        let (proposals, waiting) = mpsc::channel(MAX_PENDING_WRITES);
-        spawn(propose(raft.clone(), waiting));
-        Self { raft, proposals, patience }
+    pub(super) fn start(raft: Raft, timeout: Duration) -> Self {
+        let (proposals, queue) = mpsc::channel(limits::MAX_PENDING_WRITES);
+        spawn(propose_in_batches(raft.clone(), queue));
+        Self { raft, proposals, timeout }
     }
 
-    async fn write_once(
-        &self,
-        command: Arc<Command>,
-    ) -> Result<(u64, Outcome), RaftError<TypeConfig, ClientWriteError<TypeConfig>>> {
-        let (responder, answer) = ProgressResponder::complete_only();
-        // If nobody proposes any more, the responder is dropped.
-        self.proposals.send((command, responder)).await.ok();
-        match answer.await {
-            Ok(applied) => {
-                applied.map(|applied| (applied.log_id.index, applied.data)).map_err(RaftError::APIError)
-            }
-            Err(_) => {
-                let ended = self.raft.metrics().borrow_watched().running_state.clone();
-                Err(RaftError::Fatal(ended.err().unwrap_or(Fatal::Stopped)))
-            }
+    /// Stops Raft and waits for it. May be called more than once.
+    pub(super) async fn shutdown(&self) {
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "Raft did not stop cleanly");
         }
     }
 
-    /// As [`Engine::write`].
-    pub(super) async fn write(&self, command: Command) -> Result<(u64, Outcome), Failure> {
-        let (command, started) = (Arc::new(command), Instant::now());
+    async fn propose(&self, command: Arc<Command>) -> Result<(u64, Outcome), Failure> {
         loop {
-            let left = self.patience.saturating_sub(Instant::now().saturating_duration_since(started));
-            let error = match tokio::time::timeout(left, self.write_once(command.clone())).await {
-                Err(_) => return Err(Failure::OutcomeUnknown),
-                Ok(Ok(applied)) => return Ok(applied),
-                Ok(Err(error)) => error,
-            };
-            match error {
-                RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-                    // A fresh leader takes no writes before its first word from a quorum. That is a matter of one round trip,
-                    // shorter than sending the client away.
+            let (responder, result) = ProgressResponder::complete_only();
+            // If the proposing task has ended, the responder is dropped and `result` fails.
+            self.proposals.send((command.clone(), responder)).await.ok();
+            match result.await {
+                Ok(Ok(applied)) => return Ok((applied.log_id.index, applied.data)),
+                Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
+                    // A new leader rejects writes until a quorum has acknowledged it. That takes one round trip, so
+                    // waiting is faster than redirecting the client.
                     let own = *self.raft.node_id();
-                    let fresh = forward.leader_id.is_none_or(|id| id == own) && self.raft.is_leader();
-                    if !fresh || left.is_zero() {
+                    if forward.leader_id.is_some_and(|id| id != own) || !self.raft.is_leader() {
                         return Err(Failure::NotLeader { leader: forward.leader_id });
                     }
-                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    sleep(Duration::from_millis(1)).await;
                 }
-                RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-                    return Err(Failure::OutcomeUnknown);
+                Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => return Err(Failure::OutcomeUnknown),
+                Ok(Err(other)) => return Err(Failure::Forbidden { why: other.to_string() }),
+                Err(_) => {
+                    let state = self.raft.metrics().borrow_watched().running_state.clone();
+                    return Err(fatal(state.err().unwrap_or(Fatal::Stopped)));
                 }
-                RaftError::APIError(other) => return Err(Failure::Forbidden { why: other.to_string() }),
-                RaftError::Fatal(error) => return Err(fatal(error)),
             }
         }
     }
 
-    /// openraft gives a heartbeat one interval to be answered, which a busy machine does not always keep. There is another one
-    /// soon, and any of them will do. If two in a row were not answered, an empty entry is committed as well: that is the same
-    /// proof (each member that accepts it has given its vote to no later leader before), and it has more time. But it takes the
-    /// disks, and a member answers no heartbeat before what it was sent until then is flushed: so a moment in which this process
-    /// itself stood still does not count.
-    async fn confirm(&self) -> Result<u64, Failure> {
-        let raft = &self.raft;
-        #[cfg(zoo)]
-        if election_core::zoo::planted("raft-renewal-without-quorum") {
-            return Ok(0);
-        }
-        let by_heartbeat = async {
-            loop {
-                match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-                    Ok(read) => return Ok(read.read_log_id().index()),
-                    // It has waited for the longest election time.
-                    Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {}
-                    Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                        return Err(Failure::NotLeader { leader: forward.leader_id });
-                    }
-                    Err(RaftError::Fatal(error)) => return Err(fatal(error)),
+    async fn confirm_by_heartbeat(&self) -> Result<u64, Failure> {
+        loop {
+            match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+                Ok(read) => return Ok(read.read_log_id().index()),
+                // Not a busy loop: openraft has waited for the maximum election timeout.
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {}
+                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                    return Err(Failure::NotLeader { leader: forward.leader_id });
                 }
+                Err(RaftError::Fatal(error)) => return Err(fatal(error)),
             }
-        };
-        let by_entry = async {
-            // One after the other: of a pause, however long, only one of them sees the end.
-            for _ in 0..3 {
-                tokio::time::sleep(Duration::from_millis(raft.config().heartbeat_interval)).await;
-            }
-            match raft.write_blank().await {
-                Ok(written) => Ok(written.log_id.index),
-                Err(_) => std::future::pending().await,
-            }
-        };
-        let confirmed = async {
-            tokio::select! {
-                confirmed = by_heartbeat => confirmed,
-                confirmed = by_entry => confirmed,
-            }
-        };
-        tokio::time::timeout(self.patience, confirmed).await.unwrap_or(Err(Failure::NoQuorum))
+        }
+    }
+
+    /// The fallback for a busy machine, where heartbeats miss the single interval that openraft allows for a reply.
+    ///
+    /// Committing a blank entry proves the same (a member that accepts it has not voted for a later leader) and has no
+    /// such limit. But it costs an fsync, and followers answer no heartbeat until that is done, so it starts only after
+    /// two heartbeats in a row have gone unanswered.
+    async fn confirm_by_entry(&self) -> Option<u64> {
+        // Separate sleeps, so that a pause of this process, however long, counts as one interval.
+        for _ in 0..3 {
+            sleep(Duration::from_millis(self.raft.config().heartbeat_interval)).await;
+        }
+        self.raft.write_blank().await.ok().map(|written| written.log_id.index)
     }
 }
 
 impl Engine for RaftEngine {
     fn write(&self, command: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>> {
-        self.write(command).boxed()
+        let applied = timeout(self.timeout, self.propose(Arc::new(command)));
+        applied.map(|applied| applied.unwrap_or(Err(Failure::OutcomeUnknown))).boxed()
     }
 
     fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>> {
-        self.confirm().boxed()
+        let confirmed = timeout(self.timeout, async {
+            #[cfg(zoo)]
+            if election_core::zoo::planted("raft-renewal-without-quorum") {
+                return Ok(0);
+            }
+            tokio::select! {
+                confirmed = self.confirm_by_heartbeat() => confirmed,
+                Some(index) = self.confirm_by_entry() => Ok(index),
+            }
+        });
+        confirmed.map(|confirmed| confirmed.unwrap_or(Err(Failure::NoQuorum))).boxed()
     }
 
     fn leader(&self) -> Option<NodeId> {
@@ -148,16 +127,17 @@ impl Engine for RaftEngine {
     }
 }
 
-async fn propose(raft: Raft, mut waiting: mpsc::Receiver<Proposal>) {
-    while let Some(first) = waiting.recv().await {
-        // Tasks run one after the other: those that are about to write do so now.
+/// Passes concurrent proposals to openraft back to back, so that they share one fsync and one message per follower.
+async fn propose_in_batches(raft: Raft, mut queue: mpsc::Receiver<Proposal>) {
+    while let Some(first) = queue.recv().await {
+        // The runtime has one thread: let the tasks that are ready add their proposals first.
         tokio::task::yield_now().await;
         let mut next = Some(first);
         while let Some((command, responder)) = next {
             if raft.client_write_ff(command, Some(responder)).await.is_err() {
                 return;
             }
-            next = waiting.try_recv().ok();
+            next = queue.try_recv().ok();
         }
     }
 }

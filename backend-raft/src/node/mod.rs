@@ -1,4 +1,18 @@
-//! Starting and stopping a member.
+//! [`Node`]: one member of the group. This file starts and stops it.
+//!
+//! Each module imports only from those below it:
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | [`supervisor`] | restarts a failed node inside the application's process |
+//! | [`raft_service`] | authenticates peers and dispatches requests |
+//! | [`health`] | stops a node that cannot go on; watches the disk |
+//! | [`bootstrap`] | forms a new group or joins an existing one |
+//! | [`membership`] | adds, replaces and removes members |
+//! | [`status`] | status reports, the readiness check, gauges |
+//! | [`leader`] | duties of the Raft leader: the barrier, session expiry, leadership transfer |
+//! | [`context`] | the state that all of these share |
+//! | [`engine`] | proposals and quorum confirmation, on openraft |
 
 mod bootstrap;
 mod context;
@@ -31,244 +45,137 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::bootstrap::Others;
 use self::context::NodeContext;
 use self::engine::RaftEngine;
-use self::leader::OfficeTiming;
-use self::membership::Changes;
-use self::raft_service::{RaftService, recogniser};
-use self::status::Meter;
+use self::membership::MembershipChanger;
+use self::raft_service::RaftService;
 use crate::config::{self, Join, NodeConfig, RaftConfig, RaftTiming};
 use crate::error::NodeError;
 use crate::network::limits::{self, ConnectionLimits};
 use crate::network::{
-    BootInfo, BootTracker, ClusterClient, ConnectionInfo, ConnectionLimiter, HandshakeError, Listener,
-    Principal, Security, Sender, ServerContext, serve,
+    BootInfo, BootTracker, ConnectionLimiter, HandshakeError, Listener, Security, Sender, ServerContext,
+    serve,
 };
-use crate::raft_adapter::StateMachineAdapter;
-use crate::raft_network::{Peers, Reach};
+use crate::raft_adapter::{Raft, StateMachineAdapter};
+use crate::raft_network::{Peers, PeersConfig};
 use crate::state_machine::Replica;
 use crate::store::{Store, StoreError};
-use crate::types::{NodeId, Raft};
+use crate::types::NodeId;
 
-/// How long the process that was this member before may take to release its port and its data: it was killed, or shut down,
-/// a moment ago.
-const RELEASE: Duration = Duration::from_secs(1);
-/// The time between two attempts to get hold of them.
-const RETRY: Duration = Duration::from_millis(20);
+/// How long a previous process of this member, just killed or shut down, may take to release the port and the data
+/// directory.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Listens at `address`. Waits for what may pass by itself, above all after a boot: the name does not resolve yet, the address
-/// is not assigned yet, another process still has the port.
-async fn listen(address: &str) -> Result<Listener, NodeError> {
-    let failed =
-        |error: io::Error| NodeError::Listen { address: address.to_owned(), error: error.to_string() };
-    #[cfg(feature = "sim")]
-    if let Some(host) = crate::sim::host() {
-        return host.listen(address).map(Listener::Simulated).map_err(failed);
-    }
-    let begun = Instant::now();
-    loop {
-        let error = match TcpListener::bind(address).await {
-            Ok(listener) => return Ok(listener.into()),
-            Err(error) => error,
-        };
-        if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) {
-            return Err(failed(error));
-        }
-        let waited = Instant::now().saturating_duration_since(begun);
-        if waited >= RELEASE && log_due(&format!("listen {address}")) {
-            let port = address.rsplit(':').next().unwrap_or_default();
-            tracing::warn!(
-                "cannot listen on {address} yet, and tries again until it can: {error}. If this machine has another \
-                 address than the one in the list, give listen=0.0.0.0:{port}"
-            );
-        }
-        tokio::time::sleep(if waited < RELEASE { RETRY } else { RETRY * 10 }).await;
-    }
-}
-
-/// A running member of the group.
+/// A running member of the group. Dropping it stops the member without a leadership transfer.
 pub(crate) struct Node {
-    raft: Raft,
+    ctx: Arc<NodeContext>,
     service: Arc<RaftService>,
-    timing: RaftTiming,
-    /// Everything that was started ends with it.
+    /// Cancels all tasks of the node when dropped.
     stop: DropGuard,
     failure: watch::Receiver<Option<NodeError>>,
     server: JoinHandle<()>,
-    /// What all of it runs on; nothing if that is the caller's own runtime. Last: fields are dropped in this order.
-    _thread: Option<Thread>,
+    /// `None` if the node runs on the caller's runtime. Declared last, so that it is dropped last.
+    _runtime: Option<NodeRuntime>,
 }
 
 impl Node {
-    /// Opens the data directory, starts to listen and to take part in Raft, on a thread of its own, and sees to it that the
-    /// group is formed. It does not wait for the others.
+    /// Listens, opens the data directory and starts Raft, on a dedicated runtime. Does not wait for the other members.
     ///
-    /// Boxed, so that it is compiled once, here, and not in every crate that awaits it.
+    /// Boxed, so that the future is compiled once, here, and not in every crate that awaits it.
     pub(crate) fn start(
         config: RaftConfig,
         own: NodeConfig,
         security: Security,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
-        Self::start_after(None, config, own, security)
+        Self::restart(None, config, own, security)
     }
 
-    /// The same in a process that was this member before, until it had `reached` so many [commits](Self::commits).
-    fn start_after(
-        reached: Option<u64>,
+    /// Like [`start`](Self::start). With `min_commits`, the data directory must exist and have that many commits.
+    fn restart(
+        min_commits: Option<u64>,
         config: RaftConfig,
         own: NodeConfig,
         security: Security,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
-        let start = async move {
-            #[cfg(feature = "sim")]
-            if crate::sim::host().is_some() {
-                return Self::open(reached, &config, &own, &security).await;
-            }
-            let thread = Thread::start().map_err(NodeError::stopped)?;
-            let opened = thread.run(async move { Self::open(reached, &config, &own, &security).await }).await;
-            Ok(Self { _thread: Some(thread), ..opened.map_err(NodeError::stopped)?? })
-        };
-        start.boxed()
-    }
-
-    /// Starts everything on the runtime of the caller.
-    async fn open(
-        reached: Option<u64>,
-        config: &RaftConfig,
-        own: &NodeConfig,
-        security: &Security,
-    ) -> Result<Self, NodeError> {
-        let address = own.listen.clone().unwrap_or_else(|| address(config, own));
-        // Before the store: a port in use is the cheaper thing to find out.
-        let listener = listen(&address).await?;
-        if own.listen.is_none() && listener.is_loopback() && is_for_others(config, &address) {
-            return Err(hidden(address));
+        let open = async move {
+            // The port first: that it is in use is cheaper to find out.
+            let listener = listen(&config, &own).await?;
+            let store = open_store(min_commits, &config, &own).await?;
+            Self::run(&config, &own, &security, listener, store).await
         }
-        let store = open_store(reached, config, own).await?;
-        Self::run(config, own, security, listener, store).await
+        .boxed();
+        #[cfg(feature = "sim")]
+        if crate::sim::host().is_some() {
+            return open;
+        }
+        NodeRuntime::host(open).boxed()
     }
 
-    /// Starts everything on a store that is open.
+    /// Starts Raft and the node's tasks on the current runtime.
     async fn run(
         config: &RaftConfig,
         own: &NodeConfig,
         security: &Security,
-        listener: impl Into<Listener>,
+        listener: Listener,
         store: Store,
     ) -> Result<Self, NodeError> {
-        let listener = listener.into();
         if let Some(free) = store.log.removal() {
-            let refused = HandshakeError::Removed { id: own.id, free };
-            return Err(NodeError::Removed { by: own.id, refused });
+            return Err(NodeError::Removed {
+                by: own.id,
+                refused: HandshakeError::Removed { id: own.id, free },
+            });
         }
-        let (log, pristine, replica) = (store.log, store.pristine, Replica::default());
-        let incarnation = store.identity.incarnation;
-        let boot = BootInfo { incarnation, nonce: rand::rng().random(), commits: log.commits() };
-        let boots = Arc::<BootTracker>::default();
-        let reach = Reach {
-            cluster: config.cluster.clone(),
-            sender: Sender::Member { id: own.id, boot },
-            list: config.by_id(),
-            security: security.clone(),
-            recognise: recogniser(replica.clone(), log.clone(), boots.clone()),
-            boots,
-        };
-        let peers = Peers::new(own.id, reach);
-        let (snapshot, machine) =
-            (store.snapshot.clone(), StateMachineAdapter::new(replica.clone(), store.snapshot));
-        let settings = raft_settings(config, own)?;
-        let raft = Raft::new(own.id, Arc::new(settings), peers.clone(), log.clone(), machine)
-            .await
-            .map_err(NodeError::stopped)?;
-        let patience = write_patience(&config.raft);
-        let embargo = if pristine { Duration::ZERO } else { config.raft.election_max };
-        let engine = Arc::new(RaftEngine::start(raft.clone(), patience));
-        let ctx = Arc::new(NodeContext {
-            identity: store.identity,
-            boot,
-            joins: own.join != Join::Form,
-            pristine,
-            raft: raft.clone(),
-            peers: peers.clone(),
-            replica: replica.clone(),
-            log: log.clone(),
-            reads: ReadIndex::start(engine.clone(), replica.clone(), patience),
-            engine,
-            timing: config.raft,
-            votes_from: Instant::now() + embargo,
-            heard_leader: Mutex::default(),
-            patience,
-            own: ConnectionInfo::new(Sender::Client, own_origin(security)),
-        });
-        let changes = Arc::new(Changes::default());
-        let service = Arc::new(RaftService::new(ctx.clone(), changes.clone()));
+        let snapshot = store.snapshot.clone();
+        let ctx = Arc::new(start_raft(config, own, security, store).await?);
         let stop = CancellationToken::new();
-        spawn(end(raft.clone(), stop.clone()));
         let guard = stop.clone().drop_guard();
-        let (handler, limiter) = (service.clone(), ConnectionLimiter::new(ConnectionLimits::fitting()));
-        let meter = Meter { ctx: ctx.clone(), snapshot, limiter: limiter.clone() };
-        spawn(status::report_metrics(meter, stop.clone()));
-        let context = Arc::new(ServerContext { handler, security: security.clone(), limiter });
+        // Shuts Raft down also if the node, or this future, is merely dropped.
+        let (stopped, engine) = (stop.clone().cancelled_owned(), ctx.engine.clone());
+        spawn(async move {
+            stopped.await;
+            engine.shutdown().await;
+        });
+
+        let changer = Arc::new(MembershipChanger::new(ctx.clone()));
+        let service = Arc::new(RaftService::new(ctx.clone(), changer.clone(), security));
+        let limiter = ConnectionLimiter::new(ConnectionLimits::fitting());
+        spawn(status::report_gauges(ctx.clone(), snapshot, limiter.clone(), stop.clone()));
+        let context =
+            Arc::new(ServerContext { handler: service.clone(), security: security.clone(), limiter });
         let server = spawn(serve(listener, context, stop.clone()));
-        let timing =
-            OfficeTiming { tick: config.raft.heartbeat, lease: config.raft.election_max, epoch: own.epoch };
-        let office = spawn(leader::run(raft.clone(), replica, timing, stop.clone()));
-        spawn(membership::reconcile(ctx.clone(), changes, stop.clone()));
-        spawn(stop.clone().run_until_cancelled_owned(health::explain(ctx.clone())).map(drop));
+        let leader_task = spawn(leader::run(ctx.clone(), own.epoch, stop.clone()));
+        spawn(stop.clone().run_until_cancelled_owned(changer.reconcile()).map(drop));
+
         let (failed, failure) = watch::channel(None);
-        let timing = config.raft;
-        let node = Self { raft: raft.clone(), service, timing, stop: guard, failure, server, _thread: None };
-        let forms = pristine && own.join == Join::Form;
-        let others_listed = Others::new(own.id, peers);
-        if forms && let Err(error) = others_listed.ask().await {
-            node.abandon().await;
-            return Err(error);
-        }
-        let forming = match own.join {
-            Join::Form => forms.then(|| bootstrap::form(raft, others_listed).boxed()),
-            Join::Ask | Join::Replace(_) => {
-                let replaces = if let Join::Replace(old) = own.join { Some(old) } else { None };
-                let group = others(config, own, security);
-                Some(bootstrap::ask(ctx.clone(), group, address(config, own), replaces).boxed())
+        let node = Self { ctx: ctx.clone(), service, stop: guard, failure, server, _runtime: None };
+        match bootstrap::start(ctx.clone(), config, own.join, security).await {
+            Ok(bootstrap) => {
+                spawn(health::monitor(ctx, bootstrap, leader_task, failed, stop));
+                Ok(node)
             }
-            Join::Wait => None,
-        };
-        spawn(health::watch(ctx, forming, office, failed, stop));
-        Ok(node)
-    }
-
-    /// What answers requests to this node.
-    pub(crate) fn service(&self) -> &Arc<RaftService> {
-        &self.service
-    }
-
-    /// How many commits its data directory has.
-    fn commits(&self) -> u64 {
-        self.service.commits()
-    }
-
-    /// Raft itself.
-    #[cfg(test)]
-    fn raft(&self) -> &Raft {
-        &self.raft
+            Err(error) => {
+                node.stop().await;
+                Err(error)
+            }
+        }
     }
 
     /// The Raft leader, as far as this node knows.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.raft.metrics().borrow_watched().current_leader
+        self.ctx.raft.metrics().borrow_watched().current_leader
     }
 
-    /// Waits until a Raft leader has committed something in this life of the node. The leader of an earlier one is on disk,
-    /// and may be gone.
+    /// Waits until a Raft leader has committed an entry since this node started, and returns that leader. The leader
+    /// recorded on disk does not count: it may be gone.
     pub(crate) async fn ready(&self) -> NodeId {
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.ctx.raft.metrics();
         loop {
-            let (committed, leader) = {
+            let leader = {
                 let now = metrics.borrow_watched();
-                (now.cluster_committed.is_some(), now.current_leader)
+                now.current_leader.filter(|_| now.cluster_committed.is_some())
             };
-            if let Some(leader) = leader.filter(|_| committed) {
+            if let Some(leader) = leader {
                 return leader;
             }
             if metrics.changed().await.is_err() {
@@ -277,109 +184,181 @@ impl Node {
         }
     }
 
-    /// Waits until the node has stopped by itself, and says why.
+    /// Waits until the node has stopped by itself, and returns the reason.
     pub(crate) async fn failed(&self) -> NodeError {
         let mut failure = self.failure.clone();
         let found = failure.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
         found.unwrap_or_else(|| NodeError::stopped("it was shut down"))
     }
 
-    /// Hands the Raft leadership to another member, if this node has it, then stops. Boxed as [`start`](Self::start).
+    /// Transfers the Raft leadership, if this node has it, then stops. Boxed like [`start`](Self::start).
     pub(crate) fn shutdown(self) -> BoxFuture<'static, ()> {
-        let shutdown = async move {
+        Box::pin(async move {
             if self.failure.borrow().is_none() {
-                leader::hand_over(&self.raft, self.timing).await;
+                leader::transfer_leadership(&self.ctx).await;
             }
-            self.abandon().await;
-        };
-        shutdown.boxed()
+            self.stop().await;
+        })
     }
 
-    async fn abandon(self) {
+    async fn stop(self) {
         drop(self.stop);
-        if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not stop cleanly");
-        }
+        self.ctx.engine.shutdown().await;
         self.server.await.ok();
     }
 }
 
-/// Ends Raft when everything else ends: also when whoever started it has gone away in the middle of that.
-async fn end(raft: Raft, stop: CancellationToken) {
-    stop.cancelled().await;
-    raft.shutdown().await.ok();
-}
+/// The node's dedicated runtime. Dropping it ends all of its tasks.
+///
+/// It is separate so that an application that saturates its own threads loses at most its own leaderships, and does
+/// not cost the group its Raft leader. It has one thread because the node's work is a chain of short steps, each of
+/// which wakes the next; with more threads every step would move to another core. The few long steps use
+/// [`blocking`](election_embedded::blocking).
+struct NodeRuntime(Option<Runtime>);
 
-/// Whether members on other hosts are to reach this address.
-fn is_for_others(config: &RaftConfig, address: &str) -> bool {
-    let elsewhere = |other: &String| config::host(other) != config::host(address);
-    !config::is_loopback(address) && config.by_id().values().any(elsewhere)
-}
-
-/// Debian, for one, gives a host's own name a loopback address in `/etc/hosts`.
-fn hidden(address: String) -> NodeError {
-    let (host, port) = (config::host(&address), address.rsplit(':').next().unwrap_or_default());
-    let error = format!(
-        "on this host {host} is a loopback address, and the other members cannot reach that: give \
-         listen=0.0.0.0:{port}, or the address of the network that they share"
-    );
-    NodeError::Listen { address, error }
-}
-
-/// The address of this member, as it is in the list.
-fn address(config: &RaftConfig, own: &NodeConfig) -> String {
-    config.by_id().remove(&own.id).unwrap_or_default()
-}
-
-/// The group as a node sees it that is not in it yet.
-fn others(config: &RaftConfig, own: &NodeConfig, security: &Security) -> ClusterClient {
-    let mut members = config.by_id();
-    members.remove(&own.id);
-    ClusterClient::new(&config.cluster, &members, None, config.raft.election_max * 2, security)
-}
-
-/// As whom this process is known to its own member.
-fn own_origin(security: &Security) -> Principal {
-    match security {
-        Security::Plaintext => Principal::address(std::net::Ipv4Addr::LOCALHOST.into()),
-        Security::Tls(credentials) => Principal::Certificate(credentials.own()),
+impl NodeRuntime {
+    /// Starts a node on a new runtime, which the node then owns.
+    async fn host(open: BoxFuture<'static, Result<Node, NodeError>>) -> Result<Node, NodeError> {
+        // Not `current_thread`: this scheduler needs a system call to wake its worker only if the worker is parked.
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("raft").enable_all().build();
+        let runtime = runtime.map_err(NodeError::stopped)?;
+        let opened = runtime.spawn(open);
+        let runtime = Self(Some(runtime));
+        let node = opened.await.map_err(NodeError::stopped)??;
+        Ok(Node { _runtime: Some(runtime), ..node })
     }
 }
 
-/// How long a write or a quorum round may take: one election and some disk.
-fn write_patience(timing: &RaftTiming) -> Duration {
-    (timing.election_max * 4).max(Duration::from_millis(500))
+impl Drop for NodeRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            // A plain drop would block, which tokio forbids inside a task of another runtime.
+            runtime.shutdown_background();
+        }
+    }
 }
 
-async fn open_store(reached: Option<u64>, config: &RaftConfig, own: &NodeConfig) -> Result<Store, NodeError> {
+/// Binds the node's address, and checks that the other members can reach it.
+async fn listen(config: &RaftConfig, own: &NodeConfig) -> Result<Listener, NodeError> {
+    let members = config.by_id();
+    let address = own.listen.as_ref().or(members.get(&own.id)).cloned().unwrap_or_default();
+    let (host, port) = (config::host(&address), address.rsplit(':').next().unwrap_or_default());
+    let failed = |error| NodeError::Listen { address: address.clone(), error };
+    let listener = bind(&address, port).await.map_err(|error| failed(error.to_string()))?;
+    // Debian, for one, maps the host's own name to a loopback address in /etc/hosts.
+    let resolved_to_loopback = listener.is_loopback() && !config::is_loopback(&address);
+    let has_remote_members = members.values().any(|other| config::host(other) != host);
+    if own.listen.is_none() && resolved_to_loopback && has_remote_members {
+        return Err(failed(format!(
+            "on this host {host} is a loopback address, which the other members cannot reach: give \
+             listen=0.0.0.0:{port}, or this host's address on the network that they share"
+        )));
+    }
+    Ok(listener)
+}
+
+/// Retries errors that can be transient, especially after a reboot: the name does not resolve yet, the address is not
+/// assigned yet, or another process still holds the port.
+async fn bind(address: &str, port: &str) -> io::Result<Listener> {
+    #[cfg(feature = "sim")]
+    if let Some(host) = crate::sim::host() {
+        return host.listen(address).map(Listener::Simulated);
+    }
+    let slow_from = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        let error = match TcpListener::bind(address).await {
+            Ok(listener) => return Ok(listener.into()),
+            Err(error) => error,
+        };
+        if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) {
+            return Err(error);
+        }
+        let slow = Instant::now() >= slow_from;
+        if slow && log_due(&format!("listen {address}")) {
+            tracing::warn!(
+                "cannot listen on {address} yet, retrying: {error}. If the address in the member list is not one of \
+                 this machine's, give listen=0.0.0.0:{port}"
+            );
+        }
+        tokio::time::sleep(if slow { RETRY_INTERVAL * 10 } else { RETRY_INTERVAL }).await;
+    }
+}
+
+async fn open_store(
+    min_commits: Option<u64>,
+    config: &RaftConfig,
+    own: &NodeConfig,
+) -> Result<Store, NodeError> {
     let failed = |error| NodeError::Store(Arc::new(error));
     #[cfg(feature = "sim")]
     if let Some(host) = crate::sim::host() {
         return host.disk().open(&config.cluster, own.id).map_err(failed);
     }
-    let open = || async {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    loop {
         let (data, cluster, id) = (own.data.clone(), config.cluster.clone(), own.id);
-        let open = move || match reached {
+        let open = move || match min_commits {
             None => Store::open(&data, &cluster, id),
             Some(commits) => Store::reopen(&data, &cluster, id, commits),
         };
-        tokio::task::spawn_blocking(open).await.map_err(NodeError::stopped)?.map_err(failed)
-    };
-    let begun = Instant::now();
-    loop {
-        match open().await {
-            Err(NodeError::Store(error))
-                if matches!(*error, StoreError::InUse { .. })
-                    && Instant::now().saturating_duration_since(begun) < RELEASE =>
-            {
-                tokio::time::sleep(RETRY).await;
+        match tokio::task::spawn_blocking(open).await.map_err(NodeError::stopped)? {
+            Err(StoreError::InUse { .. }) if Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_INTERVAL).await
             }
-            opened => return opened,
+            opened => return opened.map_err(failed),
         }
     }
 }
 
-fn raft_settings(config: &RaftConfig, own: &NodeConfig) -> Result<Config, NodeError> {
+/// Wires openraft to the store, the network and a new replica.
+async fn start_raft(
+    config: &RaftConfig,
+    own: &NodeConfig,
+    security: &Security,
+    store: Store,
+) -> Result<NodeContext, NodeError> {
+    let (id, log, replica) = (own.id, store.log, Replica::default());
+    let boot = BootInfo {
+        incarnation: store.identity.incarnation,
+        nonce: rand::rng().random(),
+        commits: log.commits(),
+    };
+    let boots = Arc::<BootTracker>::default();
+    let peers = Peers::new(PeersConfig {
+        cluster: config.cluster.clone(),
+        id,
+        sender: Sender::Member { id, boot },
+        list: config.by_id(),
+        security: security.clone(),
+        verify: raft_service::peer_verifier(replica.clone(), log.clone(), boots.clone()),
+        boots,
+    });
+    let state_machine = StateMachineAdapter::new(replica.clone(), store.snapshot);
+    let raft =
+        Raft::new(id, Arc::new(openraft_config(config, own)?), peers.clone(), log.clone(), state_machine);
+    let raft = raft.await.map_err(NodeError::stopped)?;
+    // Enough for one election and some disk latency.
+    let quorum_timeout = (config.raft.election_max * 4).max(Duration::from_millis(500));
+    let engine = Arc::new(RaftEngine::start(raft.clone(), quorum_timeout));
+    Ok(NodeContext {
+        id,
+        cluster: store.identity.cluster,
+        boot,
+        joins: own.join != Join::Form,
+        started_empty: store.pristine,
+        timing: config.raft,
+        quorum_timeout,
+        reads: ReadIndex::start(engine.clone(), replica.clone(), quorum_timeout),
+        raft,
+        engine,
+        peers,
+        replica,
+        log,
+        last_leader_contact: Mutex::default(),
+    })
+}
+
+fn openraft_config(config: &RaftConfig, own: &NodeConfig) -> Result<Config, NodeError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let RaftTiming { heartbeat, election_min, election_max } = config.raft;
     let settings = Config {
@@ -387,58 +366,24 @@ fn raft_settings(config: &RaftConfig, own: &NodeConfig) -> Result<Config, NodeEr
         heartbeat_interval: millis(heartbeat),
         election_timeout_min: millis(election_min),
         election_timeout_max: millis(election_max),
-        // A node that was cut off must not depose a healthy leader when it comes back.
+        // A node that returns from a partition must not depose a healthy leader.
         enable_pre_vote: Some(true),
-        // A leader that restarts has forgotten what it promised; it must be elected anew.
+        // A restarted leader has forgotten the renewals it granted, so it must win a new election.
         enable_leader_restore: Some(false),
-        // A leader without a quorum falls silent, so that those it still reaches can elect another.
+        // A leader without a quorum stops its heartbeats, so that the followers it still reaches can elect another.
         quorum_loss_probe_interval: Some(millis(election_max * 2)),
-        // The answer to the last part includes that it is on disk. A connection that is gone is noticed by itself.
+        // The last chunk is answered only once the snapshot is on disk. A broken connection is detected separately.
         install_snapshot_timeout: millis(Duration::from_secs(60)),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(own.snapshot_every),
         max_in_snapshot_log_to_keep: own.keep_entries,
         replication_lag_threshold: own.snapshot_every.saturating_mul(2).max(5000),
         purge_batch_size: 256.min(own.snapshot_every),
-        // One batch is on its way to a follower at a time: far away it would fall behind with few. Their bytes have a bound of their own.
+        // Only one batch per follower is in flight, so a distant follower needs large batches to keep up. Their size
+        // in bytes is limited separately.
         max_payload_entries: 2048,
-        // More than there are writes under way: else Raft itself would wait while a long entry is applied.
+        // Larger than the number of writes in flight, or the Raft core would block while a slow entry is applied.
         state_machine_channel_size: Some(2 * limits::MAX_PENDING_WRITES as u64),
         ..Config::default()
     };
     settings.validate().map_err(NodeError::stopped)
-}
-
-/// A thread with a runtime of its own. All that runs there ends when this is dropped.
-///
-/// Apart, so that an application that keeps all its threads busy loses its own leaderships at most, and not the group its Raft
-/// leader. One thread, because what a member does are short steps, each of which wakes the next: on several, that would be
-/// another core each time. The few long ones step [aside](election_embedded::blocking::aside).
-struct Thread(Option<Runtime>);
-
-impl Thread {
-    /// Starts it.
-    fn start() -> io::Result<Self> {
-        // The kind that is woken by a system call only if it sleeps.
-        let runtime =
-            Builder::new_multi_thread().worker_threads(1).thread_name("raft").enable_all().build()?;
-        Ok(Self(Some(runtime)))
-    }
-
-    /// Runs something there.
-    async fn run<T>(&self, work: impl Future<Output = T> + Send + 'static) -> io::Result<T>
-    where
-        T: Send + 'static,
-    {
-        let runtime = self.0.as_ref().expect("it was not dropped");
-        runtime.spawn(work).await.map_err(io::Error::other)
-    }
-}
-
-impl Drop for Thread {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            // Does not wait, which a task of another runtime must not.
-            runtime.shutdown_background();
-        }
-    }
 }

@@ -1,176 +1,237 @@
-//! Answers requests to a node: those about sessions and elections with [`ClientService`].
+//! [`RaftService`]: the node's request handler. It authenticates peers, passes their messages to openraft, and passes
+//! requests about sessions and elections to the [`ClientService`].
 
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_embedded::client_service::ClientService;
-use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream};
-use futures::{FutureExt, StreamExt};
+use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{self, BoxStream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::context::{NodeContext, Reply, recognise};
+use super::context::{NodeContext, owns_directory};
 use super::engine::fatal;
-use super::membership::Changes;
+use super::membership::MembershipChanger;
 use super::status;
 use crate::network::{
     Answer, BootInfo, BootTracker, ConnectionInfo, Failure, Handler, HandshakeError, Hello, Identity,
-    LocalNode, Principal, Request, Response, Sender, VerifyPeer,
+    LocalNode, Principal, Request, Response, Security, Sender, VerifyPeer,
 };
-use crate::raft_messages::{self, RaftRequest, RaftResponse, SnapshotPart, Transfer};
+use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
+use crate::raft_network::fetch_status;
 use crate::raft_network::snapshot_receiver::SnapshotReceiver;
-use crate::state_machine::{Incarnation, MemberState, Replica};
+use crate::state_machine::{Incarnation, Replica};
 use crate::store::LogStore;
 use crate::types::{NodeId, Snapshot};
 
-/// The service of one node.
-pub(crate) struct RaftService {
-    ctx: Arc<NodeContext>,
+/// The timeout for calling a connecting member back. It must be below the two seconds that the handshake may take.
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct RaftService {
+    pub(super) ctx: Arc<NodeContext>,
     clients: ClientService,
-    changes: Arc<Changes>,
-    arriving: Mutex<SnapshotReceiver>,
-    /// The member's own.
+    changer: Arc<MembershipChanger>,
+    snapshot: Mutex<SnapshotReceiver>,
+    /// See [`check_may_vote`](Self::check_may_vote).
+    may_vote_from: Instant,
+    /// The identity of in-process requests. It is the one that this process has towards other members, because its
+    /// session moves between them.
+    local_caller: ConnectionInfo,
+    /// The node's runtime, on which in-process requests are served.
     runtime: Handle,
 }
 
 impl RaftService {
-    /// Lets Raft end by itself.
-    #[cfg(test)]
-    pub(super) async fn end_raft(&self) {
-        self.ctx.raft.shutdown().await.unwrap();
-    }
-
-    /// How many commits the data directory has.
-    pub(super) fn commits(&self) -> u64 {
-        self.ctx.log.commits()
-    }
-
-    /// A service made of these parts, on the runtime that it is made on.
-    pub(crate) fn new(ctx: Arc<NodeContext>, changes: Arc<Changes>) -> Self {
-        let runtime = Handle::current();
-        let (engine, replica, reads) = (ctx.engine.clone(), ctx.replica.clone(), ctx.reads.clone());
-        let clients = ClientService::new(engine, replica, reads, ctx.patience);
-        Self { clients, changes, ctx, arriving: Mutex::default(), runtime }
-    }
-
-    /// A node that has just restarted has forgotten when it last heard from the leader. By voting at once it
-    /// could help to depose a leader that still counts on it.
-    fn may_vote(&self) -> Result<(), Failure> {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("raft-votes-right-after-a-restart") {
-            return Ok(());
+    /// Must be called on the node's runtime.
+    pub(super) fn new(ctx: Arc<NodeContext>, changer: Arc<MembershipChanger>, security: &Security) -> Self {
+        let own = match security {
+            Security::Plaintext => Principal::address(Ipv4Addr::LOCALHOST.into()),
+            Security::Tls(credentials) => Principal::Certificate(credentials.own()),
+        };
+        let vote_delay = if ctx.started_empty { Duration::ZERO } else { ctx.timing.election_max };
+        Self {
+            clients: ClientService::new(
+                ctx.engine.clone(),
+                ctx.replica.clone(),
+                ctx.reads.clone(),
+                ctx.quorum_timeout,
+            ),
+            ctx,
+            changer,
+            snapshot: Mutex::default(),
+            may_vote_from: Instant::now() + vote_delay,
+            local_caller: ConnectionInfo::new(Sender::Client, own),
+            runtime: Handle::current(),
         }
-        if Instant::now() < self.ctx.votes_from { Err(Failure::VotingSuspended) } else { Ok(()) }
     }
 
-    /// Why a process that was admitted as a member is one no longer.
-    fn is_out(&self, id: NodeId, boot: &BootInfo) -> Option<HandshakeError> {
-        let replaced = self.ctx.peers.boots().is_current(id, boot.nonce) == Some(false);
-        self.was_removed(id, boot.incarnation).or_else(|| {
-            let address = || address(&self.ctx, id).unwrap_or_default();
-            replaced.then(|| HandshakeError::DuplicateProcess { id, address: address() })
+    async fn serve_client(&self, caller: &ConnectionInfo, request: Request) -> Answer {
+        Answer::Once(match request {
+            Request::Status => {
+                Ok(Response::Status(self.clients.run_expensive(|| status::local(&self.ctx)).await))
+            }
+            Request::Confirm => status::confirm(&self.ctx).await.map(Response::Confirmed),
+            Request::ChangeMembership(change) => match self.clients.require_admin(caller) {
+                Ok(()) => self.changer.change(change).await.map(Response::Members),
+                Err(failure) => Err(failure),
+            },
+            request => return self.clients.serve(caller, request).await,
         })
     }
 
-    /// Whoever was removed does not take part any more. That it was removed is told only to the very one, who then stops for good: a
-    /// group that was formed anew may have given the id to a member that this one has never met.
-    fn was_removed(&self, id: NodeId, incarnation: Incarnation) -> Option<HandshakeError> {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("raft-removed-member-not-told") {
-            return None;
+    /// These requests never queue behind those of clients. For any other request a member connects as a client.
+    async fn serve_member(&self, id: NodeId, boot: BootInfo, request: Request) -> Result<Response, Failure> {
+        // Since its handshake, the member may have been removed, or superseded by another process.
+        self.check_not_removed(id, boot.incarnation).map_err(Failure::Removed)?;
+        if self.ctx.peers.boots().is_current(id, boot.nonce) == Some(false) {
+            let address = self.ctx.address_of(id).unwrap_or_default();
+            return Err(Failure::Removed(HandshakeError::DuplicateProcess { id, address }));
         }
-        let replica = &self.ctx.replica;
-        let out = replica.member_state(id) == Some(MemberState::Removed);
-        out.then(|| match replica.incarnation(id) == Some(incarnation) {
-            true => HandshakeError::Removed { id, free: replica.used_ids().0 },
-            false => HandshakeError::Incarnation { id },
-        })
+        match request {
+            Request::Status => Ok(Response::Status(status::local(&self.ctx))),
+            Request::Confirm => status::confirm_leader(&self.ctx).await.map(Response::Confirmed),
+            Request::Peer(message) => {
+                let response = self.serve_raft(id, raft_messages::decode(&message)?).await?;
+                raft_messages::encode(&response).map(Response::Peer)
+            }
+            _ => Err(Failure::Forbidden { why: "not a request between members".into() }),
+        }
     }
 
-    async fn raft(&self, sender: NodeId, request: RaftRequest) -> Result<RaftResponse, Failure> {
-        // The connection's identity, in every call: no member speaks in another one's name.
+    async fn serve_raft(&self, sender: NodeId, request: RaftRequest) -> Result<RaftResponse, Failure> {
+        // The id in the message must be the one that the connection authenticated.
         let claimed = request.sender();
         if claimed != sender {
-            let why = format!("node {sender} speaks in the name of node {claimed}");
-            tracing::error!(why, "a message between members is refused");
+            let why = format!("node {sender} claims to be node {claimed}");
+            tracing::error!(why, "refused a Raft message");
             return Err(Failure::Forbidden { why });
         }
-        let raft = &self.ctx.raft;
+        let NodeContext { raft, log, timing, last_leader_contact, .. } = &*self.ctx;
         match request {
             RaftRequest::Append(rpc) => {
                 let response = raft.append_entries(rpc).await.map_err(fatal)?;
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    let mut heard = self.ctx.heard_leader.lock().unwrap_or_else(PoisonError::into_inner);
-                    *heard = Some(Instant::now());
+                    *last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =
+                        Some(Instant::now());
                 }
-                Ok(RaftResponse::Append(response, self.commits()))
+                Ok(RaftResponse::Append(response, log.commits()))
             }
             RaftRequest::Vote(rpc) => {
-                // A vote that the leader itself has asked for, to hand over, deposes nobody.
-                if !rpc.leadership_transfer {
-                    self.may_vote()?;
-                }
-                #[cfg(feature = "sim")]
+                // In a leadership transfer the leader itself asked for the election.
                 let transfer = rpc.leadership_transfer;
-                let begun = Instant::now();
+                if !transfer {
+                    self.check_may_vote()?;
+                }
+                let started = Instant::now();
                 let vote = raft.vote(rpc).await.map_err(fatal)?;
-                let (took, waited) =
-                    (Instant::now().saturating_duration_since(begun), self.ctx.timing.election_min);
-                if took > waited {
+                let (took, limit) = (Instant::now().saturating_duration_since(started), timing.election_min);
+                if took > limit {
                     tracing::warn!(
-                        "to put a vote on disk took {took:?}, and the candidate waits for {waited:?}: if this goes on, nobody \
-                         is elected; give profile=wan, or a faster disk"
+                        "writing a vote to disk took {took:?}, but the candidate waits only {limit:?}: if this \
+                         continues, no Raft leader can be elected; give profile=wan, or use a faster disk"
                     );
                 }
                 #[cfg(feature = "sim")]
                 crate::sim::voted(vote.vote_granted, transfer);
-                Ok(RaftResponse::Vote(vote, self.commits()))
+                Ok(RaftResponse::Vote(vote, log.commits()))
             }
             RaftRequest::PreVote(rpc) => {
-                self.may_vote()?;
+                self.check_may_vote()?;
                 let vote = raft.pre_vote(rpc).await.map_err(fatal)?;
-                Ok(RaftResponse::Vote(vote, self.commits()))
+                Ok(RaftResponse::Vote(vote, log.commits()))
             }
-            RaftRequest::Snapshot(part) => self.snapshot(sender, part).await,
-            RaftRequest::Transfer(Transfer { from, to, last }) => {
+            RaftRequest::Snapshot(chunk) => {
+                let complete =
+                    self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).receive(sender, &chunk)?;
+                let Some(snapshot) = complete else { return Ok(RaftResponse::Done) };
+                let installed =
+                    raft.install_full_snapshot(chunk.vote, Snapshot { meta: chunk.meta, snapshot }).await;
+                installed.map(|response| RaftResponse::Snapshot(response.vote)).map_err(fatal)
+            }
+            RaftRequest::Transfer(TransferLeader { from, to, last }) => {
                 let request = TransferLeaderRequest::new(from, to, last);
                 raft.handle_transfer_leader(request).await.map(RaftResponse::Transfer).map_err(fatal)
             }
         }
     }
 
-    async fn snapshot(&self, sender: NodeId, part: SnapshotPart) -> Result<RaftResponse, Failure> {
-        let taken = self.arriving.lock().unwrap_or_else(PoisonError::into_inner).take(sender, &part)?;
-        let Some(whole) = taken else { return Ok(RaftResponse::Done) };
-        let snapshot = Snapshot { meta: part.meta, snapshot: whole };
-        let installed = self.ctx.raft.install_full_snapshot(part.vote, snapshot).await;
-        installed.map(|response| RaftResponse::Snapshot(response.vote)).map_err(fatal)
+    /// A restarted node does not vote for one election timeout. It has forgotten when it last heard from the leader,
+    /// and could otherwise help to depose a leader that still relies on its acknowledgement.
+    fn check_may_vote(&self) -> Result<(), Failure> {
+        #[cfg(zoo)]
+        if election_core::zoo::planted("raft-votes-right-after-a-restart") {
+            return Ok(());
+        }
+        if Instant::now() < self.may_vote_from { Err(Failure::VotingSuspended) } else { Ok(()) }
     }
 
-    /// A request of a client: what it asks about this node or its group, and not about sessions and elections.
-    async fn client(&self, caller: &ConnectionInfo, request: Request) -> Answer {
-        let answer = match request {
-            Request::Status => {
-                Ok(Response::Status(self.clients.run_expensive(|| status::of(&self.ctx)).await))
-            }
-            Request::Confirm => status::confirm(&self.ctx).await,
-            Request::ChangeMembership(change) => match self.clients.require_admin(caller) {
-                Ok(()) => self.changes.make(&self.ctx, change).await,
-                Err(failure) => Err(failure),
-            },
-            request => return self.clients.serve(caller, request).await,
-        };
-        Answer::Once(answer)
+    /// Rejects a removed id. Only the removed incarnation is told of the removal, because that stops it permanently:
+    /// a group that was formed anew may have given the id to a different node.
+    fn check_not_removed(&self, id: NodeId, incarnation: Incarnation) -> Result<(), HandshakeError> {
+        #[cfg(zoo)]
+        if election_core::zoo::planted("raft-removed-member-not-told") {
+            return Ok(());
+        }
+        if !self.ctx.was_removed(id) {
+            Ok(())
+        } else if self.ctx.replica.incarnation(id) == Some(incarnation) {
+            Err(HandshakeError::Removed { id, free: self.ctx.free_id() })
+        } else {
+            Err(HandshakeError::Incarnation { id })
+        }
     }
 
-    /// A message of another member.
-    async fn peer(&self, sender: NodeId, message: &[u8]) -> Reply {
-        let response = self.raft(sender, raft_messages::decode(message)?).await?;
-        raft_messages::encode(&response).map(Response::Peer)
+    /// Verifies an incoming connection from member `id`. An unknown process is called back at the member's address: a
+    /// second process, running on a copy of the data directory, cannot answer there.
+    async fn verify_member(&self, id: NodeId, boot: &BootInfo) -> Result<(), HandshakeError> {
+        let ctx = &self.ctx;
+        if id == ctx.id {
+            return Err(HandshakeError::Incarnation { id });
+        }
+        self.check_not_removed(id, boot.incarnation)?;
+        check_directory(&ctx.replica, &ctx.log, id, boot.incarnation).await?;
+        let boots = ctx.peers.boots();
+        if boots.is_current(id, boot.nonce) == Some(true) {
+            return Ok(());
+        }
+        // An unknown id is accepted. It may have been added, and even elected, while this node was behind, and then
+        // this node could never catch up.
+        let Some(address) = ctx.address_of(id) else { return Ok(()) };
+        match fetch_status(&ctx.peers.anonymous_client(id, &address), CALLBACK_TIMEOUT).await {
+            Ok(status) if status.nonce == boot.nonce => boots.register(id, boot),
+            Ok(_) => Err(HandshakeError::DuplicateProcess { id, address }),
+            Err(error) => Err(HandshakeError::Unreachable { id, address, why: error.to_string() }),
+        }
+    }
+}
+
+/// Verifies outgoing connections. No callback is needed: the process that answers at a member's address is that member.
+pub(super) fn peer_verifier(replica: Replica, log: LogStore, boots: Arc<BootTracker>) -> VerifyPeer {
+    Arc::new(move |id, boot| {
+        let (replica, log, boots) = (replica.clone(), log.clone(), boots.clone());
+        Box::pin(async move {
+            check_directory(&replica, &log, id, boot.incarnation).await?;
+            boots.register(id, &boot)
+        })
+    })
+}
+
+async fn check_directory(
+    replica: &Replica,
+    log: &LogStore,
+    id: NodeId,
+    incarnation: Incarnation,
+) -> Result<(), HandshakeError> {
+    match owns_directory(replica, log, id, incarnation).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(HandshakeError::Incarnation { id }),
+        // Fail closed, or the vote of a different process could count.
+        Err(error) => Err(HandshakeError::Unavailable { why: error.to_string() }),
     }
 }
 
@@ -180,34 +241,28 @@ impl Handler for RaftService {
         hello: &Hello,
         origin: &Result<Principal, String>,
     ) -> Result<Principal, HandshakeError> {
-        let own = &self.ctx.identity;
-        if hello.cluster != own.cluster {
-            return Err(HandshakeError::Cluster { theirs: own.cluster.clone(), ours: hello.cluster.clone() });
+        let cluster = &self.ctx.cluster;
+        if hello.cluster != *cluster {
+            return Err(HandshakeError::Cluster { theirs: cluster.clone(), ours: hello.cluster.clone() });
         }
-        if hello.target != own.node {
-            return Err(HandshakeError::Node { theirs: own.node, ours: hello.target });
+        if hello.target != self.ctx.id {
+            return Err(HandshakeError::Node { theirs: self.ctx.id, ours: hello.target });
         }
         let claimed = || match hello.sender {
-            Sender::Member { id, .. } => Identity::Node(id).name(&own.cluster),
-            Sender::Client => format!("NAME.client.{}", own.cluster),
+            Sender::Member { id, .. } => Identity::Node(id).name(cluster),
+            Sender::Client => format!("NAME.client.{cluster}"),
         };
         let origin =
             origin.clone().map_err(|shown| HandshakeError::Identity { shown, claimed: claimed() })?;
         let Sender::Member { id, boot } = hello.sender else { return Ok(origin) };
-        // Before anything is remembered about this id.
+        // Authenticate before anything is recorded about this id.
         if !origin.is_node(id) {
             return Err(HandshakeError::Identity {
-                shown: format!("{origin}.{}", own.cluster),
+                shown: format!("{origin}.{cluster}"),
                 claimed: claimed(),
             });
         }
-        if id == own.node {
-            return Err(HandshakeError::Incarnation { id });
-        }
-        if let Some(refused) = self.was_removed(id, boot.incarnation) {
-            return Err(refused);
-        }
-        admit(&self.ctx, id, &boot).await.map(|()| origin)
+        self.verify_member(id, &boot).await.map(|()| origin)
     }
 
     fn boot(&self) -> BootInfo {
@@ -215,39 +270,22 @@ impl Handler for RaftService {
     }
 
     async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer {
-        if let Sender::Member { id, boot } = caller.sender
-            && let Some(refused) = self.is_out(id, &boot)
-        {
-            return Answer::Once(Err(Failure::Removed(refused)));
-        }
-        match (caller.sender, request) {
-            // What else a member wants of the group, it asks as a client. This does not wait behind what clients ask.
-            (Sender::Member { .. }, Request::Status) => {
-                Answer::Once(Ok(Response::Status(status::of(&self.ctx))))
-            }
-            (Sender::Member { .. }, Request::Confirm) => {
-                Answer::Once(status::confirm_leader(&self.ctx).await)
-            }
-            (Sender::Member { id, .. }, Request::Peer(message)) => {
-                Answer::Once(self.peer(id, &message).await)
-            }
-            (Sender::Member { .. }, _) => {
-                Answer::Once(Err(Failure::Forbidden { why: "not a request between members".into() }))
-            }
-            (Sender::Client, request) => self.client(&caller, request).await,
+        match caller.sender {
+            Sender::Member { id, boot } => Answer::Once(self.serve_member(id, boot, request).await),
+            Sender::Client => self.serve_client(&caller, request).await,
         }
     }
 }
 
 impl LocalNode for RaftService {
     fn is_serving(&self) -> bool {
-        self.ctx.replica.serving().is_some()
+        self.ctx.is_serving()
     }
 
     fn leaders(&self) -> BoxStream<'static, NodeId> {
         let metrics = self.ctx.raft.server_metrics();
         let known = metrics.borrow_watched().current_leader;
-        let news = stream::unfold((metrics, known), |(mut metrics, known)| async move {
+        let changes = stream::unfold((metrics, known), |(mut metrics, known)| async move {
             loop {
                 let now = metrics.borrow_and_update().current_leader;
                 if now != known {
@@ -256,71 +294,14 @@ impl LocalNode for RaftService {
                 metrics.changed().await.ok()?;
             }
         });
-        news.filter_map(std::future::ready).chain(stream::pending()).boxed()
+        changes.filter_map(std::future::ready).chain(stream::pending()).boxed()
     }
 
     fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer> {
         let runtime = self.runtime.clone();
-        let served = runtime.spawn(async move { self.client(&self.ctx.own, request).await });
+        let served = runtime.spawn(async move { self.serve_client(&self.local_caller, request).await });
         AbortOnDropHandle::new(served)
             .map(|answer| answer.unwrap_or_else(|error| Answer::Once(Err(fatal(error)))))
             .boxed()
     }
-}
-
-/// How long a member may take to answer at its address. The process that waits for that gives up after two seconds.
-const PATIENCE: Duration = Duration::from_secs(1);
-
-async fn has_its_directory(
-    replica: &Replica,
-    log: &LogStore,
-    id: NodeId,
-    incarnation: Incarnation,
-) -> Result<(), HandshakeError> {
-    match recognise(replica, log, id, incarnation).await {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(HandshakeError::Incarnation { id }),
-        // Not known is not recognised: a vote of another process would count.
-        Err(error) => Err(HandshakeError::Unavailable { why: error.to_string() }),
-    }
-}
-
-/// Tells it of those whom this node calls. What answers at a member's address is the member.
-pub(super) fn recogniser(replica: Replica, log: LogStore, boots: Arc<BootTracker>) -> VerifyPeer {
-    Arc::new(move |id, boot| {
-        let (replica, log, boots) = (replica.clone(), log.clone(), boots.clone());
-        async move {
-            has_its_directory(&replica, &log, id, boot.incarnation).await?;
-            boots.register(id, &boot)
-        }
-        .boxed()
-    })
-}
-
-/// Tells it of a process that calls this node. One that is not known yet is called back: a second one, on a copy of the
-/// member's data directory, cannot answer at the same address.
-pub(super) async fn admit(ctx: &NodeContext, id: NodeId, boot: &BootInfo) -> Result<(), HandshakeError> {
-    has_its_directory(&ctx.replica, &ctx.log, id, boot.incarnation).await?;
-    let boots = ctx.peers.boots();
-    if boots.is_current(id, boot.nonce) == Some(true) {
-        return Ok(());
-    }
-    // The others may have let it in meanwhile, and it may lead by now: to turn it away would be to stay behind for good.
-    let Some(address) = address(ctx, id) else { return Ok(()) };
-    match ctx.peers.introduction(id, &address).call(Request::Status, PATIENCE).await {
-        Ok(Response::Status(status)) if status.nonce == boot.nonce => boots.register(id, boot),
-        Ok(Response::Status(_)) => Err(HandshakeError::DuplicateProcess { id, address }),
-        Ok(other) => {
-            Err(HandshakeError::Unreachable { id, address, why: format!("unexpected answer {other:?}") })
-        }
-        Err(error) => Err(HandshakeError::Unreachable { id, address, why: error.to_string() }),
-    }
-}
-
-/// Where this node reaches a member, if it has heard of it.
-pub(super) fn address(ctx: &NodeContext, id: NodeId) -> Option<String> {
-    let listed = ctx.peers.list().get(&id).cloned();
-    let metrics = ctx.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    listed.or_else(|| Some(metrics.membership_config.membership().get_node(&id)?.addr.clone()))
 }

@@ -1,33 +1,32 @@
-//! Fewer messages for the same entries.
+//! Merges `AppendEntries` requests that only advance the commit index into the next request with entries.
 
 use std::pin::Pin;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
-use tokio::time::{Instant as Moment, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::types::TypeConfig;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
-/// The same requests, but for those that only tell that more is committed: such a one waits for the next one, which
-/// tells it, too, and has entries. If there is none within `patience`, it is sent by itself.
+/// Holds an empty request back for up to `max_delay`, and drops it if the next request supersedes it.
 ///
-/// openraft makes it at once, and sends one request at a time: the next entries would wait for its answer, and every
-/// entry would cost each follower two messages and two answers. Nobody waits for a follower to know what is committed:
-/// it learns that from any later message (Raft, section 5.3). That there is no answer to a request that was left out
-/// is no loss, as the answer to the one after it says that the log matches so far and further.
+/// openraft emits an empty request as soon as the commit index moves, and sends one request at a time. The next entries
+/// would wait for its reply, and every entry would cost two round trips per follower. Nothing waits for a follower to
+/// learn the commit index, which any later message carries (Raft paper, 5.3). The missing reply is harmless: the reply
+/// to the next request confirms at least the same log prefix.
 ///
-/// The first request is never held: it asks the follower how far its log goes.
-pub(super) fn merged<S>(requests: S, patience: Duration) -> BoxStream<'static, Append>
+/// The first request is never held back: it probes the follower's log.
+pub(super) fn coalesce<S>(requests: S, max_delay: Duration) -> BoxStream<'static, Append>
 where
     S: Stream<Item = Append> + Send + Unpin + 'static,
 {
     let state = (requests.peekable(), true);
-    let merged = stream::unfold(state, move |(mut requests, is_first)| async move {
+    let coalesced = stream::unfold(state, move |(mut requests, is_first)| async move {
         let mut request = requests.next().await?;
-        let until = Moment::now() + patience;
+        let until = Instant::now() + max_delay;
         while !is_first && request.entries.is_empty() {
             match timeout_at(until, Pin::new(&mut requests).peek()).await {
                 Ok(Some(next)) if next.prev_log_id == request.prev_log_id && next.vote == request.vote => {
@@ -38,7 +37,7 @@ where
         }
         Some((request, (requests, false)))
     });
-    merged.boxed()
+    coalesced.boxed()
 }
 
 #[cfg(test)]
@@ -60,9 +59,9 @@ mod tests {
     use crate::tests::samples::{log_id, vote};
     use crate::types::Entry;
 
-    const PATIENCE: Duration = Duration::from_millis(50);
+    const MAX_DELAY: Duration = Duration::from_millis(50);
 
-    /// What follows the entry at `after`: `entries` of them, and that `committed` is.
+    /// A request with `entries` entries after index `after`, and the commit index `committed`.
     fn append(after: u64, entries: u64, committed: u64) -> Append {
         AppendEntriesRequest {
             vote: vote(),
@@ -72,57 +71,57 @@ mod tests {
         }
     }
 
-    /// After which entry, how many, and what is committed.
-    async fn next(merged: &mut BoxStream<'static, Append>) -> Option<(u64, usize, u64)> {
+    /// The next request as (previous index, number of entries, commit index).
+    async fn next(coalesced: &mut BoxStream<'static, Append>) -> Option<(u64, usize, u64)> {
         let index = |id: Option<crate::types::LogId>| id.unwrap().index;
-        let request = merged.next().await?;
+        let request = coalesced.next().await?;
         Some((index(request.prev_log_id), request.entries.len(), index(request.leader_commit)))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_is_told_with_the_entries_that_follow() {
+    async fn the_commit_index_is_sent_with_the_next_entries() {
         let (send, requests) = mpsc::unbounded();
-        let mut merged = merged(requests, PATIENCE);
+        let mut coalesced = coalesce(requests, MAX_DELAY);
         send.unbounded_send(append(5, 1, 5)).unwrap();
-        assert_eq!(next(&mut merged).await, Some((5, 1, 5)));
+        assert_eq!(next(&mut coalesced).await, Some((5, 1, 5)));
         send.unbounded_send(append(6, 0, 5)).unwrap();
         send.unbounded_send(append(6, 0, 6)).unwrap();
-        let begun = Moment::now();
-        let (request, ()) = tokio::join!(next(&mut merged), async {
-            tokio::time::sleep(PATIENCE / 2).await;
+        let begun = Instant::now();
+        let (request, ()) = tokio::join!(next(&mut coalesced), async {
+            tokio::time::sleep(MAX_DELAY / 2).await;
             send.unbounded_send(append(6, 3, 6)).unwrap();
         });
         assert_eq!(request, Some((6, 3, 6)));
-        assert_eq!(begun.elapsed(), PATIENCE / 2);
+        assert_eq!(begun.elapsed(), MAX_DELAY / 2);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_that_nothing_follows_is_told_by_itself_and_nothing_is_lost() {
+    async fn the_commit_index_is_sent_alone_if_no_entries_follow() {
         let (send, requests) = mpsc::unbounded();
-        let mut merged = merged(requests, PATIENCE);
+        let mut coalesced = coalesce(requests, MAX_DELAY);
         send.unbounded_send(append(5, 0, 4)).unwrap();
-        let begun = Moment::now();
-        assert_eq!(next(&mut merged).await, Some((5, 0, 4)), "a probe does not wait");
+        let begun = Instant::now();
+        assert_eq!(next(&mut coalesced).await, Some((5, 0, 4)), "a probe does not wait");
         assert_eq!(begun.elapsed(), Duration::ZERO);
         send.unbounded_send(append(5, 0, 5)).unwrap();
-        assert_eq!(next(&mut merged).await, Some((5, 0, 5)));
-        assert_eq!(begun.elapsed(), PATIENCE);
-        // Entries that do not join on: both are sent, in their order.
+        assert_eq!(next(&mut coalesced).await, Some((5, 0, 5)));
+        assert_eq!(begun.elapsed(), MAX_DELAY);
+        // The next request has another previous index, so both are sent, in order.
         send.unbounded_send(append(5, 0, 5)).unwrap();
         send.unbounded_send(append(9, 1, 5)).unwrap();
-        assert_eq!(next(&mut merged).await, Some((5, 0, 5)));
-        assert_eq!(next(&mut merged).await, Some((9, 1, 5)));
-        // The end says nothing about what came before it.
+        assert_eq!(next(&mut coalesced).await, Some((5, 0, 5)));
+        assert_eq!(next(&mut coalesced).await, Some((9, 1, 5)));
+        // A held request is sent when the stream ends.
         send.unbounded_send(append(10, 0, 10)).unwrap();
         drop(send);
-        assert_eq!(next(&mut merged).await, Some((10, 0, 10)));
-        assert_eq!(next(&mut merged).await, None);
+        assert_eq!(next(&mut coalesced).await, Some((10, 0, 10)));
+        assert_eq!(next(&mut coalesced).await, None);
     }
 
     #[tokio::test]
-    async fn an_entry_is_one_message_to_each_follower() {
-        let told = Arc::new(AtomicUsize::new(0));
-        let counted = told.clone();
+    async fn an_entry_costs_one_message_per_follower() {
+        let received = Arc::new(AtomicUsize::new(0));
+        let counted = received.clone();
         let address = answering(move |request| {
             let Request::Peer(message) = request else { panic!("{request:?}") };
             assert!(matches!(decode(&message), Ok(RaftRequest::Append(_))));
@@ -137,10 +136,10 @@ mod tests {
             send.unbounded_send(append(after + 1, 0, after + 1)).unwrap();
         }
         drop(send);
-        let answers = follower.stream_append(requests, RPCOption::new(PATIENCE)).await.unwrap();
+        let answers = follower.stream_append(requests, RPCOption::new(MAX_DELAY)).await.unwrap();
         let answers: Vec<_> = answers.map(|answer| answer.unwrap().unwrap()).collect().await;
-        // Ten entries, and what is committed at the end.
-        assert_eq!((told.load(Ordering::Relaxed), answers.len()), (11, 11));
+        // Ten entries and the final commit index.
+        assert_eq!((received.load(Ordering::Relaxed), answers.len()), (11, 11));
         assert_eq!(answers.last(), Some(&Some(log_id(15))));
     }
 }

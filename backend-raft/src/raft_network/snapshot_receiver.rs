@@ -1,46 +1,45 @@
-//! [`SnapshotReceiver`]: the snapshot that a Raft leader is sending, part by part.
+//! [`SnapshotReceiver`]: reassembles the snapshot that the Raft leader sends in chunks.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::network::Failure;
-use crate::raft_messages::SnapshotPart;
+use crate::raft_messages::SnapshotChunk;
 use crate::types::{NodeId, SnapshotMeta, Vote};
 
-/// The largest snapshot that is taken, in bytes: the sender chooses how many there are, and they lie in memory.
-const MAX_SNAPSHOT: usize = 1024 * 1024 * 1024;
+/// The sender chooses the size and the chunks are buffered in memory, so there must be a limit.
+const MAX_SNAPSHOT_BYTES: usize = 1024 * 1024 * 1024;
 
-/// The parts so far. There is one Raft leader, so there is one snapshot: whoever begins to send one takes the place of
-/// another sender, who has been deposed, or died in the middle of it.
+/// Buffers one snapshot at a time. A new transfer replaces an unfinished one, whose sender was deposed or has died.
 #[derive(Default)]
 pub(crate) struct SnapshotReceiver {
-    /// Whose it is, and of which snapshot: one that was given up may still have a part on its way.
-    of: Option<(NodeId, Vote, SnapshotMeta)>,
-    parts: BytesMut,
+    /// Identifies the transfer, because a chunk of an abandoned one can still arrive.
+    transfer: Option<(NodeId, Vote, SnapshotMeta)>,
+    buffer: BytesMut,
 }
 
 impl SnapshotReceiver {
-    /// Takes in a part; the whole, if it was the last.
-    pub(crate) fn take(&mut self, from: NodeId, part: &SnapshotPart) -> Result<Option<Bytes>, Failure> {
-        let of = Some((from, part.vote, part.meta.clone()));
-        if part.offset == 0 {
-            *self = Self { of: of.clone(), parts: BytesMut::new() };
+    /// Adds a chunk. Returns the whole snapshot after the last one.
+    pub(crate) fn receive(&mut self, from: NodeId, chunk: &SnapshotChunk) -> Result<Option<Bytes>, Failure> {
+        let transfer = Some((from, chunk.vote, chunk.meta.clone()));
+        if chunk.offset == 0 {
+            *self = Self { transfer: transfer.clone(), buffer: BytesMut::new() };
         }
-        let goes_on = self.of == of;
-        let held = if goes_on { self.parts.len() } else { 0 };
-        if !goes_on || part.offset != held as u64 || held + part.bytes.len() > MAX_SNAPSHOT {
-            if goes_on {
+        let is_current = self.transfer == transfer;
+        let received = if is_current { self.buffer.len() } else { 0 };
+        if !is_current || chunk.offset != received as u64 || received + chunk.bytes.len() > MAX_SNAPSHOT_BYTES
+        {
+            if is_current {
                 *self = Self::default();
             }
-            return Err(Failure::Forbidden {
-                why: format!(
-                    "a part of a snapshot at {}, after {held} bytes: they come in order, and {MAX_SNAPSHOT} bytes are \
-                     the most",
-                    part.offset
-                ),
-            });
+            let why = format!(
+                "snapshot chunk at offset {} after {received} bytes: chunks must arrive in order, up to \
+                 {MAX_SNAPSHOT_BYTES} bytes in total",
+                chunk.offset
+            );
+            return Err(Failure::Forbidden { why });
         }
-        self.parts.extend_from_slice(&part.bytes);
-        Ok(part.last.then(|| std::mem::take(self).parts.freeze()))
+        self.buffer.extend_from_slice(&chunk.bytes);
+        Ok(chunk.last.then(|| std::mem::take(self).buffer.freeze()))
     }
 }
 
@@ -49,8 +48,8 @@ mod tests {
     use super::*;
     use crate::tests::samples::log_id;
 
-    fn part(offset: u64, bytes: &'static [u8], last: bool) -> SnapshotPart {
-        SnapshotPart {
+    fn chunk(offset: u64, bytes: &'static [u8], last: bool) -> SnapshotChunk {
+        SnapshotChunk {
             vote: Vote::new(1, 1),
             meta: SnapshotMeta::default(),
             offset,
@@ -60,44 +59,47 @@ mod tests {
     }
 
     #[test]
-    fn parts_make_a_whole_and_nothing_is_kept_of_it() {
-        let mut arriving = SnapshotReceiver::default();
-        assert_eq!(arriving.take(2, &part(0, b"ab", false)).unwrap(), None);
-        assert_eq!(arriving.take(2, &part(2, b"c", true)).unwrap().unwrap().as_ref(), b"abc");
-        assert!(arriving.parts.is_empty() && arriving.parts.capacity() == 0);
-        assert_eq!(arriving.take(2, &part(0, b"all", true)).unwrap().unwrap().as_ref(), b"all");
+    fn chunks_are_reassembled_and_the_buffer_is_freed() {
+        let mut receiver = SnapshotReceiver::default();
+        assert_eq!(receiver.receive(2, &chunk(0, b"ab", false)).unwrap(), None);
+        assert_eq!(receiver.receive(2, &chunk(2, b"c", true)).unwrap().unwrap().as_ref(), b"abc");
+        assert!(receiver.buffer.is_empty() && receiver.buffer.capacity() == 0);
+        assert_eq!(receiver.receive(2, &chunk(0, b"all", true)).unwrap().unwrap().as_ref(), b"all");
     }
 
     #[test]
-    fn a_snapshot_takes_the_place_of_one_that_a_former_leader_had_begun() {
-        let mut arriving = SnapshotReceiver::default();
-        arriving.take(2, &part(0, b"of a leader that dies", false)).unwrap();
-        arriving.take(3, &part(0, b"ab", false)).unwrap();
-        assert_eq!(arriving.parts.len(), 2);
-        // It was only cut off, and goes on: the other's is not harmed.
-        assert!(arriving.take(2, &part(21, b"more", false)).is_err());
-        assert_eq!(arriving.take(3, &part(2, b"c", true)).unwrap().unwrap().as_ref(), b"abc");
+    fn a_new_transfer_replaces_an_unfinished_one() {
+        let mut receiver = SnapshotReceiver::default();
+        receiver.receive(2, &chunk(0, b"of a leader that dies", false)).unwrap();
+        receiver.receive(3, &chunk(0, b"ab", false)).unwrap();
+        assert_eq!(receiver.buffer.len(), 2);
+        // The old leader was only partitioned. Its next chunk does not disturb the new transfer.
+        assert!(receiver.receive(2, &chunk(21, b"more", false)).is_err());
+        assert_eq!(receiver.receive(3, &chunk(2, b"c", true)).unwrap().unwrap().as_ref(), b"abc");
     }
 
     #[test]
-    fn a_late_part_of_a_snapshot_that_was_given_up_is_not_joined_to_the_next() {
-        let mut arriving = SnapshotReceiver::default();
-        let newer = |offset, bytes, last| SnapshotPart {
+    fn a_late_chunk_of_an_abandoned_transfer_is_rejected() {
+        let mut receiver = SnapshotReceiver::default();
+        let newer = |offset, bytes, last| SnapshotChunk {
             meta: SnapshotMeta { last_log_id: Some(log_id(9)), ..SnapshotMeta::default() },
-            ..part(offset, bytes, last)
+            ..chunk(offset, bytes, last)
         };
-        arriving.take(2, &part(0, b"ab", false)).unwrap();
-        arriving.take(2, &newer(0, b"AB", false)).unwrap();
-        assert!(arriving.take(2, &part(2, b"c", true)).is_err());
-        assert_eq!(arriving.take(2, &newer(2, b"C", true)).unwrap().unwrap().as_ref(), b"ABC");
+        receiver.receive(2, &chunk(0, b"ab", false)).unwrap();
+        receiver.receive(2, &newer(0, b"AB", false)).unwrap();
+        assert!(receiver.receive(2, &chunk(2, b"c", true)).is_err());
+        assert_eq!(receiver.receive(2, &newer(2, b"C", true)).unwrap().unwrap().as_ref(), b"ABC");
     }
 
     #[test]
-    fn a_part_out_of_order_is_refused_and_what_came_before_is_forgotten() {
-        let mut arriving = SnapshotReceiver::default();
-        arriving.take(2, &part(0, b"ab", false)).unwrap();
+    fn a_chunk_out_of_order_aborts_the_transfer() {
+        let mut receiver = SnapshotReceiver::default();
+        receiver.receive(2, &chunk(0, b"ab", false)).unwrap();
         for offset in [1, 3, 2] {
-            assert!(matches!(arriving.take(2, &part(offset, b"c", true)), Err(Failure::Forbidden { .. })));
+            assert!(matches!(
+                receiver.receive(2, &chunk(offset, b"c", true)),
+                Err(Failure::Forbidden { .. })
+            ));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What members send for Raft, what they write, and URLs, all of them damaged: see [`corruption`].
+//! Decoding corrupt Raft messages, disk records and URLs must not panic: see [`corruption`].
 
 use bytes::Bytes;
 use election_embedded::testing::corruption::{self, Kind, messages};
@@ -18,34 +18,34 @@ fn records<T: Serialize + DeserializeOwned>(name: &'static str, samples: Vec<T>)
 
 fn kinds() -> Vec<Kind> {
     vec![
-        messages("request between members", samples::raft_requests()),
-        messages("its answer", samples::raft_responses()),
-        messages("change to the log", samples::log_changes()),
+        messages("Raft request", samples::raft_requests()),
+        messages("Raft response", samples::raft_responses()),
+        messages("log change", samples::log_changes()),
         records("commit", vec![(300u128, 300u64, samples::log_changes())]),
         records("snapshot", vec![(samples::meta(), Bytes::from(vec![3; 200]))]),
     ]
 }
 
 #[test]
-fn damaged_bytes_are_errors_or_other_values() {
+fn corrupt_bytes_do_not_panic() {
     corruption::damage(kinds());
 }
 
 #[test]
-fn damaged_bytes_take_no_more_memory_than_they_are() {
-    corruption::damage_with_little_memory("tests::corruption::damaged_bytes_are_errors_or_other_values");
+fn corrupt_bytes_cause_no_large_allocation() {
+    corruption::damage_with_little_memory("tests::corruption::corrupt_bytes_do_not_panic");
 }
 
 proptest! {
     #[test]
-    fn made_up_bytes_are_errors_or_values(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         for kind in kinds() {
             (kind.decode)(&bytes).ok();
         }
     }
 
     #[test]
-    fn made_up_urls_are_errors_or_configurations(
+    fn random_urls_do_not_panic(
         scheme in "(raft|rafts|etcd|)",
         hosts in "[a-z0-9.:,\\[\\]]{0,40}",
         query in "((node|data|listen|ttl|patience|ca|cert|key|plaintext|cluster|profile|x)=[^&#]{0,12}&?){0,5}",
@@ -56,10 +56,10 @@ proptest! {
     }
 
     #[test]
-    fn a_mangled_url_is_an_error_or_a_configuration(at in 0..120usize, by in any::<char>()) {
+    fn a_url_with_one_wrong_character_does_not_panic(at in 0..120usize, by in any::<char>()) {
         let good = "rafts://127.0.0.1:7001,[::1]:7002,h3:7003?node=1&data=%2Fvar%2Flib&profile=lan&ttl=400ms&ca=a&cert=b&key=c";
         prop_assert!(RaftConfig::from_url(good).is_ok());
-        let mangled: String = good.chars().enumerate().map(|(place, c)| if place == at { by } else { c }).collect();
-        RaftConfig::from_url(&mangled).ok();
+        let corrupt: String = good.chars().enumerate().map(|(place, c)| if place == at { by } else { c }).collect();
+        RaftConfig::from_url(&corrupt).ok();
     }
 }

@@ -1,4 +1,4 @@
-//! What members send for Raft, and what they write, byte for byte: see [`Format`].
+//! Compares Raft messages and disk records with fixtures, byte for byte: see [`Format`].
 
 use bytes::Bytes;
 use election_embedded::testing::formats::Format;
@@ -9,18 +9,18 @@ use crate::store::{self, record};
 use crate::tests::samples;
 
 #[test]
-fn what_members_send_is_what_the_version_of_the_protocol_says() {
+fn raft_messages_match_the_fixture_of_the_protocol_version() {
     let mut format = Format::default();
     format.messages(&samples::raft_requests());
     format.messages(&samples::raft_responses());
-    format.messages(&samples::appended());
-    format.messages(&samples::not_transferred());
+    format.messages(&samples::append_responses());
+    format.messages(&samples::transfer_errors());
     format.messages(&samples::payloads());
     format.compare(env!("CARGO_MANIFEST_DIR"), "raft", frames::VERSION.into(), "VERSION in network/wire.rs");
 }
 
 #[test]
-fn what_is_written_is_what_the_format_of_the_data_directory_says() {
+fn disk_records_match_the_fixture_of_the_disk_format() {
     let mut format = Format::default();
     format.messages(&samples::payloads());
     format.messages(&commands());

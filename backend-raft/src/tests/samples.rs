@@ -1,4 +1,4 @@
-//! One or more of everything that is written, for the tests of encodings. What clients and members send is in `election_embedded::testing`.
+//! Samples of every Raft message and disk record. Those of the client protocol are in `election_embedded::testing`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use openraft::raft::{
 use openraft::vote::RaftLeaderId;
 use openraft::{BasicNode, EntryPayload, Membership};
 
-use crate::raft_messages::{RaftRequest, RaftResponse, SnapshotPart, Transfer};
+use crate::raft_messages::{RaftRequest, RaftResponse, SnapshotChunk, TransferLeader};
 use crate::state_machine::Command;
 use crate::store::Change;
 use crate::types::{CommittedLeaderId, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
@@ -28,7 +28,7 @@ pub(crate) fn log_id(index: u64) -> LogId {
 pub(crate) fn membership() -> Membership<u64, BasicNode> {
     let nodes: BTreeMap<u64, BasicNode> =
         (1..=4).map(|id| (id, BasicNode::new(format!("h{id}:1")))).collect();
-    // In the middle of a change; the fourth does not vote.
+    // A joint consensus, with node 4 as a learner.
     Membership::new(vec![BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3])], nodes).unwrap()
 }
 
@@ -68,14 +68,14 @@ pub(crate) fn raft_requests() -> Vec<RaftRequest> {
         entries: entries(),
         leader_commit: Some(log_id(2)),
     };
-    let part =
-        SnapshotPart { vote: vote(), meta: meta(), offset: 512, bytes: vec![1; 40].into(), last: true };
+    let chunk =
+        SnapshotChunk { vote: vote(), meta: meta(), offset: 512, bytes: vec![1; 40].into(), last: true };
     vec![
         RaftRequest::Append(append),
         RaftRequest::Vote(VoteRequest::new(vote(), Some(log_id(9)))),
         RaftRequest::PreVote(VoteRequest::new(vote(), None)),
-        RaftRequest::Snapshot(part),
-        RaftRequest::Transfer(Transfer { from: vote(), to: 3, last: Some(log_id(5)) }),
+        RaftRequest::Snapshot(chunk),
+        RaftRequest::Transfer(TransferLeader { from: vote(), to: 3, last: Some(log_id(5)) }),
     ]
 }
 
@@ -86,12 +86,12 @@ pub(crate) fn raft_responses() -> Vec<RaftResponse> {
         RaftResponse::Done,
         RaftResponse::Transfer(Ok(())),
     ];
-    responses.extend(appended().into_iter().map(|response| RaftResponse::Append(response, 300)));
-    responses.extend(not_transferred().into_iter().map(|error| RaftResponse::Transfer(Err(error))));
+    responses.extend(append_responses().into_iter().map(|response| RaftResponse::Append(response, 300)));
+    responses.extend(transfer_errors().into_iter().map(|error| RaftResponse::Transfer(Err(error))));
     responses
 }
 
-pub(crate) fn appended() -> Vec<AppendEntriesResponse<TypeConfig>> {
+pub(crate) fn append_responses() -> Vec<AppendEntriesResponse<TypeConfig>> {
     vec![
         AppendEntriesResponse::Success,
         AppendEntriesResponse::PartialSuccess(Some(log_id(9))),
@@ -100,7 +100,7 @@ pub(crate) fn appended() -> Vec<AppendEntriesResponse<TypeConfig>> {
     ]
 }
 
-pub(crate) fn not_transferred() -> Vec<TransferLeaderError<TypeConfig>> {
+pub(crate) fn transfer_errors() -> Vec<TransferLeaderError<TypeConfig>> {
     let older = Vote { leader_id: AdvLeaderId { term: 6, node_id: 1 }, committed: false };
     vec![
         TransferLeaderError::VoteChanged { expected: older, actual: vote() },

@@ -56,7 +56,7 @@ pub(crate) async fn removed(admin: &RaftAdmin, node: u64) -> Vec<(u64, String)> 
     soon("removed", async {
         loop {
             match admin.remove_member(node, false).await {
-                Err(error) if error.to_string().contains("ask again when it is done") => {
+                Err(error) if error.to_string().contains("retry when it is done") => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 answer => return answer.unwrap(),

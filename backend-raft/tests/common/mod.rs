@@ -99,7 +99,7 @@ pub(crate) fn is_raft_leader(log: &Path) -> bool {
     let log = std::fs::read_to_string(log).unwrap_or_default();
     let life = log.rsplit(STARTED).next().unwrap_or_default();
     let count = |text: &str| life.matches(text).count();
-    count("this node is the Raft leader") > count("serves as Raft leader no longer")
+    count("this node is the Raft leader") > count("no longer serves as Raft leader")
 }
 
 /// One node process. It ends with this one, however that ends.

@@ -183,7 +183,7 @@ async fn bytes_that_are_no_message() {
     }
     // Instead of a request: the last word says why.
     for (garbage, why) in [
-        (&[0, 0, 0, 2, 0xff, 0xff][..], "bytes that are no message"),
+        (&[0, 0, 0, 2, 0xff, 0xff][..], "malformed Raft message"),
         (&[0, 0x7f, 0xff, 0xff], "a message of more than 131072 bytes"),
         (&[0xff, 0xff, 0xff, 0xff], "a message of more than 131072 bytes"),
     ] {

@@ -216,7 +216,7 @@ async fn with_force_a_group_without_a_majority_stands_still_until_it_has_one() {
     let which = &gone.to_string();
 
     let refused = says(3, &["remove", url, which]);
-    assert!(refused.contains("only 1 would be up, which is no majority"), "{refused}");
+    assert!(refused.contains("only 1 would be up, which is not a majority"), "{refused}");
     assert!(refused.contains(&format!("start node {down}")) && refused.contains("with force"), "{refused}");
     let serves = |patience: &str| run(&["queue", &format!("{url}?timeout={patience}"), "e"]).status.success();
     assert!(serves("60s"), "what was refused has changed nothing");

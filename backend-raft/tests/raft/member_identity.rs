@@ -56,7 +56,7 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
             "raft://4@{four},{lost}@{free}?node={lost}&data={}&profile=wan&join=yes",
             cluster.dir.path().join(format!("again-{round}")).display()
         );
-        fails(&cluster, &url, &format!("the id {lost} was that of a member that was removed"));
+        fails(&cluster, &url, &format!("the id {lost} belonged to a member that was removed"));
         let survivors: Vec<u64> = cluster.running();
         survivors.iter().for_each(|id| cluster.kill(*id));
         survivors.iter().for_each(|id| cluster.start_node(*id));
@@ -78,7 +78,7 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
     };
     fails(&cluster, &url(4, "join=yes&cluster=other"), "belongs to cluster \"election\", not \"other\"");
     fails(&cluster, &url(4, ""), "node 4 is not a member of it");
-    fails(&cluster, &url(4, "join=yes&replaces=9"), "node 9, which is to be replaced, is no member");
+    fails(&cluster, &url(4, "join=yes&replaces=9"), "node 9, which is to be replaced, is not a member");
 
     // The data of a group of its own.
     let data = cluster.dir.path().join("alone");
@@ -108,7 +108,7 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
         let (admin, address) = (admin.clone(), address.clone());
         async move { admin.add_member(7, &address, None).await }
     });
-    cluster.logs_somewhere("is a learner now").await;
+    cluster.logs_somewhere("added a learner").await;
     cluster.pause(7);
     let leader = cluster.raft_leader();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
@@ -138,7 +138,7 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
         admin.remove_member(follower, false).await.unwrap_err()
     })
     .await;
-    assert!(error.to_string().contains("which is no majority"), "{error}");
+    assert!(error.to_string().contains("which is not a majority"), "{error}");
     let left = soon("removed", admin.remove_member(dead, false)).await.unwrap();
     assert_eq!(left.len(), 2);
 }

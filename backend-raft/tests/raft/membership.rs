@@ -64,10 +64,10 @@ async fn changes_cost_nothing(mut cluster: Cluster) {
     // Added: it asks by itself.
     cluster.join(4, "join=yes");
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
-    cluster.node(leader).logs("the members have changed").await;
+    cluster.node(leader).logs("membership change completed").await;
     let log = cluster.node(leader).log();
     let when = |text| log.find(text).unwrap_or_else(|| panic!("no {text:?} in\n{log}"));
-    assert!(when("a node is a learner now") < when("the members have changed"), "{log}");
+    assert!(when("added a learner") < when("membership change completed"), "{log}");
     contest.goes_on().await;
 
     // Replaced, at an administrator's word, given twice; by one that waits for it.
@@ -177,11 +177,11 @@ async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
     contest.goes_on().await;
     // Each at another moment of a change; the last ones are over when the leader dies.
     for (round, when) in [
-        "a change of the members is asked for",
-        "is enrolled",
-        "is a learner now",
-        "may vote now",
-        "the members have changed",
+        "membership change requested",
+        "enrolled a new node",
+        "added a learner",
+        "the learner has caught up",
+        "membership change completed",
     ]
     .into_iter()
     .enumerate()

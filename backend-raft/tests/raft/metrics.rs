@@ -64,12 +64,12 @@ async fn until(addresses: &[String], metric: &str, wanted: impl Fn(f64) -> bool)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_is_scraped_and_a_takeover_is_read_from_its_log() {
     let (cluster, addresses, nodes) = start("profile=wan&snapshot_every=50&keep_entries=10");
-    until(&addresses, "election_raft_serves", |serves| serves == 1.0).await;
+    until(&addresses, "election_raft_is_leader", |serves| serves == 1.0).await;
     until(&addresses, "election_raft_voters", |voters| voters == 3.0).await;
     // Each of them names the one that serves, and has applied all that it has.
     soon("every member to know the Raft leader", async {
         loop {
-            let serves = values(&addresses, "election_raft_serves").await;
+            let serves = values(&addresses, "election_raft_is_leader").await;
             let named = values(&addresses, "election_raft_leader_id").await;
             let lags = values(&addresses, "election_raft_apply_lag_entries").await;
             let serving = [1.0, 2.0, 3.0].into_iter().zip(&serves).find(|(_, serves)| **serves == Some(1.0));

@@ -103,7 +103,7 @@ pub(crate) const ZOO: &[Defect] = zoo! {
     ByName "raft-renewal-without-quorum": "the same, and the Raft leader that is cut off goes on to serve its clients",
         "testkit" "hard_cases" "server_cut_off::raft";
     ByName "raft-votes-right-after-a-restart": "a member votes before it can know whether a leader counts on it",
-        "election-raft" "lib" "node::tests::a_member_that_has_just_restarted_votes_for_nobody";
+        "election-raft" "lib" "node::tests::a_node_does_not_vote_right_after_a_restart";
     ByName "raft-vote-without-fsync": "vote and log are acknowledged before they are on disk",
         "election-raft" "lib" "store::crash_tests::a_power_loss_at_any_step_loses_nothing_acknowledged";
     ByName "raft-snapshot-name-not-synced": "a new snapshot's name is not on disk when the log before it is purged",
@@ -119,7 +119,7 @@ pub(crate) const ZOO: &[Defect] = zoo! {
     ByName "raft-any-disk-will-do": "a member that lost its disk goes on under its old id",
         "election-raft" "raft" "member_identity::a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice";
     ByName "raft-change-left-half-done": "a leader does not finish the change of members that the one before it began",
-        "election-raft" "lib" "node::tests::membership::a_change_that_was_left_half_done_is_finished";
+        "election-raft" "lib" "node::tests::membership::an_interrupted_change_is_completed";
     ByName "raft-removed-member-not-told": "a member that was removed is still listened to, and not told",
         "election-raft" "raft" "membership::a_member_is_added_replaced_and_removed_and_no_leadership_is_lost";
 

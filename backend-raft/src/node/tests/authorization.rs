@@ -1,4 +1,4 @@
-//! One member alone: who may ask it what.
+//! Which requests a node accepts from clients, administrators and members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,22 +8,19 @@ use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{BasicNode, ChangeMembers};
 
-use super::{PATIENCE, alone, ask, campaign, open, write, written};
+use super::{TIMEOUT, ask, campaign, open, single_node, write, written};
 use crate::network::{
     Answer, ConnectionInfo, Failure, Handler, Identity, LocalNode, MembershipChange, Principal, Request,
     Response, Sender, SessionKey,
 };
 use crate::node::Node;
-use crate::raft_messages::{self, RaftRequest, SnapshotPart, Transfer};
+use crate::raft_messages::{self, RaftRequest, SnapshotChunk, TransferLeader};
 use crate::state_machine::{CandidacyId, Command, Outcome, Refusal};
-use crate::store::testing::Disk;
 use crate::types::{SnapshotMeta, Vote};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_for_clients_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn internal_commands_are_refused_from_clients() {
+    let (_dir, node) = single_node().await;
     let session = open(&node, 1, 60_000).await;
     let expire = Command::ExpireSessions { sessions: vec![session] };
     assert!(matches!(write(&node, 1, expire.clone()).await, Err(Failure::Forbidden { .. })));
@@ -36,15 +33,13 @@ async fn what_is_not_for_clients_is_refused() {
     assert!(matches!(write(&node, 1, remove.clone()).await, Err(Failure::Forbidden { .. })));
     assert_eq!(administer(remove).await.unwrap(), Outcome::Absent);
     let name = Request::Observe { election: "x".repeat(1000) };
-    assert!(matches!(node.service().clone().call(name).await, Answer::Once(Err(Failure::Forbidden { .. }))));
+    assert!(matches!(node.service.clone().call(name).await, Answer::Once(Err(Failure::Forbidden { .. }))));
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_obeys_its_own_key_only() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn a_session_accepts_only_its_own_key() {
+    let (_dir, node) = single_node().await;
     let session = open(&node, 1, 60_000).await;
     write(&node, 1, campaign(session, 0)).await.unwrap();
     let (own, other) = (SessionKey::of(1), SessionKey::of(2));
@@ -57,10 +52,10 @@ async fn a_session_obeys_its_own_key_only() {
     let renew = |session, key| ask(&node, Request::Renew { session, key });
     assert!(matches!(renew(session, other).await, Err(Failure::Forbidden { .. })));
     assert!(matches!(renew(session, own).await, Ok(Response::Renewed(true))));
-    let watch = |key| node.service().clone().call(Request::WatchSession { session, key });
+    let watch = |key| node.service.clone().call(Request::WatchSession { session, key });
     assert!(matches!(watch(other).await, Answer::Once(Err(Failure::Forbidden { .. }))));
     assert!(matches!(watch(own).await, Answer::Stream(_)));
-    // Of a session that nobody has opened (yet) nothing is written to the log, whatever the key.
+    // A request for an unknown session writes nothing to the log, whatever its key.
     for (command, expected) in [
         (campaign(session + 100, 0), Outcome::NoSession),
         (Command::CloseSession { session: session + 100 }, Outcome::Absent),
@@ -71,18 +66,16 @@ async fn a_session_obeys_its_own_key_only() {
             "{answered:?}"
         );
     }
-    // It is all as it was, and its owner can do everything.
+    // Nothing has changed, and the right key still works.
     assert_eq!(write(&node, 1, withdraw).await.unwrap(), Outcome::Removed);
     assert_eq!(write(&node, 1, Command::CloseSession { session }).await.unwrap(), Outcome::Removed);
     node.shutdown().await;
 }
 
-/// The Raft leader goes on until all of it is gone.
+/// The removal takes several log entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_session_ends_to_its_end() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn closing_a_large_session_removes_all_its_candidacies() {
+    let (_dir, node) = single_node().await;
     let session = open(&node, 1, 60_000).await;
     let entered = stream::iter(0..3000).map(|number| write(&node, 1, campaign(session, number)));
     entered.buffered(100).try_for_each(|_| async { Ok(()) }).await.unwrap();
@@ -93,16 +86,14 @@ async fn a_large_session_ends_to_its_end() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.unwrap();
+    tokio::time::timeout(TIMEOUT, gone).await.unwrap();
     node.shutdown().await;
 }
 
-/// They would be there, and no administrator could ask who they are.
+/// Administrators could not query or remove such a candidacy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_candidacy_has_names_that_can_be_asked_for() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn a_candidacy_with_an_invalid_name_is_refused() {
+    let (_dir, node) = single_node().await;
     let session = open(&node, 1, 60_000).await;
     let named = |election: &str, id: &str| Command::Campaign {
         candidacy: CandidacyId { session, number: 0 },
@@ -119,23 +110,21 @@ async fn a_candidacy_has_names_that_can_be_asked_for() {
     node.shutdown().await;
 }
 
-/// What a caller of this origin is answered.
+/// Sends a request as if it came from `caller`.
 async fn ask_as(node: &Node, caller: &Arc<ConnectionInfo>, request: Request) -> Result<Response, Failure> {
-    match node.service().handle(caller.clone(), request).await {
+    match node.service.handle(caller.clone(), request).await {
         Answer::Once(result) => result,
         Answer::Stream(_) => panic!("a stream"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_removed_is_no_administrator() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn a_removed_member_loses_its_admin_rights() {
+    let (_dir, node) = single_node().await;
     let other = Arc::new(ConnectionInfo::new(Sender::Client, Principal::Certificate(Identity::Node(2))));
     let end = || Request::Administer(Command::CloseSession { session: 99 });
     ask_as(&node, &other, end()).await.unwrap();
-    let change = async |change| node.raft().change_membership(change, false).await.unwrap();
+    let change = async |change| node.ctx.raft.change_membership(change, false).await.unwrap();
     change(ChangeMembers::AddNodes([(2, BasicNode::new("h2:1"))].into())).await;
     ask_as(&node, &other, end()).await.unwrap();
     change(ChangeMembers::RemoveNodes([2].into())).await;
@@ -143,16 +132,14 @@ async fn a_member_that_was_removed_is_no_administrator() {
         let refused = ask_as(&node, &other, request).await.unwrap_err();
         assert!(refused.to_string().contains("node 2, which was removed"), "{refused}");
     }
-    // It is a client still.
+    // It keeps the rights of a client.
     ask_as(&node, &other, Request::Open { key: SessionKey::of(1), ttl_ms: 1000 }).await.unwrap();
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_no_turn_left_waits_and_the_others_do_not() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn the_request_limit_of_one_client_does_not_affect_others() {
+    let (_dir, node) = single_node().await;
     let caller =
         |last| Arc::new(ConnectionInfo::new(Sender::Client, Principal::address([10, 0, 0, last].into())));
     let (busy, other) = (caller(1), caller(2));
@@ -171,7 +158,7 @@ async fn who_has_no_turn_left_waits_and_the_others_do_not() {
     ask_as(&node, &other, open(2)).await.unwrap();
     drop(all);
     ask_as(&node, &busy, open(1)).await.unwrap();
-    // A caller that hangs up in the middle has its turn back when the write is done.
+    // The permit of a cancelled request is released when its write is done.
     let left = busy.shares.turns.available_permits();
     for key in 10..60 {
         let asked = ask_as(&node, &busy, open(key));
@@ -182,15 +169,13 @@ async fn who_has_no_turn_left_waits_and_the_others_do_not() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, given_back).await.unwrap();
+    tokio::time::timeout(TIMEOUT, given_back).await.unwrap();
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_member_speaks_in_another_ones_name_and_no_client_as_a_member() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn raft_messages_must_come_from_the_authenticated_member() {
+    let (_dir, node) = single_node().await;
     let vote = |node_id| {
         let vote = Vote { leader_id: AdvLeaderId { term: 99, node_id }, committed: true };
         [
@@ -202,14 +187,14 @@ async fn no_member_speaks_in_another_ones_name_and_no_client_as_a_member() {
             }),
             RaftRequest::Vote(VoteRequest::new(vote, None)),
             RaftRequest::PreVote(VoteRequest::new(vote, None)),
-            RaftRequest::Snapshot(SnapshotPart {
+            RaftRequest::Snapshot(SnapshotChunk {
                 vote,
                 meta: SnapshotMeta::default(),
                 offset: 0,
                 bytes: Default::default(),
                 last: true,
             }),
-            RaftRequest::Transfer(Transfer { from: vote, to: 1, last: None }),
+            RaftRequest::Transfer(TransferLeader { from: vote, to: 1, last: None }),
         ]
         .map(|request| Request::Peer(raft_messages::encode(&request).unwrap()))
     };
@@ -221,16 +206,16 @@ async fn no_member_speaks_in_another_ones_name_and_no_client_as_a_member() {
     let client = Arc::new(ConnectionInfo::new(Sender::Client, origin));
     for request in vote(3) {
         let refused = ask_as(&node, &member, request).await.unwrap_err();
-        assert_eq!(refused.to_string(), "the node refuses the request: node 2 speaks in the name of node 3");
+        assert_eq!(refused.to_string(), "the node refuses the request: node 2 claims to be node 3");
     }
     for request in vote(2) {
         let refused = ask_as(&node, &client, request).await.unwrap_err();
         assert!(refused.to_string().contains("it is for members of the group only"), "{refused}");
     }
-    // And a member writes nothing on the connections between members.
+    // A member's connection does not accept client requests.
     let open = Request::Open { key: SessionKey::of(1), ttl_ms: 1000 };
     let refused = ask_as(&node, &member, open).await.unwrap_err();
     assert!(refused.to_string().contains("not a request between members"), "{refused}");
-    assert!(node.service().is_serving(), "term 99 was heard of nowhere");
+    assert!(node.service.is_serving(), "term 99 must not have reached Raft");
     node.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! One member alone: what becomes of changes of the members, and what it says when one has left it without a quorum.
+//! Membership changes, and the treatment of removed members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
@@ -10,7 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers, EntryPayload, Membership};
 use testkit::ports::Port;
 
-use super::{PATIENCE, alone, ask};
+use super::{TIMEOUT, ask, single_node, start_serving};
 use crate::config::{Join, NodeConfig, RaftConfig};
 use crate::network::{
     Answer, Failure, Handler, HandshakeError, Hello, Item, LocalNode, MembershipChange, Principal, Request,
@@ -20,64 +20,58 @@ use crate::node::Node;
 use crate::state_machine::{Command, SessionEvent};
 use crate::store::testing::Disk;
 
-/// Waits until the node's membership is as wanted.
+/// Waits until the node's latest membership satisfies `wanted`.
 async fn until(node: &Node, wanted: impl Fn(&Membership<u64, BasicNode>) -> bool) {
-    let mut metrics = node.raft().metrics();
+    let mut metrics = node.ctx.raft.metrics();
     let found = async {
         while !wanted(metrics.borrow_watched().membership_config.membership()) {
             metrics.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(PATIENCE, found).await.unwrap();
+    tokio::time::timeout(TIMEOUT, found).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_was_left_half_done_is_finished() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
-    let membership = node.raft().metrics().borrow_watched().membership_config.membership().clone();
+async fn an_interrupted_change_is_completed() {
+    let (_dir, node) = single_node().await;
+    let membership = node.ctx.latest_membership().membership().clone();
     let nodes: BTreeMap<u64, BasicNode> = membership.nodes().map(|(id, at)| (*id, at.clone())).collect();
     let voters = BTreeSet::from([1]);
-    // As a leader leaves it that dies between the two halves.
+    // The joint consensus that a leader leaves behind if it dies during a change.
     let half = Membership::new(vec![voters.clone(), voters], nodes).unwrap();
-    node.raft().append_membership(half, EntryPayload::Blank, []).await.unwrap();
+    node.ctx.raft.append_membership(half, EntryPayload::Blank, []).await.unwrap();
     until(&node, |membership| membership.get_joint_config().len() == 1).await;
     node.shutdown().await;
 }
 
-/// It may have been deposed, and the session opened since. Found by simulation: leaders stopped that had lost nothing.
+/// It may have been deposed, and the session opened since. The simulation found that valid leaderships ended this way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_leader_without_a_quorum_does_not_say_that_a_session_has_gone() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn a_raft_leader_without_a_quorum_does_not_report_a_session_as_gone() {
+    let (_dir, node) = single_node().await;
     let watch = Request::WatchSession { session: 7, key: SessionKey::of(1) };
-    let Answer::Stream(mut events) = node.service().clone().call(watch.clone()).await else {
+    let Answer::Stream(mut events) = node.service.clone().call(watch.clone()).await else {
         panic!("no stream");
     };
     assert_eq!(events.next().await, Some(Item::Session(SessionEvent::Gone)), "a quorum of one confirms it");
 
-    // One more voter, whom nobody can reach.
-    let raft = node.raft().clone();
+    // Add an unreachable voter.
+    let raft = node.ctx.raft.clone();
     let members = raft.metrics().borrow_watched().membership_config.membership().clone();
     let mut nodes: BTreeMap<u64, BasicNode> = members.nodes().map(|(id, at)| (*id, at.clone())).collect();
     nodes.insert(2, BasicNode::new("127.0.0.1:1"));
     let both = Membership::new(vec![BTreeSet::from([1]), BTreeSet::from([1, 2])], nodes).unwrap();
-    // That is never committed.
+    // This is never committed.
     let added = tokio::spawn(async move { raft.append_membership(both, EntryPayload::Blank, []).await });
     until(&node, |membership| membership.voter_ids().count() == 2).await;
-    let answer = node.service().clone().call(watch).await;
+    let answer = node.service.clone().call(watch).await;
     assert!(matches!(answer, Answer::Once(Err(_))));
     added.abort();
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_member_is_on_the_roll_and_the_last_one_stays() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn invalid_changes_are_refused_and_members_are_enrolled() {
+    let (_dir, node) = single_node().await;
     let refused = async |change| match ask(&node, Request::ChangeMembership(change)).await {
         Err(Failure::InvalidChange { why } | Failure::ChangeNotPossibleNow { why }) => why,
         other => panic!("{other:?}"),
@@ -85,24 +79,24 @@ async fn every_member_is_on_the_roll_and_the_last_one_stays() {
     for (change, says) in [
         (MembershipChange::Remove { node: 1, force: true }, "it is the last member"),
         (MembershipChange::Remove { node: 9, force: false }, "node 9 was never a member: the members are 1"),
-        (add(0, "h:1", None), "0 cannot be an id: take 2"),
+        (add(0, "h:1", None), "0 cannot be an id: use 2"),
         (add(2, "h", None), "give host:port"),
-        (add(2, "127.0.0.1:1", Some(7)), "is no member"),
+        (add(2, "127.0.0.1:1", Some(7)), "is not a member"),
         (add(2, "127.0.0.1:1", None), "node 2 does not answer at 127.0.0.1:1"),
         (add(1, "h:1", Some(1)), "node 1 is a member already, at"),
     ] {
         let why = refused(change).await;
         assert!(why.contains(says), "{why}");
     }
-    // Itself, asked for by an administrator; and by whoever has its id and another disk.
-    let members = node.raft().metrics().borrow_watched().membership_config.membership().clone();
+    // Adding an existing member succeeds for an administrator, and fails for a node with another data directory.
+    let members = node.ctx.latest_membership().membership().clone();
     let address = &members.get_node(&1).unwrap().addr;
     assert!(ask(&node, Request::ChangeMembership(add(1, address, None))).await.is_ok());
     let other =
         MembershipChange::Add { node: 1, address: "h:1".into(), replaces: None, incarnation: Some(7) };
     let why = refused(other).await;
     assert!(why.contains("node 1 was seen before with another data directory"), "{why}");
-    // The group remembers its data directory, so that every member to come knows it.
+    // The registry records the member, for those that join later.
     let enrolled = async {
         loop {
             match ask(&node, Request::Status).await {
@@ -112,7 +106,7 @@ async fn every_member_is_on_the_roll_and_the_last_one_stays() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, enrolled).await.unwrap();
+    tokio::time::timeout(TIMEOUT, enrolled).await.unwrap();
     node.shutdown().await;
 }
 
@@ -120,13 +114,13 @@ fn add(node: u64, address: &str, replaces: Option<u64>) -> MembershipChange {
     MembershipChange::Add { node, address: address.into(), replaces, incarnation: None }
 }
 
-/// The id of a member that nobody can reach and that has no vote yet: the last word of one that died while it learned.
+/// Adds an unreachable learner, like one that died while it caught up.
 async fn add_dead_learner(node: &Node, id: u64) {
     let dead = ChangeMembers::AddNodes(BTreeMap::from([(id, BasicNode::new("127.0.0.1:1"))]));
-    node.raft().change_membership(dead, false).await.unwrap();
+    node.ctx.raft.change_membership(dead, false).await.unwrap();
 }
 
-/// A node that waits to be let into the group of `member`, and its port.
+/// Starts a node that waits to be added to the group of `member`.
 async fn waiting(id: u64, member: &str, dir: &std::path::Path) -> (Node, Port) {
     let port = Port::lease().unwrap();
     let mut config = RaftConfig::new([member.to_owned(), format!("{id}@{}", port.address())]);
@@ -135,7 +129,7 @@ async fn waiting(id: u64, member: &str, dir: &std::path::Path) -> (Node, Port) {
     (Node::start(config, own, Security::Plaintext).await.unwrap(), port)
 }
 
-/// Asks one after the other as often as it takes, and answers who the members are then.
+/// Tries the nodes in turn until one makes the change. Returns the new members.
 async fn changed(nodes: &[Node], change: MembershipChange) -> Vec<u64> {
     let change = async {
         for node in nodes.iter().cycle() {
@@ -149,26 +143,26 @@ async fn changed(nodes: &[Node], change: MembershipChange) -> Vec<u64> {
         }
         unreachable!("there are nodes")
     };
-    tokio::time::timeout(PATIENCE, change).await.unwrap()
+    tokio::time::timeout(TIMEOUT, change).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_only_voter_is_replaced_and_so_is_a_learner_that_died() {
+async fn the_only_voter_and_a_dead_learner_can_be_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = Disk::open(&dir.path().join("1"));
-    let first = alone(store, &dir.path().join("1")).await;
-    let members = first.raft().metrics().borrow_watched().membership_config.membership().clone();
+    let first = start_serving(store, &dir.path().join("1")).await;
+    let members = first.ctx.latest_membership().membership().clone();
     let address = &members.get_node(&1).unwrap().addr;
     let (second, port) = waiting(2, &format!("1@{address}"), dir.path()).await;
     let replace = add(2, &port.address().to_string(), Some(1));
-    // It hands over first: the next Raft leader makes the change.
+    // The node transfers its leadership, and the next Raft leader makes the change.
     let handed_over = ask(&first, Request::ChangeMembership(replace.clone())).await;
     assert!(matches!(handed_over, Err(Failure::NotLeader { .. })), "{handed_over:?}");
     assert_eq!(changed(from_ref(&second), replace).await, [2]);
 
     add_dead_learner(&second, 3).await;
     let (fourth, port) = waiting(4, &format!("2@{}", port.address()), dir.path()).await;
-    // Nobody knows which data directory the dead one had: the new member could not tell it from another.
+    // The dead learner's data directory is not in the registry, so a new member could not verify it.
     match ask(&second, Request::ChangeMembership(add(4, &port.address().to_string(), None))).await {
         Err(Failure::ChangeNotPossibleNow { why }) => {
             assert!(why.contains("start node 3 first, or remove it, or replace it by the new node"), "{why}");
@@ -181,14 +175,12 @@ async fn the_only_voter_is_replaced_and_so_is_a_learner_that_died() {
     }
 }
 
-/// Whoever is told that it was removed stops for good. A group that was formed anew may have a member of that
-/// id, which has nothing to do with this one.
+/// A node that is told of its removal stops permanently. A group that was formed anew may have an unrelated member
+/// with the same id.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_who_was_removed_is_told_so_and_not_the_next_of_that_id() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
-    node.raft().client_write(Command::Enroll { node: 2, incarnation: 7 }.into()).await.unwrap();
+async fn only_the_removed_incarnation_is_told_of_the_removal() {
+    let (_dir, node) = single_node().await;
+    node.ctx.raft.client_write(Command::Enroll { node: 2, incarnation: 7 }.into()).await.unwrap();
     add_dead_learner(&node, 2).await;
     assert_eq!(changed(from_ref(&node), MembershipChange::Remove { node: 2, force: false }).await, [1]);
     let greet = async |incarnation| {
@@ -197,16 +189,16 @@ async fn only_who_was_removed_is_told_so_and_not_the_next_of_that_id() {
             Sender::Member { id: 2, boot: election_embedded::testing::boot(incarnation) },
             1,
         );
-        node.service().greet(&hello, &Ok(Principal::address([127, 0, 0, 1].into()))).await
+        node.service.greet(&hello, &Ok(Principal::address([127, 0, 0, 1].into()))).await
     };
     assert_eq!(greet(7).await.unwrap_err(), HandshakeError::Removed { id: 2, free: 3 });
     assert_eq!(greet(8).await.unwrap_err(), HandshakeError::Incarnation { id: 2 });
     node.shutdown().await;
 }
 
-/// Its key may be what it was removed for. A member that believed it noted so on its disk, and never started again.
+/// Its key may have been stolen. A node that believed it would record its own removal and never start again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_listens_to_a_member_that_was_removed() {
+async fn rejections_by_a_removed_member_are_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let ports = [(); 3].map(|()| Port::lease().unwrap());
     let list = ports.each_ref().map(|port| port.address().to_string());
@@ -218,19 +210,19 @@ async fn nobody_listens_to_a_member_that_was_removed() {
     let mut nodes = try_join_all((1..=3).map(start)).await.unwrap();
     let leads = async {
         loop {
-            match nodes.iter().position(|node| node.service().is_serving()) {
+            match nodes.iter().position(|node| node.service.is_serving()) {
                 Some(place) => return place,
                 None => tokio::time::sleep(Duration::from_millis(5)).await,
             }
         }
     };
-    let leader = tokio::time::timeout(PATIENCE, leads).await.unwrap();
+    let leader = tokio::time::timeout(TIMEOUT, leads).await.unwrap();
     let place = (leader + 1) % 3;
     let change = MembershipChange::Remove { node: place as u64 + 1, force: false };
     assert_eq!(changed(&nodes, change).await.len(), 2);
     nodes.remove(place).shutdown().await;
     testing::refusing_at(&list[place], HandshakeError::Removed { id: 1, free: 9 }).await;
-    // Each asks the others in turn, one a second.
+    // Each node probes one other member per second.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for node in nodes {
         let failed = node.failed().now_or_never();

@@ -1,7 +1,9 @@
-//! Members on disks that fail.
+//! Tests of a node inside the test process: starting, stopping, disk failures and session expiry.
 
 mod authorization;
+mod bootstrap;
 mod membership;
+mod supervisor;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,34 +25,42 @@ use crate::state_machine::{CandidacyId, Command, Outcome, SessionEvent};
 use crate::store::Store;
 use crate::store::testing::Disk;
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A group of one in a new directory, ready to serve.
+async fn single_node() -> (tempfile::TempDir, Node) {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _disk) = Disk::open(dir.path());
+    let node = start_serving(store, dir.path()).await;
+    (dir, node)
+}
 
 /// A group of one on `store`, ready to serve.
-pub(super) async fn alone(store: Store, dir: &std::path::Path) -> Node {
-    let node = started(store, dir, Profile::Default).await;
+async fn start_serving(store: Store, dir: &std::path::Path) -> Node {
+    let node = start_on(store, dir, Profile::Default).await;
     let serves = async {
-        while !node.service().is_serving() {
+        while !node.service.is_serving() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, serves).await.unwrap();
+    tokio::time::timeout(TIMEOUT, serves).await.unwrap();
     node
 }
 
-/// The same, just started.
-pub(super) async fn started(store: Store, dir: &std::path::Path, profile: Profile) -> Node {
+/// A group of one on `store`, which may not serve yet.
+async fn start_on(store: Store, dir: &std::path::Path, profile: Profile) -> Node {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let own = NodeConfig::new(1, dir);
     let mut config = RaftConfig::new([address]).with_profile(profile);
-    // A write may take four times as long: a busy disk flushes for more than the half a second of the default.
+    // Writes time out after four times this. On a busy disk an fsync can exceed the default of half a second.
     config.raft.election_max = config.raft.election_max.max(Duration::from_secs(1));
     config.cluster = "test".into();
-    Node::run(&config, &own, &Security::Plaintext, listener, store).await.unwrap()
+    Node::run(&config, &own, &Security::Plaintext, listener.into(), store).await.unwrap()
 }
 
-/// Opens the store again once the writer of its first life has let go of the database.
-pub(super) async fn reopened(dir: &std::path::Path) -> Store {
+/// Opens the store again, once the previous writer has released it.
+async fn reopen(dir: &std::path::Path) -> Store {
     loop {
         match Store::open(dir, "test", 1) {
             Err(crate::store::StoreError::InUse { .. }) => tokio::time::sleep(Duration::from_millis(2)).await,
@@ -59,25 +69,25 @@ pub(super) async fn reopened(dir: &std::path::Path) -> Store {
     }
 }
 
-pub(super) async fn ask(node: &Node, request: Request) -> Result<Response, Failure> {
-    match node.service().clone().call(request).await {
+async fn ask(node: &Node, request: Request) -> Result<Response, Failure> {
+    match node.service.clone().call(request).await {
         Answer::Once(result) => result,
         Answer::Stream(_) => panic!("a stream"),
     }
 }
 
-pub(super) async fn written(node: &Node, request: Request) -> Result<Outcome, Failure> {
+async fn written(node: &Node, request: Request) -> Result<Outcome, Failure> {
     match ask(node, request).await? {
         Response::Written { outcome, .. } => Ok(outcome),
         other => panic!("{other:?}"),
     }
 }
 
-pub(super) async fn write(node: &Node, key: u128, command: Command) -> Result<Outcome, Failure> {
+async fn write(node: &Node, key: u128, command: Command) -> Result<Outcome, Failure> {
     written(node, Request::Write { key: SessionKey::of(key), command }).await
 }
 
-pub(super) async fn open(node: &Node, key: u128, ttl_ms: u64) -> u64 {
+async fn open(node: &Node, key: u128, ttl_ms: u64) -> u64 {
     let key = SessionKey::of(key);
     match written(node, Request::Open { key, ttl_ms }).await.unwrap() {
         Outcome::Opened { session } => session,
@@ -85,16 +95,16 @@ pub(super) async fn open(node: &Node, key: u128, ttl_ms: u64) -> u64 {
     }
 }
 
-pub(super) fn campaign(session: u64, number: u64) -> Command {
+fn campaign(session: u64, number: u64) -> Command {
     let candidacy = CandidacyId { session, number };
     Command::Campaign { candidacy, floor: 0, election: "e".into(), id: "c".into(), value: Default::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_stops_the_member_cleanly_and_it_resumes_with_all_it_acknowledged() {
+async fn a_full_disk_stops_the_node_and_loses_no_acknowledged_write() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+    let node = start_serving(store, dir.path()).await;
     let session = open(&node, 1, 60_000).await;
     assert!(matches!(
         write(&node, 1, campaign(session, 0)).await.unwrap(),
@@ -102,19 +112,19 @@ async fn a_full_disk_stops_the_member_cleanly_and_it_resumes_with_all_it_acknowl
     ));
     disk.full.store(true, Ordering::SeqCst);
     assert!(write(&node, 1, campaign(session, 1)).await.is_err(), "not on disk, not acknowledged");
-    let found = tokio::time::timeout(PATIENCE, node.failed()).await.unwrap();
+    let found = tokio::time::timeout(TIMEOUT, node.failed()).await.unwrap();
     assert!(matches!(found, NodeError::DiskFull { .. }), "{found:?}");
     let idle = async {
-        while node.service().is_serving() {
+        while node.service.is_serving() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, idle).await.unwrap();
+    tokio::time::timeout(TIMEOUT, idle).await.unwrap();
     node.shutdown().await;
 
     disk.full.store(false, Ordering::SeqCst);
-    let store = reopened(dir.path()).await;
-    let node = alone(store, dir.path()).await;
+    let store = reopen(dir.path()).await;
+    let node = start_serving(store, dir.path()).await;
     match ask(&node, Request::Candidates { election: "e".into(), after: 0 }).await.unwrap() {
         Response::Candidates(places) => assert_eq!(places[0].candidacy, CandidacyId { session, number: 0 }),
         other => panic!("{other:?}"),
@@ -122,7 +132,7 @@ async fn a_full_disk_stops_the_member_cleanly_and_it_resumes_with_all_it_acknowl
     node.shutdown().await;
 }
 
-/// It needs no disk of its own for a quorum, and would stay.
+/// A leader can reach a quorum without its own disk, so it has to step down actively.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_whose_disk_hangs_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
@@ -135,22 +145,23 @@ async fn a_raft_leader_whose_disk_hangs_is_replaced() {
         let path = dir.path().join(id.to_string());
         let (store, disk) = Disk::open_as(id, &path);
         let (config, own) = (&config, NodeConfig::new(id, path));
-        nodes.push(async move { Node::run(config, &own, &Security::Plaintext, listener, store).await });
+        nodes
+            .push(async move { Node::run(config, &own, &Security::Plaintext, listener.into(), store).await });
         disks.push(disk);
     }
-    // At the same time: each asks the others for their list.
+    // Concurrently, because each probes the others for their member list.
     let nodes = try_join_all(nodes).await.unwrap();
     let leader = async |other_than| loop {
-        let serves = |place: &usize| Some(*place) != other_than && nodes[*place].service().is_serving();
+        let serves = |place: &usize| Some(*place) != other_than && nodes[*place].service.is_serving();
         match (0..nodes.len()).find(serves) {
             Some(place) => return place,
             None => tokio::time::sleep(Duration::from_millis(5)).await,
         }
     };
-    let first = tokio::time::timeout(PATIENCE, leader(None)).await.unwrap();
+    let first = tokio::time::timeout(TIMEOUT, leader(None)).await.unwrap();
     disks[first].stalls.store(true, Ordering::SeqCst);
     open(&nodes[first], 1, 60_000).await;
-    let next = tokio::time::timeout(3 * PATIENCE, leader(Some(first))).await.unwrap();
+    let next = tokio::time::timeout(3 * TIMEOUT, leader(Some(first))).await.unwrap();
     open(&nodes[next], 2, 60_000).await;
     disks[first].stalls.store(false, Ordering::SeqCst);
     for node in nodes {
@@ -158,9 +169,9 @@ async fn a_raft_leader_whose_disk_hangs_is_replaced() {
     }
 }
 
-/// 127.1 is one way to write 127.0.0.1, and looks like a name: so do hosts' own names in `/etc/hosts`.
+/// `127.1` resolves to 127.0.0.1 but looks like a name, as a host's own name in `/etc/hosts` does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_the_others_cannot_reach_says_so() {
+async fn a_name_that_resolves_to_loopback_fails_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let port = testkit::ports::Port::lease().unwrap().address().port();
     let mut config = RaftConfig::new([format!("127.1:{port}"), "h2.example.org:7001".into()]);
@@ -173,7 +184,7 @@ async fn a_member_that_the_others_cannot_reach_says_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_that_is_dropped_leaves_nothing_running() {
     let dir = tempfile::tempdir().unwrap();
-    // It is asked for its list of members, and says nothing.
+    // This peer accepts the bootstrap probe and never answers.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = testkit::ports::Port::lease().unwrap();
     let address = port.address().to_string();
@@ -185,21 +196,19 @@ async fn a_start_that_is_dropped_leaves_nothing_running() {
         asked = silent.accept() => asked.unwrap(),
     };
     let free = async {
-        reopened(dir.path()).await;
+        reopen(dir.path()).await;
         while TcpListener::bind(&address).await.is_err() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, free).await.unwrap();
+    tokio::time::timeout(TIMEOUT, free).await.unwrap();
 }
 
-/// Its process goes on as a client, and listens for as long as it searches.
+/// The process continues as a client and keeps polling this stream, which therefore must not end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_listens_to_a_member_that_has_stopped_waits() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
-    let mut leaders = node.service().leaders();
+async fn the_leader_stream_of_a_stopped_node_stays_pending() {
+    let (_dir, node) = single_node().await;
+    let mut leaders = node.service.leaders();
     node.shutdown().await;
     for _ in 0..3 {
         let heard = tokio::time::timeout(Duration::from_millis(20), leaders.next()).await;
@@ -209,14 +218,12 @@ async fn who_listens_to_a_member_that_has_stopped_waits() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_that_is_not_renewed_expires_and_one_that_is_does_not() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+    let (_dir, node) = single_node().await;
     let (lazy, busy) = (open(&node, 1, 2000).await, open(&node, 2, 4000).await);
     write(&node, 1, campaign(lazy, 0)).await.unwrap();
     assert!(matches!(write(&node, 2, campaign(busy, 0)).await.unwrap(), Outcome::Queued { token: None, .. }));
     let Answer::Stream(mut events) =
-        node.service().clone().call(Request::WatchSession { session: busy, key: SessionKey::of(2) }).await
+        node.service.clone().call(Request::WatchSession { session: busy, key: SessionKey::of(2) }).await
     else {
         panic!("no stream");
     };
@@ -232,27 +239,25 @@ async fn a_session_that_is_not_renewed_expires_and_one_that_is_does_not() {
             }
         }
     };
-    let granted = tokio::time::timeout(PATIENCE, granted).await.unwrap();
+    let granted = tokio::time::timeout(TIMEOUT, granted).await.unwrap();
     assert!(matches!(granted, Some(Item::Session(SessionEvent::Granted { number: 0, .. }))), "{granted:?}");
     assert!(matches!(
         ask(&node, Request::Renew { session: lazy, key: SessionKey::of(1) }).await.unwrap(),
         Response::Renewed(false)
     ));
-    // The busy one stops, too: its watch says so.
-    let gone = tokio::time::timeout(PATIENCE, events.next()).await.unwrap();
+    // The second session is no longer renewed either, and its watch reports the expiry.
+    let gone = tokio::time::timeout(TIMEOUT, events.next()).await.unwrap();
     assert_eq!(gone, Some(Item::Session(SessionEvent::Gone)));
     node.shutdown().await;
 }
 
-/// It has forgotten when it last heard from a leader, which may still count on it.
+/// The node has forgotten when it last heard from the leader, which may still rely on it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_has_just_restarted_votes_for_nobody() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _disk) = Disk::open(dir.path());
-    let node = alone(store, dir.path()).await;
+async fn a_node_does_not_vote_right_after_a_restart() {
+    let (dir, node) = single_node().await;
     node.shutdown().await;
-    // Nobody could be sure to ask in time what was over within milliseconds.
-    let node = started(reopened(dir.path()).await, dir.path(), Profile::Wan).await;
+    // The WAN profile makes the period without votes long enough to test reliably.
+    let node = start_on(reopen(dir.path()).await, dir.path(), Profile::Wan).await;
     let rpc = openraft::raft::VoteRequest::new(crate::types::Vote::new(9, 2), None);
     let origin = Principal::Certificate(Identity::Node(2));
     let caller = Arc::new(ConnectionInfo::new(
@@ -261,7 +266,7 @@ async fn a_member_that_has_just_restarted_votes_for_nobody() {
     ));
     for request in [RaftRequest::Vote(rpc.clone()), RaftRequest::PreVote(rpc)] {
         let Answer::Once(answer) =
-            node.service().handle(caller.clone(), Request::Peer(encode(&request).unwrap())).await
+            node.service.handle(caller.clone(), Request::Peer(encode(&request).unwrap())).await
         else {
             panic!("a stream");
         };
