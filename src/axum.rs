@@ -1,4 +1,5 @@
-//! Middleware for [axum] 0.8 that restricts routes to the leader. Other processes reject, redirect or forward the request.
+//! Middleware for [axum] 0.8 that restricts routes to the leader. Other processes reject, redirect or forward the
+//! request.
 //!
 //! ```no_run
 //! use axum::{Extension, Router, routing::post};
@@ -60,8 +61,8 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 
 /// How a process that is not the leader handles a request.
 ///
-/// `Redirect` and `Forward` fall back to [`Refuse`](Self::Refuse) if the leader's address is unknown. So does `Forward` if
-/// the leader is unreachable.
+/// `Redirect` and `Forward` fall back to [`Refuse`](Self::Refuse) if the leader's address is unknown. So does `Forward`
+/// if the leader is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotLeader {
     /// Call the handler without a [`LeadershipGuard`](crate::LeadershipGuard). The handler should extract
@@ -79,10 +80,10 @@ pub enum NotLeader {
 
 /// A layer that passes requests through on the leader, and applies a [`NotLeader`] policy on other processes.
 ///
-/// On the leader, the handler receives a [`LeadershipGuard`](crate::LeadershipGuard) as an [`Extension`](axum::Extension).
-/// The process does not resign until the handler has returned its response. If a streamed body acts as the leader, move
-/// the guard into it. If the leadership is lost, the handler is dropped and the response is 503 without `retry-after`,
-/// because the request may have been partly processed.
+/// On the leader, the handler receives a [`LeadershipGuard`](crate::LeadershipGuard) as an
+/// [`Extension`](axum::Extension). The process does not resign until the handler has returned its response. If a
+/// streamed body acts as the leader, move the guard into it. If the leadership is lost, the handler is dropped and the
+/// response is 503 without `retry-after`, because the request may have been partly processed.
 ///
 /// The leader's address is its candidate's [value](crate::Candidate::with_value): `10.0.0.7:8080`, or a URL that starts
 /// with `http://`.
@@ -96,8 +97,8 @@ pub struct LeaderLayer {
 impl LeaderLayer {
     /// Creates a layer for routes that only the leader of `elector`'s election may handle.
     ///
-    /// Get `status` from [`LeadUntil::status`](crate::LeadUntil::status), or pass `LeaderStatus::default()` in a process
-    /// that never leads. The layer observes the election until its last clone is dropped.
+    /// Get `status` from [`LeadUntil::status`](crate::LeadUntil::status), or pass `LeaderStatus::default()` in a
+    /// process that never leads. The layer observes the election until its last clone is dropped.
     ///
     /// # Panics
     /// If called outside a tokio runtime.

@@ -1,5 +1,5 @@
-//! Leader election for Rust services: one trait, [`Elector`], over etcd, ZooKeeper, or an embedded Raft group that needs
-//! no server.
+//! Leader election for Rust services: one trait, [`Elector`], over etcd, ZooKeeper, or an embedded Raft group that
+//! needs no server.
 //!
 //! ```no_run
 //! use election::{Candidate, ElectorExt, LeadershipHandle};
@@ -20,7 +20,8 @@
 //! }
 //! ```
 //!
-//! - [`connect`] selects a backend by URL scheme and returns a [`Coordinator`], which owns the connection and the session.
+//! - [`connect`] selects a backend by URL scheme and returns a [`Coordinator`], which owns the connection and the
+//!   session.
 //! - [`ElectorExt::lead_until`] runs your work whenever this process is the leader.
 //! - [`LeadershipHandle::check`] tells whether it still is, and returns the token for [`fencing`].
 //! - [`Elector::observe`] tells any process which candidate leads.
@@ -69,12 +70,13 @@ pub use election_zookeeper as zookeeper;
 /// `election::zookeeper::Config`. All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
 /// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`.
 ///
-/// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure and
-/// keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which [`lead`](ElectorExt::lead) retries.
+/// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
+/// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which [`lead`](ElectorExt::lead)
+/// retries.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`] if the scheme is unknown, its feature is disabled, a parameter is invalid, or the servers do not
-/// belong to one cluster. [`Kind::PermissionDenied`] if the service rejects the credentials.
+/// [`Kind::InvalidConfig`] if the scheme is unknown, its feature is disabled, a parameter is invalid, or the servers do
+/// not belong to one cluster. [`Kind::PermissionDenied`] if the service rejects the credentials.
 ///
 /// # Cancel safety
 /// Cancel safe: a session that was being opened expires with its TTL.

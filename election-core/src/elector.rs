@@ -61,8 +61,8 @@ pub trait Elector: fmt::Debug + Send + Sync {
     /// Ends a leadership. It ends even if this returns an error: see [`Leadership::resign`].
     ///
     /// # Errors
-    /// [`NotLeader`](crate::Kind::NotLeader) if the leadership had already ended. Any other error means that the service
-    /// did not confirm the removal of the record.
+    /// [`NotLeader`](crate::Kind::NotLeader) if the leadership had already ended. Any other error means that the
+    /// service did not confirm the removal of the record.
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the resignation; only the confirmation is lost.
@@ -129,7 +129,8 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// If the service did not confirm the removal. The records are then removed when the session expires.
     ///
     /// # Cancel safety
-    /// Once the future has been polled, dropping it loses only the confirmation: the session is closed in the background.
+    /// Once the future has been polled, dropping it loses only the confirmation: the session is closed in the
+    /// background.
     async fn close(&self) -> Result<()>;
 }
 

@@ -40,9 +40,9 @@ pub trait ElectorExt: Elector {
     ///   milliseconds, even if a [`check`](LeadershipHandle::check) has just succeeded here.
     /// - No administrator deletes the leader's record or session. The next leader could start before this process
     ///   notices.
-    /// - The work is not in the middle of a step when the leadership ends. A process that was paused, or that blocks its
-    ///   thread, continues to its next `await` while its successor leads. Only a [fence](crate::fencing) can reject what
-    ///   it writes in that time.
+    /// - The work is not in the middle of a step when the leadership ends. A process that was paused, or that blocks
+    ///   its thread, continues to its next `await` while its successor leads. Only a [fence](crate::fencing) can reject
+    ///   what it writes in that time.
     ///
     /// [`JoinSet`]: https://docs.rs/tokio/1/tokio/task/struct.JoinSet.html
     ///
@@ -424,8 +424,8 @@ impl LeadershipGuard {
     /// graceful shutdown lets the work finish.
     ///
     /// # Errors
-    /// [`Kind::SessionLost`] if the leadership was lost, [`Kind::Closed`] if its coordinator was closed. The work may be
-    /// partly done.
+    /// [`Kind::SessionLost`] if the leadership was lost, [`Kind::Closed`] if its coordinator was closed. The work may
+    /// be partly done.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work.

@@ -138,8 +138,8 @@ pub struct LeadershipHandle(Arc<Shared>);
 impl LeadershipHandle {
     /// Returns the fencing token if the leadership is valid at the moment of the call.
     ///
-    /// This compares the deadline with the clock, so the result is correct even if the process was just paused. It takes
-    /// no lock, does not allocate and makes no system call: call it before every action.
+    /// This compares the deadline with the clock, so the result is correct even if the process was just paused. It
+    /// takes no lock, does not allocate and makes no system call: call it before every action.
     ///
     /// A process can still be paused between the check and the action. To be safe from that, send the token to a
     /// resource that compares it (see [`fencing`](crate::fencing)).
@@ -378,7 +378,8 @@ impl LeadershipHandle {
     }
 
     /// For backends: ends the leadership because its record ([`Loss::Deposed`]) or its session
-    /// ([`Loss::SessionExpired`]) is gone. If the leadership or its session has already ended, the earlier reason is kept.
+    /// ([`Loss::SessionExpired`]) is gone. If the leadership or its session has already ended, the earlier reason is
+    /// kept.
     pub fn end(&self, loss: Loss) {
         let loss = self.0.valid().err().unwrap_or(loss);
         self.0.end(loss);

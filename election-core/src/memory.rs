@@ -1,9 +1,9 @@
 //! An in-memory coordination service and its backend, for tests.
 //!
-//! Use it to test your application without a server. It is also the reference model that the other backends are compared
-//! with. It implements the whole contract, in real time (the default) or in tokio's paused time
-//! ([`TokioClock`](crate::clock::TokioClock)). [`Service`] and [`MemoryCoordinator`] have methods that inject faults, and
-//! the service asserts its invariants after every change.
+//! Use it to test your application without a server. It is also the reference model that the other backends are
+//! compared with. It implements the whole contract, in real time (the default) or in tokio's paused time
+//! ([`TokioClock`](crate::clock::TokioClock)). [`Service`] and [`MemoryCoordinator`] have methods that inject faults,
+//! and the service asserts its invariants after every change.
 //!
 //! | term | in this backend |
 //! | --- | --- |

@@ -52,7 +52,8 @@ impl Timing {
         Self { drift, renew_every, attempt_timeout, ..self }
     }
 
-    /// Returns how long a leadership stays valid after a proven renewal was sent; zero if drift and margin use up the TTL.
+    /// Returns how long a leadership stays valid after a proven renewal was sent; zero if drift and margin use up the
+    /// TTL.
     #[must_use]
     pub fn validity(&self) -> Duration {
         let trusted = if self.drift.is_nan() { 0.0 } else { (1.0 - self.drift).clamp(0.0, 1.0) };

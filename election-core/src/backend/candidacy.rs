@@ -20,8 +20,8 @@ use crate::leadership::{LeaderRecord, Leadership, Removed};
 
 /// The requests that update and remove a candidate's record in the coordination service.
 pub trait CandidateRecord: Send + Sync + 'static {
-    /// Replaces the record's value. [`LeadershipHandle::set_value`](crate::LeadershipHandle::set_value) retries it after
-    /// a retryable error.
+    /// Replaces the record's value. [`LeadershipHandle::set_value`](crate::LeadershipHandle::set_value) retries it
+    /// after a retryable error.
     ///
     /// The request must be conditional on the record's identity, so that it neither changes a successor's record nor
     /// recreates a removed one. A delayed request must not overwrite a later one.
@@ -32,11 +32,11 @@ pub trait CandidateRecord: Send + Sync + 'static {
 
     /// Makes one attempt to remove the record, **only if it still belongs to this candidacy**.
     ///
-    /// If the request that creates the record is still in flight, wait for its outcome first. Otherwise the record could
-    /// appear after its removal.
+    /// If the request that creates the record is still in flight, wait for its outcome first. Otherwise the record
+    /// could appear after its removal.
     ///
-    /// Return [`Break`](ControlFlow::Break) when done: the record is gone, is certain to expire with its session, or was
-    /// already gone ([`Kind::NotLeader`]). Return [`Continue`](ControlFlow::Continue) to be called again.
+    /// Return [`Break`](ControlFlow::Break) when done: the record is gone, is certain to expire with its session, or
+    /// was already gone ([`Kind::NotLeader`]). Return [`Continue`](ControlFlow::Continue) to be called again.
     fn remove(&self) -> impl Future<Output = ControlFlow<Result<()>, Error>> + Send;
 
     /// Returns the limiter for removals, if any. It keeps thousands of concurrent removals from starving renewals.
@@ -48,8 +48,8 @@ pub trait CandidateRecord: Send + Sync + 'static {
 /// A guard that removes a candidate's record from the service.
 ///
 /// Create it **before** sending the request that creates the record. The record is removed when the guard is dropped,
-/// or when the leadership returned by [`win`](Self::win) ends. Removal is retried in the background, with backoff, until
-/// it is confirmed or the session ends, which removes all its records.
+/// or when the leadership returned by [`win`](Self::win) ends. Removal is retried in the background, with backoff,
+/// until it is confirmed or the session ends, which removes all its records.
 pub struct Candidacy<R: CandidateRecord> {
     session: Arc<SessionState>,
     record: Option<Arc<R>>,
@@ -72,8 +72,8 @@ impl<R: CandidateRecord> Candidacy<R> {
         self.record.as_ref().expect("the record is taken only when the candidacy ends")
     }
 
-    /// Converts the candidacy into a leadership. Call this only after one read, at a single revision, has shown that the
-    /// record exists and is first in the queue.
+    /// Converts the candidacy into a leadership. Call this only after one read, at a single revision, has shown that
+    /// the record exists and is first in the queue.
     ///
     /// # Errors
     /// If the session has ended.

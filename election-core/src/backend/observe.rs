@@ -32,8 +32,8 @@ pub trait Observe: Send + Sync + 'static {
     ///
     /// - [publish](LeaderFeed::publish) each change that the service reports, in order;
     /// - respond to a [read request](LeaderFeed::read_requested) with a linearizable read, and
-    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because a watch may lag behind a claim
-    ///   made before the observation began;
+    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because a watch may lag behind a
+    ///   claim made before the observation began;
     /// - report [`disconnected`](LeaderFeed::disconnected) while the service is unreachable, and keep trying.
     ///
     /// # Errors
@@ -212,8 +212,8 @@ impl LeaderFeed {
     /// Publishes the current leader, or `None` for a vacancy.
     ///
     /// # Errors
-    /// If the token is lower than one published before, which means that the service has lost data. The observation must
-    /// restart; otherwise observers would ignore every leader until the tokens catch up.
+    /// If the token is lower than one published before, which means that the service has lost data. The observation
+    /// must restart; otherwise observers would ignore every leader until the tokens catch up.
     pub fn publish(&mut self, leader: Option<Leader>) -> Result<()> {
         if let Some(Leader { token, .. }) = leader {
             if let Some(highest) = self.highest.filter(|highest| token < *highest) {

@@ -1,7 +1,8 @@
 //! Versioning of record names, for services where the record's value must stay readable by other clients.
 //!
-//! `worker-1` has format 1. So does `worker-1,zone=eu`, with a field added by a later version. `worker-1!2` has format 2.
-//! Raise the format only for a change that could make an older version lead beside a newer one, or wait forever.
+//! `worker-1` has format 1. So does `worker-1,zone=eu`, with a field added by a later version. `worker-1!2` has
+//! format 2. Raise the format only for a change that could make an older version lead at the same time as a newer one,
+//! or wait forever.
 
 use crate::error::{Error, Kind, Operation, Result};
 

@@ -36,8 +36,8 @@ pub trait SessionService: Send + Sync + 'static {
 
     /// Makes one attempt to renew the session.
     ///
-    /// If the renewal is proven, call [`prove`](SessionState::prove) with the instant before the request was sent. If the
-    /// service reports that the session is gone, call [`end`](SessionState::end).
+    /// If the renewal is proven, call [`prove`](SessionState::prove) with the instant before the request was sent. If
+    /// the service reports that the session is gone, call [`end`](SessionState::end).
     ///
     /// # Errors
     /// If the attempt failed. It is retried with backoff until the session ends.
@@ -71,8 +71,8 @@ enum Phase<T> {
 
 /// A coordinator's current session, and the task that opens, renews and closes it.
 ///
-/// Exactly one task owns a session. It watches the deadline in a `select!` branch that no request can block, and runs no
-/// application code. When a session ends, its leaderships end first; its records are then removed in the background
+/// Exactly one task owns a session. It watches the deadline in a `select!` branch that no request can block, and runs
+/// no application code. When a session ends, its leaderships end first; its records are then removed in the background
 /// while the next session is opened. Dropping this value closes the session in the background.
 pub struct Sessions<S: SessionService> {
     phase: watch::Receiver<Phase<S::Session>>,
@@ -352,7 +352,8 @@ impl<S: SessionService> SessionTask<S> {
         let longest = timing.attempt_timeout.min(Duration::from_millis(500));
         let mut backoff = Backoff::new(longest / 64, longest);
         let mut sent = state.opened();
-        // Skip the first check: after a slow open, the renewal can be due before the waiting campaigns take the session.
+        // Skip the first check: after a slow open, the renewal can be due before the waiting campaigns take the
+        // session.
         let mut may_end = false;
         loop {
             let due = sent + timing.renew_every;

@@ -20,9 +20,9 @@ pub enum Needs {
 
 /// A coordination service under test, with inspection and fault injection.
 ///
-/// Each law gets its own fixture. The elections of two fixtures must not collide, so give each its own root. The methods
-/// access the service directly, bypassing the links of the processes under test, and should share as little code with
-/// the backend as possible. They panic on failure, which fails the test.
+/// Each law gets its own fixture. The elections of two fixtures must not collide, so give each its own root. The
+/// methods access the service directly, bypassing the links of the processes under test, and should share as little
+/// code with the backend as possible. They panic on failure, which fails the test.
 #[async_trait]
 pub trait Fixture: Send + Sync {
     /// Starts a simulated process: an independent coordinator with its own network link.
@@ -41,8 +41,8 @@ pub trait Fixture: Send + Sync {
     /// including the TTL and the expiry scan, plus slack for a busy machine.
     fn takeover_bound(&self) -> Duration;
 
-    /// Returns the maximum time for an operation that needs round trips but no session expiry. It must be below the TTL,
-    /// or the laws could not tell the two apart.
+    /// Returns the maximum time for an operation that needs round trips but no session expiry. It must be below the
+    /// TTL, or the laws could not tell the two apart.
     fn prompt(&self) -> Duration {
         self.ttl() / 2
     }

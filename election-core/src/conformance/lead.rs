@@ -84,8 +84,8 @@ pub async fn a_lead_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// `lead` drops the work as soon as the leadership is lost, not at the deadline. It is itself dropped at every await point
-/// after the loss.
+/// `lead` drops the work as soon as the leadership is lost, not at the deadline. It is itself dropped at every await
+/// point after the loss.
 pub async fn lead_drops_the_work_on_loss_and_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
     let elector = elector(&*process, &election);

@@ -116,7 +116,8 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
             loop {
                 match elector.campaign(candidate("expiring")).await {
                     Ok(leadership) => {
-                        // Checked under the lock, and a process's claims do not overlap, so this is the order of the claims.
+                        // Checked under the lock, and a process's claims do not overlap, so this is the order of the
+                        // claims.
                         if let (mut claimed, Ok(token)) =
                             (claimed.lock().expect("no panic"), leadership.check())
                         {

@@ -18,8 +18,8 @@ use crate::error::{Error, Kind, Operation, Result};
 /// `check_token`, and roll back if that fails.
 ///
 /// # Postgres
-/// The fence works at every isolation level. Its row stays locked until the transaction ends, so a successor waits for a
-/// write in progress. A leader that is paused or partitioned inside its transaction keeps that lock, by default for
+/// The fence works at every isolation level. Its row stays locked until the transaction ends, so a successor waits for
+/// a write in progress. A leader that is paused or partitioned inside its transaction keeps that lock, by default for
 /// hours: set `idle_in_transaction_session_timeout` to about the session TTL on the leaders' connections. Above READ
 /// COMMITTED, the successor may get a serialization failure ([`Kind::Timeout`]) and must retry its transaction.
 ///
@@ -28,8 +28,8 @@ use crate::error::{Error, Kind, Operation, Result};
 ///
 /// - Declare the election column `VARCHAR(128) COLLATE utf8mb4_bin`, because the default collation ignores case.
 /// - Its upsert has no `WHERE`, and an unchanged row does not count as affected. So create the row first
-///   (`INSERT IGNORE … VALUES (?, 0)`). In the write transaction, run `SELECT token … FOR UPDATE`, reject a lower token,
-///   and `UPDATE`.
+///   (`INSERT IGNORE … VALUES (?, 0)`). In the write transaction, run `SELECT token … FOR UPDATE`, reject a lower
+///   token, and `UPDATE`.
 /// - Set `wait_timeout`, to release the lock of a partitioned leader.
 pub struct SqlFence<T> {
     tx: T,
@@ -40,8 +40,8 @@ impl SqlFence<()> {
     pub const CREATE_TABLE: &'static str = "CREATE TABLE IF NOT EXISTS election_fence (\
          election VARCHAR(128) NOT NULL PRIMARY KEY, token BIGINT NOT NULL CHECK (token >= 0))";
 
-    /// The statement that checks and stores a token (`$2`) of an election (`$1`). It affects one row, or none if the token
-    /// is too low.
+    /// The statement that checks and stores a token (`$2`) of an election (`$1`). It affects one row, or none if the
+    /// token is too low.
     pub const CHECK_TOKEN: &'static str = "INSERT INTO election_fence (election, token) VALUES ($1, $2) \
          ON CONFLICT (election) DO UPDATE SET token = excluded.token \
          WHERE excluded.token >= election_fence.token";
@@ -234,8 +234,9 @@ fn fenced(election: &ElectionName, token: FencingToken, highest: Option<FencingT
     Error::from(Fenced { token, highest: highest.unwrap_or(token) }).election(election)
 }
 
-/// Rejects tokens above 2^63 − 1, SQL's largest integer, because a wrapped number would disable the fence. Only an epoch
-/// that reaches the top bit produces one: etcd and ZooKeeper count in signed 64 bits, and no log index gets that high.
+/// Rejects tokens above 2^63 − 1, SQL's largest integer, because a wrapped number would disable the fence. Only an
+/// epoch that reaches the top bit produces one: etcd and ZooKeeper count in signed 64 bits, and no log index gets that
+/// high.
 fn to_column(token: FencingToken) -> Result<i64> {
     i64::try_from(token.get()).map_err(|_| {
         Error::new(Kind::InvalidConfig, Operation::Fence).message(format!(

@@ -176,8 +176,8 @@ impl Inner {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves a request, or returns `None` if the service is stopped. Overdue sessions are expired first, so that a late
-    /// timer cannot extend one.
+    /// Serves a request, or returns `None` if the service is stopped. Overdue sessions are expired first, so that a
+    /// late timer cannot extend one.
     pub(super) fn serve<T>(&self, request: impl FnOnce(&mut State, Instant) -> T) -> Option<T> {
         let mut state = self.state();
         if !*self.running.borrow() {

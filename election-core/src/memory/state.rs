@@ -248,8 +248,8 @@ impl State {
         election.changes.send_replace(());
     }
 
-    /// Frees an election that has no candidates and no observers. This runs only when a record is removed, so an election
-    /// that never had a candidate stays.
+    /// Frees an election that has no candidates and no observers. This runs only when a record is removed, so an
+    /// election that never had a candidate stays.
     fn forget_if_unused(&mut self, name: &ElectionName) {
         let unused =
             |election: &Election| election.queue.is_empty() && election.changes.receiver_count() == 0;

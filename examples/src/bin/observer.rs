@@ -2,8 +2,8 @@
 //!
 //!     cargo run -p examples --features etcd --bin observer -- etcd://127.0.0.1:2379 example-worker 127.0.0.1:9000
 //!
-//! The leader must listen on the address that it announces. For an embedded Raft group, list the members and omit `node`,
-//! so that the observer connects as a client.
+//! The leader must listen on the address that it announces. For an embedded Raft group, list the members and omit
+//! `node`, so that the observer connects as a client.
 
 use std::io::{IsTerminal, stdout};
 use std::net::SocketAddr;
@@ -143,8 +143,8 @@ async fn forward(mut client: TcpStream, mut routes: watch::Receiver<Option<Leade
     Ok(())
 }
 
-/// Connects to the leader. A leader that has just died remains the route until its session expires, so this retries until
-/// it succeeds or the route changes.
+/// Connects to the leader. A leader that has just died remains the route until its session expires, so this retries
+/// until it succeeds or the route changes.
 async fn connect_to_leader(
     routes: &mut watch::Receiver<Option<Leader>>,
 ) -> anyhow::Result<(Leader, TcpStream)> {

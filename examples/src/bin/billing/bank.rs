@@ -1,7 +1,7 @@
 //! The bank: charges invoices, and rejects requests from former leaders.
 //!
-//! The protocol is line-based, over TCP. A request has the worker's name, its fencing token, and the number of the invoice
-//! to charge, or `?` to ask for an unpaid one. Each response is one line.
+//! The protocol is line-based, over TCP. A request has the worker's name, its fencing token, and the number of the
+//! invoice to charge, or `?` to ask for an unpaid one. Each response is one line.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! Three workers elect a leader, which charges 300 invoices while leaders are killed, paused and stopped. At the end,
 //! every invoice must have been charged exactly once.
 //!
-//! `worker.rs` is the code that you would write. This file starts the workers, injects the faults and prints what happens.
+//! `worker.rs` is the code that you would write. This file starts the workers, injects the faults and prints what
+//! happens.
 
 mod bank;
 mod worker;
