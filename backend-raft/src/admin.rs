@@ -1,4 +1,4 @@
-//! [`RaftAdmin`]: looking into a group, and intervening.
+//! [`RaftAdmin`]: inspects a group and its elections, and removes candidates and sessions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,17 +11,17 @@ use crate::error;
 use crate::network::{CallError, ClusterClient, NodeClient, Request, Response, Status};
 use crate::state_machine::{CandidacyId, Command, ElectionSummary, Outcome, QueueEntry};
 
-/// An administrator's access to a group. It has no session and campaigns for nothing.
+/// An administrative client of a group. It opens no session.
 ///
-/// With TLS, changes need an administrator's certificate (for `NAME.admin.CLUSTER`) or a member's; to look,
-/// a client's is enough. Without TLS, whoever reaches a member may do everything.
+/// With TLS, changes need an administrator's certificate (`NAME.admin.CLUSTER`) or a member's, and reads accept a
+/// client's. Without TLS there is no access control.
 #[derive(Clone)]
 pub struct RaftAdmin {
     pub(crate) group: Arc<ClusterClient>,
     pub(crate) patience: Duration,
 }
 
-/// A place in an election's queue.
+/// A candidate's record in an election's queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CandidateRecord {
     /// The session it belongs to.
@@ -34,19 +34,19 @@ pub struct CandidateRecord {
     pub token: Option<FencingToken>,
 }
 
-/// What a member may do.
+/// A member's role in the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Role {
-    /// It votes: a majority of the voters decides.
+    /// Votes, and counts towards the quorum.
     Voter,
-    /// It gets a copy of everything, and does not vote yet.
+    /// Receives the log, and does not vote yet.
     Learner,
-    /// It is in this process's list, but not in the group, according to the most up-to-date member that answered.
+    /// Listed in this process's configuration, but not a member according to the most up-to-date member that responded.
     Listed,
 }
 
-/// How far a member is, by its own account.
+/// A member's Raft state, as it reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
@@ -56,13 +56,13 @@ pub struct Progress {
     pub term: u64,
     /// The index of the last entry in its log.
     pub last: u64,
-    /// The index of the last entry that it knows to be decided.
+    /// The index of the last entry that it knows to be committed.
     pub committed: u64,
     /// The index of the last entry that it has applied.
     pub applied: u64,
 }
 
-/// How a member is.
+/// The status of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberStatus {
@@ -70,26 +70,26 @@ pub struct MemberStatus {
     pub id: u64,
     /// Its address.
     pub address: String,
-    /// What it may do.
+    /// Its role.
     pub role: Role,
-    /// How far it is, by its own account; an error if it does not answer.
+    /// Its Raft state, or why it did not respond.
     pub state: std::result::Result<Progress, String>,
-    /// Whether a quorum has just confirmed the Raft leader to it, and it has applied all that was committed before; an
-    /// error that says why not.
+    /// `Ok` if it has just completed a linearizable read: a quorum confirmed the Raft leader, and this member has
+    /// applied everything committed before. Otherwise the reason.
     pub confirmed: std::result::Result<(), String>,
 }
 
-/// How a group is.
+/// The status of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStatus {
-    /// The members by id, with those in the list that are not in the group.
+    /// The members by id, including listed ones that are not in the group.
     pub members: Vec<MemberStatus>,
     /// The Raft leader, if a quorum has just confirmed it.
     pub leader: Option<u64>,
     /// The highest term of any member.
     pub term: u64,
-    /// The index of the last entry that any member knows to be decided.
+    /// The index of the last entry that any member knows to be committed.
     pub committed: u64,
     /// How many sessions there are, according to the member that has applied the most entries.
     pub sessions: u64,
@@ -100,14 +100,14 @@ pub struct GroupStatus {
 }
 
 impl GroupStatus {
-    /// How many decided entries a member has not applied yet; `None` if it does not answer.
+    /// How many committed entries a member has not applied yet. `None` if it did not respond.
     #[must_use]
     pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
         member.state.as_ref().ok().map(|state| self.committed.saturating_sub(state.applied))
     }
 
-    /// Whether a member votes, and the group works for it: see [`MemberStatus::confirmed`]. A member that is cut off from the
-    /// others is not in step, whatever it says of itself.
+    /// Whether a member is a voter and is [confirmed](MemberStatus::confirmed). A partitioned member is not ready,
+    /// whatever it reports about itself.
     #[must_use]
     pub fn is_ready(&self, id: u64) -> bool {
         let member = self.members.iter().find(|member| member.id == id && member.role == Role::Voter);
@@ -121,7 +121,7 @@ impl GroupStatus {
     }
 }
 
-/// An election in a list of them.
+/// A summarize of one election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ElectionStatus {
@@ -135,23 +135,23 @@ pub struct ElectionStatus {
     pub waiting: u64,
 }
 
-/// What a member says of itself, and what a quorum says to it.
-struct Answer {
+/// A member's own report, and the outcome of a linearizable read through it.
+struct MemberReport {
     address: String,
     status: std::result::Result<Status, String>,
     confirmed: std::result::Result<(), String>,
 }
 
-type Answers = BTreeMap<u64, Answer>;
+type MemberReports = BTreeMap<u64, MemberReport>;
 
 impl RaftAdmin {
-    /// Access to the group that `config` names; nothing is sent yet.
+    /// Creates a client for the group in `config`. Sends nothing yet.
     ///
     /// # Errors
-    /// `InvalidConfig` as [`RaftConfig::validate`], or if a certificate file is not in order.
+    /// `InvalidConfig` as [`RaftConfig::validate`], or if a certificate file is invalid.
     pub fn new(config: &RaftConfig) -> Result<Self> {
         config.validate()?;
-        // Time for three members, one of which hangs. Nobody's leadership waits for an administrator.
+        // Leaves time to try three members. No leadership waits on these requests, so attempts can be long.
         let attempt = config.timeout / 3;
         let group = ClusterClient::new(&config.cluster, &config.by_id(), None, attempt, &config.security()?);
         Ok(Self { group: Arc::new(group), patience: config.timeout })
@@ -169,28 +169,28 @@ impl RaftAdmin {
         }
     }
 
-    /// Asks every member how it is, and whether a quorum confirms the Raft leader to it: those in the list, and those that
-    /// they know. It also shows a group that does not work, but takes up to twice [`RaftConfig::timeout`] then.
+    /// Queries every member, listed or discovered, and checks that a quorum confirms the Raft leader. It also reports
+    /// on a group without a quorum, which takes up to twice [`RaftConfig::timeout`].
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.
     pub async fn status(&self) -> GroupStatus {
-        let mut answers = Answers::new();
-        // Once for those who are known, once more for those who were learned of.
+        let mut reports = MemberReports::new();
+        // The second round queries the members discovered in the first.
         for _ in 0..2 {
             let roster = self.group.members();
-            let fresh = roster.iter().filter(|(id, _)| !answers.contains_key(id));
-            let asked: Vec<_> = fresh.map(|(id, link)| self.one(*id, link.clone())).collect();
-            answers.extend(futures::future::join_all(asked).await);
-            let known = answers.values().filter_map(|answer| answer.status.as_ref().ok());
+            let fresh = roster.iter().filter(|(id, _)| !reports.contains_key(id));
+            let asked: Vec<_> = fresh.map(|(id, link)| self.query_member(*id, link.clone())).collect();
+            reports.extend(futures::future::join_all(asked).await);
+            let known = reports.values().filter_map(|report| report.status.as_ref().ok());
             if let Some(newest) = known.max_by_key(|status| status.applied) {
                 self.group.update_members(&newest.members);
             }
         }
-        summary(answers)
+        summarize(reports)
     }
 
-    async fn one(&self, id: u64, link: NodeClient) -> (u64, Answer) {
+    async fn query_member(&self, id: u64, link: NodeClient) -> (u64, MemberReport) {
         let unexpected = |other| error::unexpected(Operation::Connect, other).to_string();
         let status = async {
             match link.call(Request::Status, self.patience).await {
@@ -210,10 +210,10 @@ impl RaftAdmin {
             }
         };
         let (status, confirmed) = futures::future::join(status, confirmed).await;
-        (id, Answer { address: link.address().to_owned(), status, confirmed })
+        (id, MemberReport { address: link.address().to_owned(), status, confirmed })
     }
 
-    /// Every election that has a candidate, by name, as of now.
+    /// Lists the elections that have a candidate, sorted by name.
     ///
     /// # Errors
     /// `Unavailable` or `Timeout` if the group does not answer.
@@ -232,7 +232,7 @@ impl RaftAdmin {
         }
     }
 
-    /// The queue of an election, the leader first, as of now.
+    /// Lists an election's queue, the leader first.
     ///
     /// # Errors
     /// `Unavailable` or `Timeout` if the group does not answer.
@@ -242,26 +242,26 @@ impl RaftAdmin {
     pub async fn queue(&self, election: &ElectionName) -> Result<Vec<CandidateRecord>> {
         let candidates =
             self.group.candidates(election, self.patience).await.map_err(|error| error.backend(BACKEND))?;
-        let place = |entry: QueueEntry| CandidateRecord {
+        let record = |entry: QueueEntry| CandidateRecord {
             session: entry.candidacy.session,
             number: entry.candidacy.number,
             id: entry.id,
             token: entry.token.map(FencingToken::new),
         };
-        Ok(candidates.into_iter().map(place).collect())
+        Ok(candidates.into_iter().map(record).collect())
     }
 
-    /// Removes a candidate's record from a queue: a leader is deposed, a waiting campaign fails. Returns false if there
-    /// is no such record, which may also mean that a first request removed it and its answer was lost.
+    /// Removes a candidate's record: a leader is deposed, a waiting campaign fails. Returns false if there is no such
+    /// record, which may also mean that an earlier attempt removed it and the response was lost.
     ///
     /// # Errors
-    /// `Unavailable` or `Timeout` if the group does not answer: it may then be removed or not;
+    /// `Unavailable` or `Timeout` if the group does not answer: the outcome is then unknown;
     /// `PermissionDenied` if this process's certificate is a client's.
     ///
     /// # Cancel safety
-    /// Dropping the future loses the answer; the record may be removed all the same.
-    pub async fn remove(&self, election: &ElectionName, place: &CandidateRecord) -> Result<bool> {
-        let candidacy = CandidacyId { session: place.session, number: place.number };
+    /// If the future is dropped, the record may still be removed.
+    pub async fn remove(&self, election: &ElectionName, record: &CandidateRecord) -> Result<bool> {
+        let candidacy = CandidacyId { session: record.session, number: record.number };
         self.remove_record(Command::Remove { candidacy, election: election.as_str().into() }).await
     }
 
@@ -292,12 +292,12 @@ fn to_status(election: ElectionSummary) -> ElectionStatus {
     }
 }
 
-fn summary(answers: Answers) -> GroupStatus {
-    let known = || answers.values().filter_map(|answer| answer.status.as_ref().ok());
+fn summarize(reports: MemberReports) -> GroupStatus {
+    let known = || reports.values().filter_map(|report| report.status.as_ref().ok());
     let newest = known().max_by_key(|status| (status.applied, status.term)).cloned().unwrap_or_default();
-    // What a member says of itself does not count: one that is cut off knows the old leader for ever.
-    let confirmed = answers.values().filter(|answer| answer.confirmed.is_ok());
-    let leading = confirmed.filter_map(|answer| answer.status.as_ref().ok()).max_by_key(|status| status.term);
+    // Trust confirmed members only: a partitioned one reports the old leader forever.
+    let confirmed = reports.values().filter(|report| report.confirmed.is_ok());
+    let leading = confirmed.filter_map(|report| report.status.as_ref().ok()).max_by_key(|status| status.term);
     let leader = leading.and_then(|status| status.leader);
     let (term, committed) = known()
         .fold((0, 0), |(term, committed), status| (term.max(status.term), committed.max(status.committed)));
@@ -307,7 +307,7 @@ fn summary(answers: Answers) -> GroupStatus {
         Some(_) => Role::Learner,
         None => Role::Listed,
     };
-    let member = |(id, Answer { address, status, confirmed }): (u64, Answer)| {
+    let member = |(id, MemberReport { address, status, confirmed }): (u64, MemberReport)| {
         let state = status.map(|status| Progress {
             leader: status.leader,
             term: status.term,
@@ -318,7 +318,7 @@ fn summary(answers: Answers) -> GroupStatus {
         MemberStatus { id, address, role: role(id), state, confirmed }
     };
     GroupStatus {
-        members: answers.into_iter().map(member).collect(),
+        members: reports.into_iter().map(member).collect(),
         leader,
         term,
         committed,
@@ -334,7 +334,7 @@ mod tests {
     use crate::state_machine::Member;
 
     #[test]
-    fn only_a_confirmed_leader_counts_and_who_is_no_member_is_told_apart() {
+    fn only_a_confirmed_leader_counts_and_non_members_are_marked() {
         let members = |ids: &[u64]| -> Vec<Member> {
             ids.iter().map(|id| Member { id: *id, address: "h:1".into(), votes: *id != 4 }).collect()
         };
@@ -347,7 +347,7 @@ mod tests {
             ..Status::default()
         };
         let group = |confirmed: &[u64]| {
-            let answers = [
+            let reports = [
                 (1, Ok(status(Some(1), 5, 90, &[1, 2, 3]))),
                 (2, Ok(status(Some(3), 6, 100, &[2, 3, 4]))),
                 (3, Err("it is down".into())),
@@ -355,9 +355,9 @@ mod tests {
             ];
             let answer = |(id, status)| {
                 let confirmed = confirmed.contains(&id).then_some(()).ok_or("no quorum".into());
-                (id, Answer { address: "h:1".into(), status, confirmed })
+                (id, MemberReport { address: "h:1".into(), status, confirmed })
             };
-            summary(answers.into_iter().map(answer).collect())
+            summarize(reports.into_iter().map(answer).collect())
         };
         let cut_off = group(&[]);
         assert!(cut_off.leader.is_none() && !cut_off.is_healthy() && !cut_off.is_ready(2));

@@ -1,4 +1,4 @@
-//! What a process must be told: the members, and which of them, if any, it embeds.
+//! [`RaftConfig`]: members, timings and transport, and their validation.
 
 #[cfg(test)]
 mod tests;
@@ -17,7 +17,7 @@ use crate::state_machine::{MAX_EPOCH, NodeId};
 /// The name of this backend in errors and logs.
 pub(crate) const BACKEND: &str = "raft";
 
-/// Everything a coordinator on an embedded Raft group is configured with.
+/// The configuration of a member or client of a Raft group.
 ///
 /// ```
 /// use election_raft::RaftConfig;
@@ -28,19 +28,19 @@ pub(crate) const BACKEND: &str = "raft";
 /// ```
 #[derive(Debug, Clone, PartialEq)]
 pub struct RaftConfig {
-    /// Every member as `host:port` or `id@host:port`; without an id, it is the place in the list, from 1. If the
-    /// group's members have changed since, it is enough that some of the list are still members: they know the others.
+    /// Every member as `host:port` or `id@host:port`. Without an id, a member's id is its position in the list, from 1.
+    /// After a membership change it is enough that one entry is still a member: it reports the others.
     pub members: Vec<String>,
     /// The group's name. Processes and data directories of another name are refused.
     pub cluster: String,
     /// The member that this process embeds; without it the process is a client.
     pub node: Option<NodeConfig>,
-    /// The timings of Raft. The same in every member.
+    /// Raft's timings. They must be the same on every member.
     pub raft: RaftTiming,
     /// The timings of this process's session.
     pub session: Timing,
-    /// How long connecting waits for the group before it goes on in the background, and how long a campaign waits for a session
-    /// before it fails.
+    /// How long `connect` waits for the group before it continues in the background, and how long a campaign waits for
+    /// a session.
     pub timeout: Duration,
     /// Whether connections are encrypted, and how.
     pub transport: Transport,
@@ -49,35 +49,34 @@ pub struct RaftConfig {
 /// The member that a process embeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// Its id: its place in the list of members, from 1, unless the list gives it another one.
+    /// The member's id in [`RaftConfig::members`].
     pub id: NodeId,
-    /// Its data directory. It belongs to this member for good: a member that lost it must join under a new id.
+    /// The data directory. It is tied to the id: a member that loses it must join under a new id.
     pub data: PathBuf,
-    /// Where it listens, if not at its own address in the list of members (behind a NAT, say).
+    /// The address to listen on, if it differs from the member's address in the list (behind a NAT, for example).
     pub listen: Option<String>,
-    /// After how many log entries a snapshot is written.
+    /// The number of log entries between snapshots.
     pub snapshot_every: u64,
-    /// How many log entries to keep after a snapshot that contains them, for members that are a little behind.
+    /// How many entries to keep behind a snapshot, so that slightly lagging members can catch up from the log.
     pub keep_entries: u64,
     /// Whether it forms a new group or joins an existing one: see [`Join`].
     pub join: Join,
-    /// How often the group was formed anew because its data were lost. Tokens of a higher epoch are higher, so resources accept
-    /// the new leaders. The same in every member.
+    /// How many times the group was formed again after losing its data. Tokens of a higher epoch are higher, so fenced
+    /// resources accept the new leaders. It must be the same on every member.
     pub epoch: u64,
 }
 
-/// How a member without data gets into its group.
+/// How a member with an empty data directory enters its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Join {
-    /// The default: it forms the group, once, with the other members in its list, as soon as all of them are up and none of
-    /// them has data.
+    /// Forms a new group with the other listed members, once all of them are up and none has data. The default.
     #[default]
     Form,
-    /// It asks the members of its list, and those that they know, to be let in.
+    /// Asks the existing group to add it.
     Ask,
-    /// Like `Ask`, but it replaces the member with this id, in one step.
+    /// Like `Ask`, and replaces the member with this id in the same step.
     Replace(NodeId),
-    /// It waits until an administrator adds it.
+    /// Waits for an administrator to add it.
     Wait,
 }
 
@@ -97,22 +96,20 @@ impl NodeConfig {
     }
 }
 
-/// How a process talks to the members, and a member to everybody.
+/// How connections to and between members are protected.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Transport {
-    /// Not encrypted, and only between processes of one machine: every address must be a loopback address.
-    /// The default.
+    /// No encryption. Every address must be a loopback address. The default.
     #[default]
     Loopback,
-    /// Not encrypted, wherever it goes (`plaintext=yes`). Whoever reaches a member's port can read
-    /// everything, vote, and end any leadership: only for a network that keeps strangers out by itself. A
-    /// warning is logged.
+    /// No encryption, on any address (`plaintext=yes`). Anyone who can reach a member's port can read everything, vote,
+    /// and end any leadership, so use it only on a trusted network. Logs a warning.
     Plaintext,
-    /// TLS 1.3 with certificates at both ends (`rafts://`).
+    /// Mutual TLS 1.3 (`rafts://`).
     Tls(TlsFiles),
 }
 
-/// A longer wait for a leader or a connection is a mistake in units, and openraft counts milliseconds in sums of it.
+/// Upper bound for timeouts. Anything longer is a mistake in units, and could overflow openraft's arithmetic.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// The timings of Raft.
@@ -120,12 +117,13 @@ const MAX_WAIT: Duration = Duration::from_secs(3600);
 pub struct RaftTiming {
     /// The time between two heartbeats of the Raft leader.
     pub heartbeat: Duration,
-    /// The shortest time that a member waits before it stands for election, after it has stopped keeping to its leader
-    /// (see [`election_max`](Self::election_max)).
+    /// Lower bound of the randomized election timeout, which starts when the leader lease has run out (see
+    /// [`election_max`](Self::election_max)).
     pub election_min: Duration,
-    /// The longest such time. For as long, a member keeps to its leader after a heartbeat, a restarted member does not
-    /// vote, and a Raft leader that hears from no quorum goes on serving. So a member stands for election between
-    /// `election_max + election_min` and twice `election_max` after the last heartbeat.
+    /// Upper bound of the election timeout. It is also the length of the leader lease (a follower grants no vote for
+    /// this long after a heartbeat or a restart), and how long a Raft leader keeps serving without a quorum. So a
+    /// follower starts an election between `election_max + election_min` and `2 × election_max` after the last
+    /// heartbeat.
     pub election_max: Duration,
 }
 
@@ -135,8 +133,8 @@ pub enum Profile {
     /// One rack or one availability zone: heartbeat 10 ms, election 20–40 ms, session 100 ms. A crash of the Raft
     /// leader ends every leadership.
     Lan,
-    /// One region: heartbeat 30 ms, election 60–120 ms, session 600 ms. A crashed leader is replaced within
-    /// a second, also if the Raft leader crashed with it; leaderships elsewhere survive that.
+    /// One region: heartbeat 30 ms, election 60–120 ms, session 600 ms. A crashed leader is replaced within a second,
+    /// even if the Raft leader crashed with it. Leaderships in other processes survive that.
     #[default]
     Default,
     /// Between regions: heartbeat 300 ms, election 750–1500 ms, session 5 s. Leaderships survive a crash of the
@@ -207,7 +205,7 @@ impl RaftConfig {
         self
     }
 
-    /// The same over TLS.
+    /// Uses mutual TLS with these PEM files.
     #[must_use]
     pub fn with_tls(
         mut self,
@@ -219,23 +217,23 @@ impl RaftConfig {
         self
     }
 
-    /// The same without encryption, wherever the members are: see [`Transport::Plaintext`].
+    /// Allows unencrypted connections to any address: see [`Transport::Plaintext`].
     #[must_use]
     pub fn with_plaintext(mut self) -> Self {
         self.transport = Transport::Plaintext;
         self
     }
 
-    /// What is left of a session, at least, when the Raft leader crashes: it was last renewed one renewal ago.
+    /// The least validity that a session has left when the Raft leader crashes, one renewal interval after its last
+    /// renewal.
     #[must_use]
     pub fn validity_at_crash(&self) -> Duration {
         self.session.validity().saturating_sub(self.session.renew_every)
     }
 
-    /// Whether leaderships outlive the crash of the Raft leader: whether sessions are long enough for
-    /// [`RaftTiming::failover`]. If not, every leadership in the group ends with the Raft leader, and is campaigned
-    /// for anew; that is safe, and a matter of taste: the shorter the session, the sooner is a crashed leader
-    /// replaced.
+    /// Whether sessions are long enough to outlast a [failover](RaftTiming::failover) of the Raft leader. If not, a
+    /// crash of the Raft leader ends every leadership in the group, and candidates campaign again. That is safe, and a
+    /// trade-off: shorter sessions replace a crashed leader sooner.
     ///
     /// ```
     /// use election_raft::{Profile, RaftConfig};
@@ -264,16 +262,16 @@ impl RaftConfig {
         )
     }
 
-    /// The members by id. Call it on what was validated: where an id cannot be read, its place stands in.
+    /// The members by id. Call it after validation: a malformed id falls back to the position in the list.
     pub(crate) fn by_id(&self) -> BTreeMap<NodeId, String> {
         let named = (1..).zip(&self.members);
         named
-            .map(|(place, member)| split(place, member).unwrap_or((place, member)))
+            .map(|(position, member)| split(position, member).unwrap_or((position, member)))
             .map(|(id, at)| (id, at.into()))
             .collect()
     }
 
-    /// Refuses what cannot work.
+    /// Checks the configuration.
     ///
     /// # Errors
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig); the message names the field, its value, the
@@ -283,7 +281,7 @@ impl RaftConfig {
         self.raft.validate()?;
         self.session.validate(0).map_err(|error| error.backend(BACKEND))?;
         let ttl = self.session.ttl;
-        // The group counts in them: it would keep the session for less than this process trusts it.
+        // The group truncates to milliseconds, and would expire the session before this process stops trusting it.
         if !ttl.subsec_nanos().is_multiple_of(1_000_000) {
             return invalid(format!("ttl is {ttl:?}: give whole milliseconds"));
         }
@@ -308,11 +306,14 @@ impl RaftConfig {
             );
         }
         if self.members.len() > 9 {
-            return invalid(format!("members has {} entries, the limit is 9: 3 or 5 do", self.members.len()));
+            return invalid(format!(
+                "members has {} entries, the limit is 9: use 3 or 5",
+                self.members.len()
+            ));
         }
         let mut seen: BTreeMap<NodeId, &str> = BTreeMap::new();
-        for (place, member) in (1..).zip(&self.members) {
-            let Some((id, address)) = split(place, member) else {
+        for (position, member) in (1..).zip(&self.members) {
+            let Some((id, address)) = split(position, member) else {
                 return invalid(format!("members has {member:?}: give id@host:port, as in 4@10.0.0.1:7001"));
             };
             if !has_port(address) {
@@ -324,7 +325,7 @@ impl RaftConfig {
             if seen.insert(id, address).is_some() {
                 return invalid(format!(
                     "members has the id {id} twice, the second time in {member:?} (a member without an id has its \
-                     place in the list): write the ids of all, as in 1@h1:7001,3@h3:7001"
+                     position in the list): write the ids of all, as in 1@h1:7001,3@h3:7001"
                 ));
             }
         }
@@ -339,7 +340,7 @@ impl RaftConfig {
         if !self.by_id().contains_key(&node.id) {
             let id = node.id;
             return invalid(format!(
-                "node is {id}, which is not in the list: give this member's place in it, 1 to {}, or write its id \
+                "node is {id}, which is not in the list: give this member's position in it, 1 to {}, or write its id \
                  there, as in {id}@host:port",
                 self.members.len()
             ));
@@ -367,21 +368,19 @@ impl RaftConfig {
         Ok(())
     }
 
-    /// The first address that is not on loopback.
-    fn exposed(&self) -> Option<&String> {
+    fn non_loopback_address(&self) -> Option<&String> {
         let listen = self.node.iter().filter_map(|node| node.listen.as_ref());
         let bare = |address: &str| address.rsplit('@').next().is_some_and(is_loopback);
         self.members.iter().chain(listen).find(|address| !bare(address))
     }
 
-    /// Refuses a transport that does not fit the rest.
     fn validate_transport(&self) -> Result<()> {
         match &self.transport {
-            Transport::Loopback => match self.exposed() {
+            Transport::Loopback => match self.non_loopback_address() {
                 None => Ok(()),
                 Some(address) => invalid(format!(
                     "{address:?} is not a loopback address, and raft:// does not encrypt: give \
-                     rafts://…?ca=FILE&cert=FILE&key=FILE, or plaintext=yes if the network keeps strangers out"
+                     rafts://…?ca=FILE&cert=FILE&key=FILE, or plaintext=yes on a trusted network"
                 )),
             },
             Transport::Plaintext => Ok(()),
@@ -410,15 +409,14 @@ impl RaftConfig {
         }
     }
 
-    /// What the transport needs to work, read from the files. Warns if nothing is protected.
+    /// Loads the TLS files, or warns if unencrypted traffic can leave this machine.
     pub(crate) fn security(&self) -> Result<Security> {
         let Transport::Tls(files) = &self.transport else {
-            if let Some(address) = self.exposed() {
+            if let Some(address) = self.non_loopback_address() {
                 tracing::warn!(
                     %address,
-                    "PLAINTEXT: nothing between this process and the group is encrypted, and whoever reaches \
-                     the members' ports can end any leadership; use rafts:// unless the network keeps strangers \
-                     out"
+                    "PLAINTEXT: nothing between this process and the group is encrypted, and anyone who can \
+                     reach a member's port can end any leadership; use rafts:// unless the network is trusted"
                 );
             }
             return Ok(Security::Plaintext);
@@ -431,48 +429,45 @@ impl RaftConfig {
     }
 }
 
-/// The session timings for a TTL: renewed every fifth of it, a quarter of it for an attempt.
+/// The session timings for a TTL: a renewal every TTL/5, and TTL/4 for an attempt.
 ///
-/// More often than on the other backends, because here a failover of the service is as short as the session: what
-/// is left of a session at the crash of the Raft leader is its validity less one renewal. A renewal costs no
-/// write: all that arrive at the same moment share one quorum round.
+/// Renewals are more frequent than on other backends, because what is left of a session must outlast a Raft failover.
+/// They are cheap: they write nothing, and concurrent ones share a quorum round.
 fn session_timing(ttl: Duration) -> Timing {
     Timing { renew_every: ttl / 5, ..Timing::for_ttl(ttl) }
 }
 
-/// The host of an address with a port.
+/// The host of `host:port`, without brackets.
 pub(crate) fn host(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Whether an address is meant for this machine alone.
+/// Whether `host:port` is a loopback address.
 pub(crate) fn is_loopback(address: &str) -> bool {
     let host = host(address);
-    // A name may lead anywhere; this one may not (RFC 6761).
+    // Other names may resolve to anything. This one is reserved (RFC 6761).
     host.eq_ignore_ascii_case("localhost")
         || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Whether it is `host:port`.
 fn has_port(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
     !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
-/// Takes `id@host:port` apart; `None` if the id is none.
-fn split(place: NodeId, member: &str) -> Option<(NodeId, &str)> {
+/// Splits `[id@]host:port`. Returns `None` if the id is not a positive number.
+fn split(position: NodeId, member: &str) -> Option<(NodeId, &str)> {
     match member.split_once('@') {
-        None => Some((place, member)),
+        None => Some((position, member)),
         Some((id, address)) => Some((id.parse().ok().filter(|id| *id != 0)?, address)),
     }
 }
 
 impl RaftTiming {
-    /// How long the group is without a Raft leader when that one crashes, at most, unless two members stand for
-    /// election at the same moment (which costs up to one `election_max` more): the others keep to the old one for
-    /// `election_max`, then the first of them stands within another, and its first commit takes a few round trips,
-    /// for which one heartbeat is allowed.
+    /// The longest time without a Raft leader after a crash: `election_max` for the leader lease, up to another for the
+    /// election timeout, and one heartbeat for the new leader's first commit. A split vote adds up to one more
+    /// `election_max`.
     #[must_use]
     pub fn failover(&self) -> Duration {
         self.election_max.saturating_mul(2).saturating_add(self.heartbeat)
@@ -492,7 +487,7 @@ impl RaftTiming {
         if election_max < election_min.saturating_add(heartbeat) {
             return invalid(format!(
                 "election_max is {election_max:?} with an election_min of {election_min:?}: give twice \
-                 election_min, so that two members seldom stand at once"
+                 election_min, so that split votes are rare"
             ));
         }
         if election_max > MAX_WAIT {

@@ -1,4 +1,4 @@
-//! [`RaftCoordinator`]: what the electors of one process share.
+//! [`RaftCoordinator`]: the client side from `election-embedded`, plus this process's member if it has one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,13 +22,14 @@ impl Backend for Raft {
 
 /// A coordinator on an embedded Raft group: a member of it, or a client.
 ///
-/// Clones share everything. When the last clone, elector, leadership and observation is dropped, the session
-/// is closed and the member stops, in the background; [`close`](Coordinator::close) does the same and waits.
+/// Clones share one session and one member. When the last clone, elector, leadership and observer is dropped, the
+/// session is closed and the member stops in the background. [`close`](Coordinator::close) does the same and waits for
+/// it.
 #[derive(Clone)]
 pub struct RaftCoordinator {
     client: EmbeddedCoordinator<Raft>,
     config: Arc<RaftConfig>,
-    /// Why the embedded member has stopped for good. `None` in a client.
+    /// Why the embedded member has stopped permanently. `None` in a client.
     member_failed: Option<watch::Receiver<Option<NodeError>>>,
 }
 
@@ -38,16 +39,15 @@ impl RaftCoordinator {
     /// A member starts without waiting for the others, so you can start them one by one, in any order. A client waits
     /// until its session is open.
     ///
-    /// What may pass by itself is no error: the group is not up yet, the member's own name does not resolve yet, its address
-    /// is not assigned yet, its port is still taken. After [`RaftConfig::timeout`] that is logged, and connecting goes on in
-    /// the background. Until it has succeeded campaigns fail with a retryable error, and observers see
+    /// Transient failures are not errors: the group is not up yet, the member's own name does not resolve, its address
+    /// is not assigned, or its port is still in use. After [`RaftConfig::timeout`] they are logged, and connecting
+    /// continues in the background. Until it succeeds, campaigns fail with a retryable error and observers see
     /// [`Disconnected`](election_core::LeaderEvent::Disconnected).
     ///
     /// # Errors
-    /// `InvalidConfig` if the configuration cannot work, if a certificate file is not in order, if the data
-    /// directory belongs to another group or member, or if the other members refuse this process;
-    /// `PermissionDenied` if it and the members do not accept each other's certificates, or if it may not read its data or
-    /// listen on its port.
+    /// `InvalidConfig` if the configuration or a certificate file is invalid, if the data directory belongs to another
+    /// group or member, or if the other members refuse this process. `PermissionDenied` if either side rejects the
+    /// other's certificate, or if the process may not read its data or listen on its port.
     ///
     /// # Cancel safety
     /// Dropping the future stops what was started.
@@ -60,8 +60,8 @@ impl RaftCoordinator {
             None => None,
         };
         let (own, member_failed) = member.as_ref().map(|member| (member.local(), member.failure())).unzip();
-        // Long enough for a slow disk: a request that is given up is sent again, and makes it slower still. A
-        // member that hangs is noticed earlier, by the renewals.
+        // Allow for a slow disk: a request that times out is sent again, which adds to the load. Renewals detect a
+        // hanging member sooner.
         let attempt = config.session.attempt_timeout.max(config.raft.election_max * 2);
         let group = || ClusterClient::new(&config.cluster, &config.by_id(), own, attempt, &security);
         let observe = config.raft.election_max * 2 + config.session.attempt_timeout;
@@ -78,9 +78,9 @@ impl RaftCoordinator {
         Ok(Self { client, config: Arc::new(config), member_failed })
     }
 
-    /// Waits until the embedded member has stopped for good, and says why: it was removed, say, or its data are
-    /// damaged. The coordinator then goes on as a client of the other members. (It also does so while a member that
-    /// stopped for a passing reason, such as a full disk, waits to be restarted.) In a client this waits for ever.
+    /// Waits until the embedded member has stopped permanently, and returns why: for example, it was removed or its
+    /// data is damaged. The coordinator keeps working as a client of the other members, as it does while a member waits
+    /// to restart after a transient failure such as a full disk. In a client this never returns.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
@@ -89,12 +89,13 @@ impl RaftCoordinator {
         let found = failed.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
         match found {
             Some(error) => error.into(),
-            // The member was shut down in good order: that is no failure.
+            // A clean shutdown is not a failure.
             None => std::future::pending().await,
         }
     }
 
-    /// The id of the present session, if one is open: what [`RaftAdmin::end_session`](crate::RaftAdmin) takes.
+    /// The id of the current session, if one is open. [`RaftAdmin::end_session`](crate::RaftAdmin::end_session) takes
+    /// it.
     #[must_use]
     pub fn session_id(&self) -> Option<u64> {
         self.client.session_id()

@@ -1,4 +1,4 @@
-//! The one place where errors become ours.
+//! [`NodeError`], and the conversion of this backend's errors into [`Error`].
 
 use std::io;
 use std::sync::Arc;
@@ -24,74 +24,42 @@ pub(crate) fn unexpected(operation: Operation, response: impl std::fmt::Debug) -
 /// Why a member cannot start, or stopped by itself.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum NodeError {
-    /// It may not listen there, or nobody would reach it.
+    /// The address cannot be bound, or the other members could not reach it.
     #[error("cannot listen on {address}: {error}")]
-    Listen {
-        /// The address.
-        address: String,
-        /// What the system said.
-        error: String,
-    },
+    Listen { address: String, error: String },
     /// The data directory cannot be used.
     #[error(transparent)]
     Store(Arc<StoreError>),
-    /// Another member refuses this one for good.
+    /// Another member permanently refuses this one.
     #[error("node {by} refuses this node: {refused}")]
-    Refused {
-        /// Who refuses.
-        by: NodeId,
-        /// Why.
-        refused: HandshakeError,
-    },
-    /// The member was removed.
+    Refused { by: NodeId, refused: HandshakeError },
+    /// The member was removed. `by` reported it, and is this node itself if the removal was read from its disk.
     #[error("this node was removed from the group, as node {by} says: {refused}")]
-    Removed {
-        /// Who says so; itself, from what it was told in an earlier life.
-        by: NodeId,
-        /// What it says.
-        refused: HandshakeError,
-    },
-    /// The group has other members than the list says.
+    Removed { by: NodeId, refused: HandshakeError },
+    /// The configured member list conflicts with the group's.
     #[error("{why}")]
-    List {
-        /// What differs, and what to do.
-        why: String,
-    },
-    /// The group does not let it in.
+    List { why: String },
+    /// The group rejected the request to join.
     #[error("node {node} cannot join the group: {why}")]
-    NotAdmitted {
-        /// This node.
-        node: NodeId,
-        /// Why.
-        why: String,
-    },
+    NotAdmitted { node: NodeId, why: String },
     /// No space is left for the log.
     #[error("the disk is full: free some space; nothing acknowledged is lost ({why})")]
-    DiskFull {
-        /// What the system said.
-        why: String,
-    },
+    DiskFull { why: String },
     /// The disk failed.
     #[error("the disk failed, so the node stopped: repair it ({why})")]
-    Disk {
-        /// What the system said.
-        why: String,
-    },
+    Disk { why: String },
     /// Raft stopped.
     #[error("the node has stopped: {why}")]
-    Stopped {
-        /// Why.
-        why: String,
-    },
+    Stopped { why: String },
 }
 
 impl NodeError {
-    /// A stop for a reason that has only words.
+    /// A stop with only a message as its cause.
     pub(crate) fn stopped(error: impl std::fmt::Display) -> Self {
         Self::Stopped { why: error.to_string() }
     }
 
-    /// Raft's reason to stop, with what the log knows about its disk.
+    /// Converts openraft's fatal error, preferring the store's record of a disk failure, which has the I/O error kind.
     pub(crate) fn from_fatal(fatal: &Fatal<TypeConfig>, log: Option<&store::Failure>) -> Self {
         match (fatal, log) {
             (_, Some((io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded, why))) => {
@@ -103,11 +71,12 @@ impl NodeError {
         }
     }
 
-    /// Whether it would be the same if the member were started again, however much later.
+    /// Whether restarting the member would always fail in the same way.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::Removed { .. } | Self::NotAdmitted { .. } => true,
-            // About the data of this one. Whoever speaks another version, or has another list, may be the one who mends it.
+            // Only refusals of this member's data are permanent. A version or list mismatch may be fixed on the other
+            // side.
             Self::Refused { refused, .. } => {
                 matches!(
                     refused,
@@ -132,7 +101,6 @@ impl NodeError {
         }
     }
 
-    /// What the process is told of it.
     pub(crate) fn kind(&self) -> Kind {
         match self {
             Self::Listen { .. }
@@ -170,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_error_of_a_member_has_its_kind_and_says_what_to_do() {
+    fn every_node_error_has_a_kind_and_advice() {
         let path = std::path::PathBuf::from("/data");
         let store = |error| NodeError::Store(Arc::new(error));
         let io = |kind| io::Error::from(kind);
@@ -241,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told_from_a_broken_one() {
+    fn a_full_disk_is_distinguished_from_a_broken_one() {
         let log = |kind| (kind, "why".to_owned());
         for kind in [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded] {
             let full = NodeError::from_fatal(&Fatal::Stopped, Some(&log(kind)));

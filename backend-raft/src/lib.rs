@@ -1,4 +1,4 @@
-//! Leader election on an embedded Raft group: no server to run, the group lives in the application's own
+//! Leader election on an embedded Raft group. There is no server to run: the group lives in the application's own
 //! processes.
 //!
 //! | our word | the service's word |
@@ -6,8 +6,8 @@
 //! | coordination service | a group of 1 to 9 members, each a Raft node in some process |
 //! | session | an entry in the replicated state machine, renewed through the Raft leader |
 //! | election | a queue in the replicated state machine, in order of log index |
-//! | leader (of an election) | the first in that queue, in any process; it need not be the Raft leader |
-//! | fencing token | log index of the entry that granted the leadership, under the group's epoch |
+//! | leader (of an election) | the first candidate in that queue; unrelated to the Raft leader |
+//! | fencing token | log index of the entry that granted the leadership, with the group's epoch in the high bits |
 //! | proof of a renewal | after the renewal arrived, a quorum confirmed that the Raft leader still leads |
 //! | root | the group itself: its `cluster` name |
 //!
@@ -15,7 +15,7 @@
 //! # async fn doc() -> election_core::Result<()> {
 //! use election_core::{Candidate, Coordinator};
 //!
-//! // The same on every member, but for `node`, `data` and the certificate. Without the first two: a client.
+//! // Members differ only in `node`, `data` and the certificate. Without `node` and `data` the process is a client.
 //! let url = "rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/billing\
 //!            &ca=/etc/billing/ca.pem&cert=/etc/billing/node-1.pem&key=/etc/billing/node-1.key";
 //! let coordinator = election_raft::connect(url).await?;
@@ -54,7 +54,7 @@ pub use metrics::serve_metrics;
 
 use election_embedded::{network, state_machine};
 
-/// Connects to the group at a URL, as a member or as a client: see [`RaftConfig::from_url`] for its parts.
+/// Connects to the group at a URL, as a member or as a client. [`RaftConfig::from_url`] lists the parameters.
 ///
 /// # Errors
 /// As [`RaftConfig::from_url`] and [`RaftCoordinator::connect`].

@@ -8,19 +8,19 @@ use testkit::config_strategies::{duration, url};
 
 use super::*;
 
-const PARAMETERS: &str = "node|data|listen|cluster|profile|ttl|patience|snapshot_every|keep_entries";
+const PARAMETERS: &str = "node|data|listen|cluster|profile|ttl|timeout|snapshot_every|keep_entries";
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     #[test]
     fn a_config_is_refused_or_safe(
-        ttl in duration(), patience in duration(), heartbeat in duration(), election_min in duration(),
+        ttl in duration(), timeout in duration(), heartbeat in duration(), election_min in duration(),
         election_max in duration(), id in any::<u64>(),
     ) {
         let mut config = RaftConfig::new(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]).with_ttl(ttl);
         config = config.with_node(NodeConfig::new(id % 5, "/data"));
-        config.timeout = patience;
+        config.timeout = timeout;
         config.raft = RaftTiming { heartbeat, election_min, election_max };
         match config.validate() {
             Ok(()) => {
@@ -28,38 +28,38 @@ proptest! {
                 let timing = config.session;
                 prop_assert!(timing.validity().as_secs_f64() / (1.0 - timing.drift) <= ttl.as_secs_f64() * (1.0 + 1e-9));
                 prop_assert!(timing.validity() >= timing.renew_every + timing.attempt_timeout * 2);
-                // Two heartbeats fit into the shortest wait, and the waits of two members differ.
+                // Two heartbeats fit into the shortest election timeout, and timeouts can be randomized.
                 prop_assert!(heartbeat * 2 <= election_min && election_min < election_max);
-                prop_assert!(!patience.is_zero());
+                prop_assert!(!timeout.is_zero());
             }
             Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),
         }
     }
 
     #[test]
-    fn no_text_panics(text in url("raft", PARAMETERS)) {
+    fn parsing_never_panics(text in url("raft", PARAMETERS)) {
         if let Err(error) = RaftConfig::from_url(&text) {
             prop_assert_eq!(error.kind(), Kind::InvalidConfig);
         }
     }
 
     #[test]
-    fn a_url_says_what_is_read(
+    fn url_parameters_round_trip(
         members in prop::collection::hash_set("[a-z][a-z0-9-]{0,8}:[1-9][0-9]{0,3}", 1..4),
-        ttl in 20u64..100_000, patience in 1u64..60_000, cluster in "[a-z]{1,9}",
+        ttl in 20u64..100_000, timeout in 1u64..60_000, cluster in "[a-z]{1,9}",
     ) {
         let members: Vec<String> = members.into_iter().collect();
-        let url = format!("raft://{}?plaintext=yes&ttl={ttl}ms&timeout={patience}ms&cluster={cluster}", members.join(","));
+        let url = format!("raft://{}?plaintext=yes&ttl={ttl}ms&timeout={timeout}ms&cluster={cluster}", members.join(","));
         let read = RaftConfig::from_url(&url).unwrap();
         prop_assert_eq!(read.members, members);
         prop_assert_eq!(read.session.ttl, Duration::from_millis(ttl));
-        prop_assert_eq!(read.timeout, Duration::from_millis(patience));
+        prop_assert_eq!(read.timeout, Duration::from_millis(timeout));
         prop_assert_eq!(read.cluster, cluster);
     }
 }
 
 #[test]
-fn a_ttl_that_the_group_would_cut_short_is_refused() {
+fn a_ttl_with_fractional_milliseconds_is_refused() {
     let config = |micros| RaftConfig::new(["127.0.0.1:7001"]).with_ttl(Duration::from_micros(micros));
     config(20_000).validate().unwrap();
     let error = config(20_999).validate().unwrap_err();
@@ -94,7 +94,7 @@ fn a_full_url_is_read() {
 }
 
 #[test]
-fn a_member_has_its_place_as_its_id_or_the_one_that_is_written() {
+fn member_ids_default_to_the_position_in_the_list() {
     let url = "raft://127.0.0.1:1,4@127.0.0.1:2,127.0.0.1:3?node=4&data=x&join=yes&replaces=2";
     let config = RaftConfig::from_url(url).unwrap();
     let ids: Vec<_> = config.by_id().into_iter().collect();
@@ -104,7 +104,7 @@ fn a_member_has_its_place_as_its_id_or_the_one_that_is_written() {
 }
 
 #[test]
-fn tls_has_its_files() {
+fn tls_files_are_percent_decoded() {
     let url = "rafts://h1:1?ca=/c.pem&cert=%2Fx%20y+.pem&key=/k.pem";
     let files = TlsFiles { ca: "/c.pem".into(), cert: "/x y+.pem".into(), key: "/k.pem".into() };
     let config = RaftConfig::from_url(url).unwrap();
@@ -113,7 +113,7 @@ fn tls_has_its_files() {
 }
 
 #[test]
-fn plaintext_needs_no_word_on_loopback_only() {
+fn plaintext_needs_no_opt_in_on_loopback() {
     for url in ["raft://127.0.0.1:1,localhost:2,[::1]:3,127.9.9.9:4", "raft://10.0.0.1:1?plaintext=yes"] {
         RaftConfig::from_url(url).unwrap();
     }
@@ -125,13 +125,13 @@ fn a_url_without_a_node_is_a_client() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn errors_name_the_invalid_parameter() {
     for (url, says) in [
         ("zk://h:1", "does not begin with raft:// or rafts://"),
         ("raft://h1:1", "\"h1:1\" is not a loopback address"),
         ("raft://127.0.0.1:1,[fe80::1]:2", "\"[fe80::1]:2\" is not a loopback address"),
         ("raft://127.0.0.1:1?node=1&data=x&listen=0.0.0.0:1", "\"0.0.0.0:1\" is not a loopback address"),
-        ("raft://localhost.evil.org:1", "plaintext=yes if the network keeps strangers out"),
+        ("raft://localhost.evil.org:1", "plaintext=yes on a trusted network"),
         ("raft://h1:1?plaintext=true", "plaintext is \"true\": give yes or no"),
         ("raft://h1:1?ca=x", "give rafts:// instead of raft://"),
         ("rafts://h1:1?plaintext=yes", "plaintext=yes is for raft://"),
@@ -178,7 +178,7 @@ fn every_profile_is_valid() {
 }
 
 #[test]
-fn the_default_and_wan_outlive_a_failover_and_lan_says_that_it_does_not() {
+fn default_and_wan_sessions_survive_a_failover_and_lan_sessions_do_not() {
     let config = |profile| RaftConfig::new(["[::1]:1"]).with_profile(profile);
     for profile in [Profile::Default, Profile::Wan] {
         assert!(config(profile).survives_failover(), "{}", config(profile).failover_summary());
@@ -193,15 +193,14 @@ fn the_default_and_wan_outlive_a_failover_and_lan_says_that_it_does_not() {
     assert!(lan.with_ttl(Duration::from_millis(200)).survives_failover());
 }
 
-/// With the default profile a crashed leader is replaced within a second, also if the Raft leader
-/// crashed with it.
+/// With the default profile a crashed leader is replaced within a second, even if the Raft leader crashed with it.
 #[test]
 fn a_failover_of_raft_and_a_session_fit_into_a_second() {
     assert!(Profile::Default.raft().failover() + Profile::Default.ttl() < Duration::from_secs(1));
 }
 
 #[test]
-fn the_proportions_are_valid_for_every_ttl_and_drift() {
+fn session_timings_are_valid_for_every_ttl_and_drift() {
     for millis in [20, 100, 500, 5_000, 86_400_000] {
         for drift in [0.0, 0.01, 0.3] {
             session_timing(Duration::from_millis(millis)).with_drift(drift).validate(0).unwrap();

@@ -1,4 +1,4 @@
-//! `rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/x&ca=ca.pem&cert=node-1.pem&key=node-1.key`.
+//! Parses URLs such as `rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/x&ca=ca.pem&cert=n1.pem&key=n1.key`.
 
 use std::path::PathBuf;
 
@@ -17,18 +17,18 @@ impl RaftConfig {
     ///
     /// | parameter | meaning | default |
     /// | --- | --- | --- |
-    /// | `node` | id of this process's member: its place in the list, from 1, or 4 for `4@h4:7001` | none: a client |
+    /// | `node` | id of this process's member: its position in the list, from 1, or 4 for `4@h4:7001` | none: a client |
     /// | `data` | that member's data directory | required with `node` |
     /// | `listen` | where it listens | its address in the list |
     /// | `join` | `yes`: it asks to join an existing group; `wait`: an administrator adds it; see [`Join`] | `no` |
-    /// | `replaces` | with `join=yes`: the id of the member whose place it takes | none |
-    /// | `epoch` | how often the group was formed anew without its data, see [`NodeConfig::epoch`] | `0` |
+    /// | `replaces` | with `join=yes`: the id of the member to replace | none |
+    /// | `epoch` | how many times the group was formed again after losing its data, see [`NodeConfig::epoch`] | `0` |
     /// | `cluster` | the group's name | `election` |
     /// | `profile` | `lan`, `default` or `wan`, see [`Profile`] | `default` |
     /// | `ttl` | the session's TTL: `400ms`, `5s` | the profile's |
     /// | `drift` | how much slower our clock may run than the members', as a fraction | `0.01` |
     /// | `margin` | also taken off a session's validity, to leave time to act after a check | a hundredth of the TTL |
-    /// | `timeout` | how long connecting waits for the group before it goes on in the background | `5s` |
+    /// | `timeout` | how long connecting waits for the group before it continues in the background | `5s` |
     /// | `snapshot_every`, `keep_entries` | see [`NodeConfig`] | 10000, 1000 |
     /// | `ca`, `cert`, `key` | files in PEM form, see [`TlsFiles`] | required with `rafts://` |
     /// | `plaintext` | `yes`: `raft://` beyond loopback, see [`Transport::Plaintext`] | `no` |
@@ -36,10 +36,10 @@ impl RaftConfig {
     /// # Errors
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig), naming the parameter and what it may be.
     pub fn from_url(text: &str) -> Result<Self> {
-        Self::read(text).map_err(|error| error.backend(BACKEND))
+        Self::parse(text).map_err(|error| error.backend(BACKEND))
     }
 
-    fn read(text: &str) -> Result<Self> {
+    fn parse(text: &str) -> Result<Self> {
         let (secure, rest) = match text.split_once("://") {
             Some(("raft", rest)) => (false, rest),
             Some(("rafts", rest)) => (true, rest),
@@ -51,16 +51,16 @@ impl RaftConfig {
         let mut node = None;
         let mut ttl = None;
         let mut margin = None;
-        let mut of_node = Vec::new();
-        let mut of_transport = Vec::new();
+        let mut node_parameters = Vec::new();
+        let mut transport_parameters = Vec::new();
         for parameter in url::parameters(query) {
             let (key, value) = parameter?;
             match key {
                 "node" => node = Some(number(key, &value)?),
                 "data" | "listen" | "snapshot_every" | "keep_entries" | "join" | "replaces" | "epoch" => {
-                    of_node.push((key, value));
+                    node_parameters.push((key, value));
                 }
-                "ca" | "cert" | "key" | "plaintext" => of_transport.push((key, value)),
+                "ca" | "cert" | "key" | "plaintext" => transport_parameters.push((key, value)),
                 "cluster" => config.cluster = value,
                 "profile" => config = config.with_profile(profile(&value)?),
                 "ttl" => ttl = Some(url::duration(key, &value)?),
@@ -70,27 +70,25 @@ impl RaftConfig {
                 other => return invalid(format!("{text:?} has the parameter {other:?}: known are {KNOWN}")),
             }
         }
-        // After the profile, wherever it stands in the URL.
+        // `ttl` overrides the profile, whatever their order in the URL.
         if let Some(ttl) = ttl {
             config = config.with_ttl(ttl);
         }
         if let Some(margin) = margin {
             config.session.margin = margin;
         }
-        config.node = embedded(node, of_node)?;
-        config.transport = transport(secure, of_transport)?;
+        config.node = node_config(node, node_parameters)?;
+        config.transport = transport(secure, transport_parameters)?;
         config.validate()?;
         Ok(config)
     }
 }
 
-fn embedded(id: Option<u64>, parameters: Vec<(&str, String)>) -> Result<Option<NodeConfig>> {
+fn node_config(id: Option<u64>, parameters: Vec<(&str, String)>) -> Result<Option<NodeConfig>> {
     let Some(id) = id else {
         return match parameters.first() {
             None => Ok(None),
-            Some((key, _)) => {
-                invalid(format!("{key} is given without node: give node, this member's place in the list"))
-            }
+            Some((key, _)) => invalid(format!("{key} is given without node: give node, this member's id")),
         };
     };
     let mut node = NodeConfig::new(id, PathBuf::new());

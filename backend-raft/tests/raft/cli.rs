@@ -97,7 +97,7 @@ async fn an_administrator_sees_and_changes_a_group() {
     assert!(says(1, &["status", &cluster.url(1, &cluster.data(1))]).contains("no node and no data"));
     assert!(says(2, &["add", url, "h4:7001"]).contains("give id@host:port, as in 4@h4:7001"));
     assert!(says(2, &["change", url]).contains("unrecognized subcommand"));
-    assert!(says(0, &["--help"]).contains("Exit codes: 0 done"));
+    assert!(says(0, &["--help"]).contains("Exit codes: 0 success"));
     assert!(says(0, &["run", "--help"]).contains("together they form the group"));
     assert!(says(2, &["remove", url, "three"]).contains("invalid value 'three'"));
     // So patient that it is not asked twice.

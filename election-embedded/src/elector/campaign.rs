@@ -1,4 +1,4 @@
-//! A campaign: join the queue, wait for the token, lead, and withdraw in the end.
+//! [`Record`]: the requests that queue a candidate, change its value and withdraw it.
 
 use std::any::Any;
 use std::ops::ControlFlow;
@@ -23,23 +23,23 @@ pub(super) struct Record {
     session: Arc<Session>,
     election: ElectionName,
     pub(super) number: u64,
-    /// How often its value was to be changed.
+    /// Sequence number of the last `SetValue`, so that a delayed request cannot undo a later one.
     changes: AtomicU64,
-    /// Whether a withdrawal whose answer was lost may have removed it.
+    /// Whether an earlier withdrawal, whose response was lost, may have removed the record.
     withdrawn: AtomicBool,
-    /// The coordinator lives as long as the record.
+    /// Keeps the coordinator alive.
     _owner: Arc<dyn Any + Send + Sync>,
 }
 
 impl Record {
-    /// A candidacy in `election` under `session`, and its status. No request is sent yet.
+    /// Registers a candidacy with the session. Sends no request.
     pub(super) fn new(
         group: Arc<ClusterClient>,
         session: Arc<Session>,
         election: &ElectionName,
         owner: Arc<dyn Any + Send + Sync>,
     ) -> (Self, watch::Receiver<CandidacyStatus>) {
-        let (number, status) = session.candidacies.enter();
+        let (number, status) = session.candidacies.register();
         let record = Self {
             group,
             session,
@@ -53,7 +53,7 @@ impl Record {
     }
 
     /// Joins the queue and waits for the token.
-    pub(super) async fn elected(
+    pub(super) async fn campaign(
         &self,
         candidate: &Candidate,
         mut status: watch::Receiver<CandidacyStatus>,
@@ -62,7 +62,7 @@ impl Record {
             match status.wait_for(|status| *status != CandidacyStatus::Waiting).await.map(|status| *status) {
                 Ok(CandidacyStatus::Granted(token)) => Ok(FencingToken::new(token)),
                 Ok(CandidacyStatus::Waiting | CandidacyStatus::Deposed) | Err(_) => {
-                    Err(lost("the candidacy's record was deleted while it waited: campaign again"))
+                    Err(session_lost("the candidacy's record was deleted while it waited: campaign again"))
                 }
             }
         };
@@ -70,8 +70,8 @@ impl Record {
             tokio::select! {
                 biased;
                 granted = granted => granted,
-                // Only ever ends with an error: success is told by the status.
-                error = self.join(candidate) => Err(error),
+                // Completes only on error. Success arrives through `status`.
+                error = self.enqueue(candidate) => Err(error),
             }
         };
         self.session.state.campaign(elected).await
@@ -85,8 +85,8 @@ impl Record {
         CandidacyId { session: self.session.id, number: self.number }
     }
 
-    /// Asks for a place in the queue. On success it waits for ever.
-    async fn join(&self, candidate: &Candidate) -> Error {
+    /// Sends the `Campaign` command. Returns only on error.
+    async fn enqueue(&self, candidate: &Candidate) -> Error {
         let command = Command::Campaign {
             candidacy: self.id(),
             floor: self.session.candidacies.floor(),
@@ -95,9 +95,9 @@ impl Record {
             value: candidate.value().clone(),
         };
         let request = Request::Write { key: self.session.key, command };
-        match self.group.call(request, self.session.patience).await {
+        match self.group.call(request, self.session.timeout).await {
             Ok(Response::Written { outcome: Outcome::Queued { position, token }, .. }) => {
-                self.session.candidacies.seated(self.number, position);
+                self.session.candidacies.queued(self.number, position);
                 if let Some(token) = token {
                     self.session.candidacies.granted(self.number, token);
                 }
@@ -108,19 +108,21 @@ impl Record {
                 Loss::SessionExpired.during(Operation::Campaign)
             }
             Ok(Response::Written { outcome: Outcome::Withdrawn, .. }) => {
-                lost("the candidacy's record was deleted while it was being queued: campaign again")
+                session_lost("the candidacy's record was deleted while it was being queued: campaign again")
             }
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
                 error::refusal(refusal, Operation::Campaign)
             }
             Ok(other) => error::unexpected(Operation::Campaign, other),
-            Err(error) if self.session.end_if_disowned(&error) => lost(format!("{error}: campaign again")),
+            Err(error) if self.session.end_if_rejected(&error) => {
+                session_lost(format!("{error}: campaign again"))
+            }
             Err(error) => error::group(&error, Operation::Campaign),
         }
     }
 }
 
-fn lost(why: impl Into<String>) -> Error {
+fn session_lost(why: impl Into<String>) -> Error {
     Error::new(Kind::SessionLost, Operation::Campaign).message(why)
 }
 
@@ -134,14 +136,14 @@ impl CandidateRecord for Record {
         };
         let request = Request::Write { key: self.session.key, command };
         let not_leader = || Error::new(Kind::NotLeader, Operation::SetValue);
-        let error = match self.group.call(request, self.session.patience).await {
+        let error = match self.group.call(request, self.session.timeout).await {
             Ok(Response::Written { outcome: Outcome::Queued { .. }, .. }) => return Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) => not_leader(),
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
                 error::refusal(refusal, Operation::SetValue)
             }
             Ok(other) => error::unexpected(Operation::SetValue, other),
-            Err(error) if self.session.end_if_disowned(&error) => not_leader(),
+            Err(error) if self.session.end_if_rejected(&error) => not_leader(),
             Err(error) => error::group(&error, Operation::SetValue),
         };
         Err(self.annotate(error))
@@ -157,24 +159,24 @@ impl CandidateRecord for Record {
         let mut repeated = self.withdrawn.load(Ordering::Relaxed);
         let answer = self.group.call_tracking_retries(request, self.session.timing.ttl, &mut repeated).await;
         self.withdrawn.store(repeated, Ordering::Relaxed);
-        let not_ours = |why: String| Err(Error::new(Kind::NotLeader, Operation::Resign).message(why));
+        let not_leader = |why: String| Err(Error::new(Kind::NotLeader, Operation::Resign).message(why));
         let outcome = match answer {
             Ok(Response::Written { outcome: Outcome::Removed, .. }) => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) if repeated => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) => {
-                not_ours("the record had gone before".into())
+                not_leader("the record was already removed".into())
             }
-            // There is no record yet, and no room to note that it must not come: it may be on its way.
+            // The campaign request may still be in flight, and a quota left no room for a tombstone. Retry.
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
                 return ControlFlow::Continue(self.annotate(error::refusal(refusal, Operation::Resign)));
             }
             Ok(other) => Err(error::unexpected(Operation::Resign, other)),
-            Err(error) if self.session.end_if_disowned(&error) => not_ours(error.to_string()),
+            Err(error) if self.session.end_if_rejected(&error) => not_leader(error.to_string()),
             Err(error) => {
                 return ControlFlow::Continue(self.annotate(error::group(&error, Operation::Resign)));
             }
         };
-        self.session.candidacies.gone(self.number);
+        self.session.candidacies.remove(self.number);
         ControlFlow::Break(outcome.map_err(|error| self.annotate(error)))
     }
 }

@@ -32,16 +32,16 @@ use futures::future::{BoxFuture, pending};
 use tokio::sync::{Semaphore, watch};
 
 use self::campaign::Record;
-use self::observe::Follower;
+use self::observe::LeaderWatch;
 use self::session::SessionClient;
 use crate::Backend;
 use crate::network::ClusterClient;
 use crate::state_machine::QueueEntry;
 
-/// After this time a waiting candidate logs who leads.
+/// How long a candidate waits before it starts to log the leader.
 const LOG_AFTER: Duration = Duration::from_secs(1);
 
-/// How many waiting candidates log at once who leads.
+/// How many waiting candidates may log the leader at once. Each needs a stream from the group.
 const LOGGED_WAITERS: usize = 10;
 
 /// The timeouts of an [`EmbeddedCoordinator`].
@@ -64,7 +64,7 @@ struct Shared<B: Backend> {
     timeouts: Timeouts,
     sessions: Sessions<SessionClient<B>>,
     observers: Observers,
-    /// How many more waiting candidates may log who leads.
+    /// Permits for [`log_leaders`].
     logged_waiters: Semaphore,
     /// Set when the session is closed and the shutdown has finished.
     stopped: watch::Receiver<bool>,
@@ -186,13 +186,12 @@ impl<B: Backend> Observe for Shared<B> {
     }
 
     async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let follower =
-            Follower { group: &self.group, election: election.as_str(), patience: self.timeouts.observe };
-        follower.follow(feed).await
+        let watch =
+            LeaderWatch { group: &self.group, election: election.as_str(), timeout: self.timeouts.observe };
+        watch.run(feed).await
     }
 }
 
-/// Access to one election.
 struct EmbeddedElector<B: Backend> {
     election: ElectionName,
     shared: Arc<Shared<B>>,
@@ -220,7 +219,7 @@ impl<B: Backend> Elector for EmbeddedElector<B> {
     }
 }
 
-/// Campaigns: see [`Elector::campaign`].
+/// Implements [`Elector::campaign`].
 async fn campaign<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
@@ -228,19 +227,19 @@ async fn campaign<B: Backend>(
 ) -> Result<Leadership> {
     let session = shared.sessions.current(Operation::Campaign).await?;
     let (record, status) = Record::new(shared.group.clone(), session.clone(), election, shared.clone());
-    // Armed before the first request: from here on every way out withdraws it.
+    // Arm the withdrawal before the first request: from here on, any error or cancellation removes the record.
     let candidacy = Candidacy::new(session.state.clone(), session.timing.ttl, record);
     let token = tokio::select! {
-        token = candidacy.record().elected(&candidate, status) => token?,
+        token = candidacy.record().campaign(&candidate, status) => token?,
         never = log_leaders(shared, election) => match never {},
     };
     let number = candidacy.record().number;
     let leadership = candidacy.win(election.clone(), candidate, token)?;
-    session.candidacies.won(number, leadership.handle());
+    session.candidacies.attach(number, leadership.handle());
     Ok(leadership)
 }
 
-/// Logs who leads while a candidate waits: the group does not tell who is directly ahead.
+/// Logs the leader while a candidate waits. The group does not report the candidate directly ahead.
 async fn log_leaders<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> Infallible {
     tokio::time::sleep(LOG_AFTER).await;
     let Ok(_permit) = shared.logged_waiters.try_acquire() else { return pending().await };

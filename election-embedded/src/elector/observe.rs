@@ -1,4 +1,4 @@
-//! How an election is followed: one stream of its views, and a read for each observer that begins.
+//! [`LeaderWatch`]: follows an election with one stream of views, plus a linearizable read for each new observer.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -12,53 +12,53 @@ use crate::error;
 use crate::network::{ClusterClient, ClusterError, Item, Request, Response};
 use crate::state_machine::View;
 
-pub(super) struct Follower<'a> {
+pub(super) struct LeaderWatch<'a> {
     pub(super) group: &'a ClusterClient,
     pub(super) election: &'a str,
-    /// How long one attempt may take before observers are told that the group is out of reach.
-    pub(super) patience: Duration,
+    /// How long one attempt may take before observers see `Disconnected`.
+    pub(super) timeout: Duration,
 }
 
-impl Follower<'_> {
-    pub(super) async fn follow(&self, feed: &mut LeaderFeed) -> Result<Infallible> {
-        // Observers are to know soon that the group is back.
+impl LeaderWatch<'_> {
+    pub(super) async fn run(&self, feed: &mut LeaderFeed) -> Result<Infallible> {
+        // Keep the delay short, so that observers learn quickly that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut leader = self.group.leader_changes();
-        // The newest view that was shown, and that of the stream.
-        let (mut shown, mut streamed) = (View { at: 0, leader: None }, 0);
+        // The newest published view, and the log index of the newest streamed one.
+        let (mut published, mut streamed) = (View { at: 0, leader: None }, 0);
         loop {
             if feed.read_requested().now_or_never().is_some() {
-                self.answer(feed, &mut shown).await?;
+                self.read(feed, &mut published).await?;
             }
             let request = Request::Observe { election: self.election.into() };
-            match self.group.stream(request, self.patience).await {
+            match self.group.stream(request, self.timeout).await {
                 Ok(mut items) => {
                     leader.mark_unchanged();
                     loop {
                         let item = tokio::select! {
                             item = items.next() => item,
-                            // The stream may hang on a member that was stopped or cut off.
+                            // The group has a new leader, and the stream may hang on the old one.
                             _ = leader.changed() => None,
                             () = feed.read_requested() => {
-                                if self.answer(feed, &mut shown).await? {
+                                if self.read(feed, &mut published).await? {
                                     continue;
                                 }
-                                // Out of reach: a new stream begins with the whole state.
+                                // Unreachable. Reopen the stream, which starts with the full state.
                                 None
                             }
                         };
                         let Some(Item::View(view)) = item else { break };
-                        // A stream begins with all that was committed before.
+                        // A stream starts with everything committed so far, so only a re-formed group can go backwards.
                         if view.at < streamed {
                             let why =
-                                "the group was founded anew, and its tokens begin anew, too: observe again";
+                                "the group was formed again, and its tokens have restarted: observe again";
                             return Err(Error::new(Kind::Unavailable, Operation::Observe).message(why));
                         }
                         streamed = view.at;
                         backoff.reset();
                         self.group.observe_position(view.at);
-                        replace_if_newer(&mut shown, view);
-                        feed.publish(to_leader(&shown))?;
+                        replace_if_newer(&mut published, view);
+                        feed.publish(to_leader(&published))?;
                     }
                 }
                 Err(error) if error.is_limit() => return Err(error::group(&error, Operation::Observe)),
@@ -68,22 +68,22 @@ impl Follower<'_> {
         }
     }
 
-    /// Reads the present state for the observers that have begun: the stream may lag behind a claim that was made before.
-    /// False if the group is out of reach.
-    async fn answer(&self, feed: &mut LeaderFeed, shown: &mut View) -> Result<bool> {
-        let (question, asked) = (feed.begin_read(), Instant::now());
-        match self.group.call(Request::Read { election: self.election.into() }, self.patience).await {
+    /// Reads the current leader for new observers, because the stream may lag behind a leadership that was already
+    /// granted. Returns false if the group is unreachable.
+    async fn read(&self, feed: &mut LeaderFeed, published: &mut View) -> Result<bool> {
+        let (read, started) = (feed.begin_read(), Instant::now());
+        match self.group.call(Request::Read { election: self.election.into() }, self.timeout).await {
             Ok(Response::View(view)) => {
                 self.group.observe_position(view.at);
-                replace_if_newer(shown, view);
-                feed.publish_read(question, to_leader(shown)).map(|()| true)
+                replace_if_newer(published, view);
+                feed.publish_read(read, to_leader(published)).map(|()| true)
             }
             Ok(other) => Err(error::unexpected(Operation::Observe, other)),
-            Err(error) => self.failed(feed, asked, &error).map(|()| false),
+            Err(error) => self.failed(feed, started, &error).map(|()| false),
         }
     }
 
-    /// Tells the observers that the group is out of reach, unless that will not pass.
+    /// Publishes `Disconnected` if the error is retryable, and returns the error otherwise.
     fn failed(&self, feed: &mut LeaderFeed, since: Instant, error: &ClusterError) -> Result<()> {
         let error = error::group(error, Operation::Observe);
         if !error.is_retryable() {
@@ -97,12 +97,13 @@ impl Follower<'_> {
     }
 }
 
-fn replace_if_newer(shown: &mut View, view: View) {
-    // The entry that elected the leader shows the queue without one for a moment, before that.
+fn replace_if_newer(published: &mut View, view: View) {
+    // While the entry that grants a leadership is applied, the election is briefly vacant at the same index. That view
+    // must not replace the leader.
     let before_the_grant =
-        view.leader.is_none() && shown.leader.as_ref().is_some_and(|leader| view.at <= leader.token);
-    if view.at >= shown.at && !before_the_grant {
-        *shown = view;
+        view.leader.is_none() && published.leader.as_ref().is_some_and(|leader| view.at <= leader.token);
+    if view.at >= published.at && !before_the_grant {
+        *published = view;
     }
 }
 

@@ -1,4 +1,4 @@
-//! The session: an entry in the replicated state machine, renewed through the Raft leader.
+//! The session: an entry in the replicated state machine, renewed through the group's leader.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -15,23 +15,23 @@ use crate::network::{ClusterClient, ClusterError, Item, Request, Response, Sessi
 use crate::state_machine::{Command, Outcome, SessionId};
 use crate::{Backend, error, metrics};
 
-/// How long a watch may take to be opened before it is tried anew. Short: meanwhile grants are not heard of.
-const WATCH_PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for opening the session's watch. Short, because no grant is delivered until it is open.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One session. Every candidacy and leadership holds the one it belongs to.
+/// A session, shared by the candidacies and leaderships under it.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) id: SessionId,
     /// The backend's name, for errors.
     pub(super) backend: &'static str,
-    /// What shows that it is ours.
+    /// The secret that authenticates requests under this session.
     pub(super) key: SessionKey,
-    /// Until when it is proven.
+    /// The deadline, or why the session ended.
     pub(super) state: Arc<SessionState>,
     pub(super) candidacies: Candidacies,
     pub(super) timing: Timing,
-    /// How long one request may be tried.
-    pub(super) patience: Duration,
+    /// How long a request is retried.
+    pub(super) timeout: Duration,
 }
 
 impl AsRef<Arc<SessionState>> for Session {
@@ -41,10 +41,11 @@ impl AsRef<Arc<SessionState>> for Session {
 }
 
 impl Session {
-    /// Ends the session if that error [disowns](ClusterError::is_session_rejected) it, and says whether it does.
-    pub(super) fn end_if_disowned(&self, error: &ClusterError) -> bool {
+    /// Ends the session if `error` says that the group [rejects](ClusterError::is_session_rejected) it. Returns whether
+    /// it does.
+    pub(super) fn end_if_rejected(&self, error: &ClusterError) -> bool {
         if error.is_session_rejected() && self.state.valid().is_ok() {
-            tracing::error!(session = self.id, %error, "the group no longer takes this session for ours");
+            tracing::error!(session = self.id, %error, "the group rejects this session's key");
             self.state.end(Loss::SessionExpired);
         }
         error.is_session_rejected()
@@ -55,13 +56,13 @@ impl Session {
 pub(super) struct SessionClient<B> {
     group: Arc<ClusterClient>,
     timing: Timing,
-    patience: Duration,
+    timeout: Duration,
     backend: PhantomData<B>,
 }
 
 impl<B> SessionClient<B> {
-    pub(super) fn new(group: Arc<ClusterClient>, timing: Timing, patience: Duration) -> Self {
-        Self { group, timing, patience, backend: PhantomData }
+    pub(super) fn new(group: Arc<ClusterClient>, timing: Timing, timeout: Duration) -> Self {
+        Self { group, timing, timeout, backend: PhantomData }
     }
 }
 
@@ -71,18 +72,18 @@ impl<B: Backend> SessionService for SessionClient<B> {
     type Session = Session;
 
     async fn open(&self) -> Result<Session> {
-        let Self { timing, patience, .. } = *self;
-        // One key per attempt to hold a session, however often it is sent.
+        let Self { timing, timeout, .. } = *self;
+        // Retries of this request reuse the key, so they open only one session.
         let key = SessionKey::random();
         let ttl_ms = u64::try_from(timing.ttl.as_millis()).unwrap_or(u64::MAX);
         let sent = Instant::now();
-        // Shorter than campaigns wait for a session, so that they can be told why there is none.
-        let opening = self.group.call(Request::Open { key, ttl_ms }, patience / 3);
+        // Time out before waiting campaigns do, so that they can report the cause.
+        let opening = self.group.call(Request::Open { key, ttl_ms }, timeout / 3);
         let (answer, ()) = tokio::join!(opening, self.group.wait_verified());
         let answer = answer.and_then(|answer| self.group.check_single_cluster().map(|()| answer));
         match answer.map_err(|error| error::group(&error, Operation::Connect))? {
             Response::Written { outcome: Outcome::Opened { session: id }, .. } => {
-                tracing::info!(session = id, "a session is open");
+                tracing::info!(session = id, "session opened");
                 let state = SessionState::new(Arc::new(BootClock), timing, sent);
                 Ok(Session {
                     id,
@@ -91,7 +92,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
                     state,
                     candidacies: Candidacies::default(),
                     timing,
-                    patience,
+                    timeout,
                 })
             }
             Response::Written { outcome: Outcome::Refused(refusal), .. } => {
@@ -101,11 +102,11 @@ impl<B: Backend> SessionService for SessionClient<B> {
         }
     }
 
-    /// An attempt that takes long is not given up, it is overtaken: on a busy machine an answer that comes
-    /// late is better than none, and what it proves counts from its own sending.
+    /// Hedges a slow attempt with another one instead of cancelling it. On a busy machine a late response still extends
+    /// the deadline, counted from when its own request was sent.
     async fn renew(&self, session: &Session) -> Result<()> {
         let attempt = || async {
-            // Before the request is handed over: what is proven counts from here.
+            // Read the clock before sending: the deadline counts from here.
             let sent = Instant::now();
             let request = Request::Renew { session: session.id, key: session.key };
             (sent, self.group.call(request, session.timing.ttl).await)
@@ -131,7 +132,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
                 }
                 (_, Ok(other)) => error::unexpected(Operation::Renew, other),
                 (_, Err(error)) => {
-                    session.end_if_disowned(&error);
+                    session.end_if_rejected(&error);
                     error::group(&error, Operation::Renew)
                 }
             };
@@ -141,41 +142,42 @@ impl<B: Backend> SessionService for SessionClient<B> {
         }
     }
 
-    /// Listens to what happens to the session, wherever the Raft leader is. If it is renewed and cannot be watched, it gives the
-    /// session up: its campaigns would wait for ever, and its leaders not hear that they were deposed.
+    /// Watches the session on the group's current leader. Returns, which stops renewal, if the watch cannot be opened
+    /// for a long time: otherwise campaigns would wait forever, and leaders would not learn that they were deposed.
     async fn watch(&self, session: &Arc<Session>) {
         let mut leader = self.group.leader_changes();
-        let (mut heard, longest) = (Instant::now(), (session.timing.ttl * 2).max(WATCH_PATIENCE * 3));
+        let (mut last_watched, give_up_after) =
+            (Instant::now(), (session.timing.ttl * 2).max(WATCH_TIMEOUT * 3));
         loop {
             let request = Request::WatchSession { session: session.id, key: session.key };
-            match self.group.stream(request, WATCH_PATIENCE).await {
+            match self.group.stream(request, WATCH_TIMEOUT).await {
                 Ok(mut items) => {
                     leader.mark_unchanged();
                     loop {
                         let item = tokio::select! {
                             item = items.next() => item,
-                            // Another member has answered a renewal: the stream may hang on one that was stopped or cut off,
-                            // and would be missed only when that is noticed.
+                            // The group has a new leader. Reopen now, because the stream may hang on a stopped or
+                            // partitioned member.
                             _ = leader.changed() => None,
                         };
                         let Some(Item::Session(event)) = item else { break };
                         if let Some(at) = event.at() {
                             self.group.observe_position(at);
                         }
-                        if !session.candidacies.learn(event) {
+                        if !session.candidacies.apply(event) {
                             return session.state.end(Loss::SessionExpired);
                         }
                     }
-                    heard = Instant::now();
+                    last_watched = Instant::now();
                 }
-                Err(error) if session.end_if_disowned(&error) => return,
-                Err(error) if Instant::now().saturating_duration_since(heard) > longest => {
-                    tracing::warn!(%error, session = session.id, "the session cannot be watched: it is renewed no more");
+                Err(error) if session.end_if_rejected(&error) => return,
+                Err(error) if Instant::now().saturating_duration_since(last_watched) > give_up_after => {
+                    tracing::warn!(%error, session = session.id, "cannot watch the session, so renewal stops");
                     return;
                 }
                 Err(error) => tracing::debug!(%error, "cannot watch the session"),
             }
-            // A stream that ends at once must not become a busy loop.
+            // Avoid a busy loop if streams end immediately.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }

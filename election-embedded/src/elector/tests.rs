@@ -11,7 +11,7 @@ use futures::StreamExt;
 use tokio::sync::mpsc;
 
 use super::campaign::Record;
-use super::observe::Follower;
+use super::observe::LeaderWatch;
 use super::session::{Session, SessionClient};
 use crate::network::{ClusterClient, Failure, HandshakeError, Request, Response, Security, testing};
 use crate::state_machine::{Command, Outcome, Refusal, View};
@@ -22,7 +22,7 @@ impl crate::Backend for Fake {
     const NAME: &str = "fake";
 }
 
-/// A group of one member, which answers so, and a session with it.
+/// Opens a session with a fake one-member group that responds with `answers`.
 async fn open(
     timing: Timing,
     answers: impl Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static,
@@ -35,9 +35,9 @@ async fn open(
     (group, session, sessions)
 }
 
-/// The group can be reached, and has renewed nothing: so it may have gone on while the process was paused.
+/// The group is reachable but renews nothing. Closing hands the leadership on, so it must wait out the margin.
 #[tokio::test]
-async fn a_session_is_ended_no_sooner_than_a_margin_after_its_deadline() {
+async fn an_unrenewed_session_is_closed_no_sooner_than_a_margin_after_its_deadline() {
     let timing = Timing { margin: Duration::from_millis(100), ..Timing::for_ttl(Duration::from_secs(1)) };
     let (ended, mut endings) = mpsc::unbounded_channel();
     let opened = AtomicBool::new(false);
@@ -58,9 +58,9 @@ async fn a_session_is_ended_no_sooner_than_a_margin_after_its_deadline() {
     assert!(ended >= deadline + timing.margin, "{:?} before", deadline.saturating_duration_since(ended));
 }
 
-/// As where a limit is in the way.
+/// For example because a limit on streams is reached.
 #[tokio::test]
-async fn a_session_that_is_renewed_and_cannot_be_watched_ends() {
+async fn a_session_that_cannot_be_watched_ends() {
     let timing = Timing::for_ttl(Duration::from_millis(900));
     let answers = |request| match request {
         Request::Open { .. } => {
@@ -74,9 +74,9 @@ async fn a_session_that_is_renewed_and_cannot_be_watched_ends() {
     assert_eq!(ended, Ok(Loss::Unproven));
 }
 
-/// The campaign may still be on its way, and its record would stay for as long as the session lives.
+/// The campaign request may still be in flight, and its record would stay as long as the session.
 #[tokio::test]
-async fn a_withdrawal_that_is_refused_is_repeated() {
+async fn a_refused_withdrawal_is_retried() {
     let (refused, (removed, mut told)) = (AtomicBool::new(false), mpsc::unbounded_channel());
     let answers = move |request| {
         let outcome = match request {
@@ -100,9 +100,9 @@ async fn a_withdrawal_that_is_refused_is_repeated() {
     tokio::time::timeout(Duration::from_secs(30), told.recv()).await.unwrap().unwrap();
 }
 
-/// As in a group that was founded anew, where another process has opened a session meanwhile.
+/// Happens when the group was formed again, and another process has opened a session with the same id.
 #[tokio::test]
-async fn a_session_whose_id_is_another_s_now_is_lost_and_no_campaign_is_refused_for_good() {
+async fn a_rejected_session_key_fails_the_campaign_with_session_lost() {
     let timing = Timing::for_ttl(Duration::from_secs(60));
     let answers = |request| match request {
         Request::Open { .. } => {
@@ -114,18 +114,18 @@ async fn a_session_whose_id_is_another_s_now_is_lost_and_no_campaign_is_refused_
     let (group, session, _sessions) = open(timing, answers).await;
     let election = ElectionName::new("e").unwrap();
     let (record, status) = Record::new(group, session.clone(), &election, Arc::new(()));
-    let error = record.elected(&Candidate::new("c").unwrap(), status).await.unwrap_err();
+    let error = record.campaign(&Candidate::new("c").unwrap(), status).await.unwrap_err();
     assert_eq!((error.kind(), session.state.valid()), (Kind::SessionLost, Err(Loss::SessionExpired)));
 }
 
 async fn follow(group: &ClusterClient, feed: &mut LeaderFeed) -> Error {
-    let follower = Follower { group, election: "e", patience: Duration::from_secs(1) };
-    let Err(error) = follower.follow(feed).await;
+    let watch = LeaderWatch { group, election: "e", timeout: Duration::from_secs(1) };
+    let Err(error) = watch.run(feed).await;
     error
 }
 
 #[tokio::test]
-async fn an_observer_that_every_member_turns_away_is_told_why() {
+async fn an_observer_that_every_member_refuses_gets_the_reason() {
     let refused = HandshakeError::Cluster { theirs: "b".into(), ours: "a".into() };
     let members = [(1, testing::refusing(refused).await)].into();
     let group = ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
@@ -135,7 +135,7 @@ async fn an_observer_that_every_member_turns_away_is_told_why() {
 }
 
 #[tokio::test]
-async fn one_observation_too_many_ends_with_the_limit_and_asks_no_more() {
+async fn an_observation_over_the_stream_limit_fails_without_retrying() {
     let asked = Arc::new(AtomicUsize::new(0));
     let counts = asked.clone();
     let answers = move |request| match request {

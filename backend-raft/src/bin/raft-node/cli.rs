@@ -12,8 +12,8 @@ use clap::{Parser, Subcommand};
     after_help = "\
 `raft-node URL` is `raft-node run URL`.
 
-Exit codes: 0 done; 1 it cannot work as asked, and the message says what to change; 2 the command line is wrong; 3 it
-cannot be done now, or the outcome is unknown: repeating the command does no harm (status: the group does not work)."
+Exit codes: 0 success; 1 permanent failure, and the message says what to change; 2 usage error; 3 transient failure or
+unknown outcome, so it is safe to repeat the command (for status: the group is unhealthy)."
 )]
 pub(crate) struct Arguments {
     #[command(subcommand)]
@@ -25,10 +25,10 @@ pub(crate) enum Command {
     /// Runs one member.
     ///
     /// Start one on each host, with the same list of members and its own node, data and certificate: together they form
-    /// the group, once. The certificate names the member: node-1.election, where `election` is the cluster's name.
+    /// the group. The certificate must name the member, as in node-1.election, where `election` is the cluster's name.
     ///
-    /// It prints a line `ready node=1 leader=2` when the group has a Raft leader and a majority, and stops on SIGTERM or
-    /// SIGINT after handing over the Raft leadership.
+    /// Prints `ready node=1 leader=2` once the group has a Raft leader and a quorum. On SIGTERM or SIGINT it transfers
+    /// the Raft leadership and stops.
     ///
     /// Parameters of the URL: node, data, listen, join (yes, wait), replaces, epoch, cluster, profile (lan, default, wan),
     /// snapshot_every, keep_entries, ca, cert, key; and plaintext=yes, which allows raft:// (no TLS) beyond loopback
@@ -36,31 +36,31 @@ pub(crate) enum Command {
     Run {
         /// rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/raft&ca=ca.pem&cert=node-1.pem&key=node-1.key
         url: String,
-        /// Serves the member's metrics to Prometheus at this address, such as 127.0.0.1:9464. It needs a raft-node that
-        /// was built with the feature `prometheus`.
+        /// Serves Prometheus metrics at this address, such as 127.0.0.1:9464. Needs a build with the feature
+        /// `prometheus`.
         #[arg(long, value_name = "HOST:PORT")]
         metrics: Option<String>,
     },
-    /// Shows the members: who leads, who votes, how far each is behind, and whether the group works for it.
+    /// Shows each member's role, term and lag, and whether a quorum confirms the Raft leader.
     ///
     /// The exit code is 0 only if a quorum confirms the Raft leader at this moment.
     Status {
-        /// As for a client: rafts://h1:7001,h2:7001,h3:7001?ca=ca.pem&cert=ops.pem&key=ops.key
+        /// A client's URL: rafts://h1:7001,h2:7001,h3:7001?ca=ca.pem&cert=ops.pem&key=ops.key
         url: String,
         /// Prints one JSON object.
         #[arg(long)]
         json: bool,
-        /// Checks this member, too: the exit code is also 3 if it does not vote, is cut off from the quorum, or does not
-        /// have everything that is committed. Use it as a readiness probe, and in an upgrade before you stop the next member.
+        /// Also exits with 3 unless this member votes, reaches a quorum and has applied everything committed. Use it as
+        /// a readiness probe, and between the steps of a rolling upgrade.
         #[arg(long, value_name = "ID")]
         member: Option<u64>,
     },
-    /// Adds a member that was started with join=wait (one with join=yes asks by itself).
+    /// Adds a member that was started with join=wait (with join=yes it adds itself).
     Add {
         /// As for `status`; with TLS the certificate of an administrator or of a member.
         url: String,
         /// The new member and its address, as in 4@h4:7001. The id must never have been used before.
-        member: Listed,
+        member: MemberAddress,
     },
     /// Removes a member, up or not. Its id can never be used again.
     Remove {
@@ -68,7 +68,7 @@ pub(crate) enum Command {
         url: String,
         /// The member's id.
         node: u64,
-        /// Removes it even if too few of the others are up: the group then stands still until enough of them are.
+        /// Removes it even if the remaining members have no quorum. The group is then unavailable until they do.
         #[arg(long)]
         force: bool,
     },
@@ -79,7 +79,7 @@ pub(crate) enum Command {
         /// The id of the member to remove.
         old: u64,
         /// The new member, started with join=wait, as in 4@h4:7001.
-        member: Listed,
+        member: MemberAddress,
     },
     /// Lists the elections that have a candidate.
     Elections {
@@ -103,19 +103,19 @@ pub(crate) enum Command {
     EndSession {
         /// As for `add`.
         url: String,
-        /// The session's number, from `queue`.
+        /// The session's id, from `queue`.
         session: u64,
     },
 }
 
 /// `4@h4:7001`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Listed {
+pub(crate) struct MemberAddress {
     pub(crate) id: u64,
     pub(crate) address: String,
 }
 
-impl FromStr for Listed {
+impl FromStr for MemberAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -130,7 +130,7 @@ impl FromStr for Listed {
     }
 }
 
-/// The arguments, with `run` in front of a URL that stands alone.
+/// Inserts `run` if the only argument is a URL.
 pub(crate) fn with_command(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.collect();
     if arguments.len() == 2 && arguments[1].to_string_lossy().contains("://") {

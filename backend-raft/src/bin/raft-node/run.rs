@@ -1,4 +1,4 @@
-//! Runs a member until it is told to stop.
+//! `raft-node run`: runs a member until SIGTERM or SIGINT.
 
 use std::io::{IsTerminal, Write, stderr};
 
@@ -6,37 +6,35 @@ use election_raft::{RaftConfig, RaftMember};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::Done;
-
-/// Lets this process open as many files as it may: each client takes one, and the usual limit is for programs that have few.
-fn may_open_many_files() {
+/// Raises the soft limit of open files to the hard limit: each client connection takes one.
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
-    // Refused or not: the member accepts as many connections as fit.
+    // On failure the member just accepts fewer connections.
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).ok();
 }
 
-pub(crate) async fn member(url: &str, metrics: Option<&str>) -> Done {
+pub(crate) async fn member(url: &str, metrics: Option<&str>) -> Result<(), Box<dyn std::error::Error>> {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env();
-    // Of a member that is down openraft warns a hundred times a second.
+    // openraft warns a hundred times a second about a member that is down.
     let filter = filter.unwrap_or_else(|_| "info,openraft=error".into());
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(stderr)
         .with_ansi(stderr().is_terminal());
-    // A line that cannot be written is lost, on a full disk say. To say so would panic, in the midst of whatever logged it.
+    // Drop lines that cannot be written (a full disk, for example). Reporting that on stderr would panic in the caller.
     log.log_internal_errors(false).init();
-    // Before there is anything to measure.
+    // Install the recorder before the member sets any metric.
     if let Some(address) = metrics {
         election_raft::serve_metrics(address)?;
     }
-    may_open_many_files();
+    raise_open_file_limit();
     let config = RaftConfig::from_url(url)?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let member = tokio::select! {
         member = RaftMember::start(&config) => member?,
-        _ = terminate.recv() => return Ok(crate::DONE),
-        _ = interrupt.recv() => return Ok(crate::DONE),
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
     };
     let node = config.node.map_or(0, |node| node.id);
     let mut announced = false;
@@ -47,11 +45,11 @@ pub(crate) async fn member(url: &str, metrics: Option<&str>) -> Done {
             error = member.failed() => return Err(error.into()),
             leader = member.ready(), if !announced => {
                 announced = true;
-                // Whoever started it may have stopped listening.
+                // The parent may have closed stdout.
                 writeln!(std::io::stdout(), "ready node={node} leader={leader}").ok();
             }
         }
     }
     member.shutdown().await;
-    Ok(crate::DONE)
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Tables for people, JSON for machines.
+//! Output of the administrative commands, as tables or JSON.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -20,28 +20,18 @@ pub(crate) fn status(group: &GroupStatus, as_json: bool) -> io::Result<()> {
         return print(&status_json(group));
     }
     let leads = |member: &MemberStatus| group.leader == Some(member.id) && member.state.is_ok();
-    let row = |member: &MemberStatus| match &member.state {
-        Ok(state) => [
+    let row = |member: &MemberStatus| {
+        let state = member.state.as_ref().ok();
+        let cell = |number: Option<u64>| number.map_or(String::new(), |number| number.to_string());
+        [
             member.id.to_string(),
             member.address.clone(),
-            if leads(member) { "leader".into() } else { role(member.role).to_owned() },
-            state.term.to_string(),
-            state.applied.to_string(),
-            group.lag(member).unwrap_or(0).to_string(),
-            member.confirmed.clone().err().unwrap_or_default(),
-        ],
-        Err(why) => {
-            let none = String::new;
-            [
-                member.id.to_string(),
-                member.address.clone(),
-                role(member.role).to_owned(),
-                none(),
-                none(),
-                none(),
-                why.clone(),
-            ]
-        }
+            if leads(member) { "leader" } else { role(member.role) }.to_owned(),
+            cell(state.map(|state| state.term)),
+            cell(state.map(|state| state.applied)),
+            cell(group.lag(member)),
+            member.state.as_ref().err().or(member.confirmed.as_ref().err()).cloned().unwrap_or_default(),
+        ]
     };
     table(
         &["NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "BEHIND", ""],
@@ -98,23 +88,23 @@ pub(crate) fn elections(elections: &[ElectionStatus], as_json: bool) -> io::Resu
     table(&["ELECTION", "LEADER", "TOKEN", "WAITING"], &elections.iter().map(row).collect::<Vec<_>>())
 }
 
-pub(crate) fn queue(places: &[CandidateRecord], as_json: bool) -> io::Result<()> {
+pub(crate) fn queue(records: &[CandidateRecord], as_json: bool) -> io::Result<()> {
     if as_json {
-        let place = |place: &CandidateRecord| {
-            let token = place.token.map(|token| token.get());
-            json!({"candidate": place.id, "session": place.session, "number": place.number, "token": token})
+        let record = |record: &CandidateRecord| {
+            let token = record.token.map(|token| token.get());
+            json!({"candidate": record.id, "session": record.session, "number": record.number, "token": token})
         };
-        return print(&places.iter().map(place).collect());
+        return print(&records.iter().map(record).collect());
     }
-    let row = |place: &CandidateRecord| {
-        let token = place.token.map_or(String::new(), |token| token.to_string());
-        [place.id.clone(), place.session.to_string(), place.number.to_string(), token]
+    let row = |record: &CandidateRecord| {
+        let token = record.token.map_or(String::new(), |token| token.to_string());
+        [record.id.clone(), record.session.to_string(), record.number.to_string(), token]
     };
-    table(&["CANDIDATE", "SESSION", "NUMBER", "TOKEN"], &places.iter().map(row).collect::<Vec<_>>())
+    table(&["CANDIDATE", "SESSION", "NUMBER", "TOKEN"], &records.iter().map(row).collect::<Vec<_>>())
 }
 
-/// Tells what was done: it is done, whether anybody can read it or not.
-pub(crate) fn done(what: impl fmt::Display) {
+/// Prints the outcome of a change. Ignores write errors, because the change has been made either way.
+pub(crate) fn outcome(what: impl fmt::Display) {
     writeln!(io::stdout(), "{what}").ok();
 }
 
@@ -122,7 +112,7 @@ fn print(value: &Value) -> io::Result<()> {
     writeln!(io::stdout(), "{value:#}")
 }
 
-/// Columns as wide as what is in them.
+/// Prints left-aligned columns.
 fn table<const N: usize>(head: &[&str; N], rows: &[[String; N]]) -> io::Result<()> {
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
