@@ -3,15 +3,15 @@
 #   kubectl create secret generic raft-tls --from-file=ca.pem --from-file=node-1.pem --from-file=node-1.key …
 #   kubectl apply -f kubernetes.yaml
 #
-# Each pod may read all three members' keys: whoever takes one over can speak for every member. If that is too much, run the
-# members on hosts of their own (raft-node.service).
+# Every pod can read all three members' keys, so an attacker who takes over one can impersonate every member. If that is
+# not acceptable, run the members on separate hosts (raft-node.service).
 apiVersion: v1
 kind: Service
 metadata:
   name: raft
   labels: { app: raft }
 spec:
-  # A name for each pod, and also before it is ready: members find each other in order to become ready.
+  # Headless, and published before pods are ready: members must find each other to become ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: { app: raft }
@@ -25,11 +25,11 @@ metadata:
 data:
   # The ids of the members in raft-0, raft-1 and so on. A pod whose volume was lost gets the next free one.
   ids: "1 2 3"
-  # The group's name, and what its certificates end in.
+  # The cluster's name, which is also the suffix of the names in its certificates.
   cluster: "election"
-  # "wan" where the nodes' processors are busy: then in the URLs of your clients, too.
+  # Use "wan" on busy nodes, and then in the URLs of your clients too.
   profile: "default"
-  # `raft.sh run` starts this pod's member, `raft.sh ready` says whether it is one and is in step, and `raft.sh admin
+  # `raft.sh run` starts this pod's member, `raft.sh ready` is its readiness probe, and `raft.sh admin
   # COMMAND …` does what `raft-node COMMAND URL …` does: kubectl exec raft-0 -- sh /etc/raft/raft.sh admin status
   raft.sh: |
     cd "${0%/*}"
@@ -43,7 +43,7 @@ data:
     : "${own:?ids has none for $HOSTNAME}"
     tls="cluster=$(cat cluster)&ca=/tls/ca.pem&cert=/tls/node-$own.pem&key=/tls/node-$own.key"
     profile="profile=$(cat profile)"
-    # The first three form the group. Whoever comes later asks to be let in.
+    # The first three form the group. Later members ask to join.
     join=
     [ "$own" -le 3 ] || join="&join=yes"
     case $1 in
@@ -75,7 +75,7 @@ metadata:
 spec:
   serviceName: raft
   replicas: 3
-  # The group forms when a majority is up, in any order; an upgrade goes one by one all the same.
+  # The group forms only when all members are up, so start them together. Upgrades still go one by one.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: raft }
@@ -102,7 +102,7 @@ spec:
                 matchLabels: { app: raft }
       containers:
         - name: raft-node
-          # Yours: any that has `raft-node` (built with the feature `prometheus`), `sh` and `cat`.
+          # Your own image, with `raft-node` (built with the feature `prometheus`), `sh` and `cat`.
           image: registry.example.org/raft-node:0.1.0
           command: [/bin/sh, /etc/raft/raft.sh, run]
           env:
@@ -110,15 +110,15 @@ spec:
           ports:
             - { name: raft, containerPort: 7001 }
             - { name: metrics, containerPort: 9464 }
-          # No liveness probe: a member that cannot go on ends by itself, and one that is slow must not be killed.
+          # No liveness probe: a failed member exits by itself, and a slow one must not be killed.
           readinessProbe:
             exec: { command: [/bin/sh, /etc/raft/raft.sh, ready] }
             periodSeconds: 5
             timeoutSeconds: 5
-          # A limit on CPU would stop the member in the middle of its heartbeats.
+          # No CPU limit: throttling delays heartbeats.
           resources:
             requests: { cpu: 250m, memory: 128Mi }
-            # The state may have 256 MiB (see "Limits"), and a snapshot takes it twice more while it is made.
+            # The state can reach 256 MiB (see "Limits"), and takes three times that during a snapshot.
             limits: { memory: 2Gi }
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,4 +1,5 @@
-//! Ten thousand elections of one process, begun at once: all are won, also after an outage, and none is lost meanwhile.
+//! One process campaigns in ten thousand elections at once. It wins all of them, loses none, and wins them again after
+//! an outage.
 
 mod common;
 
@@ -7,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use common::admin::admin;
-use common::{Cluster, candidate, soon};
+use common::{Cluster, candidate, elapsed, soon};
 use election_core::clock::Instant;
 use election_core::{Coordinator, Elector, ElectorExt, LeaderEvent};
 use election_raft::{RaftConfig, RaftCoordinator};
@@ -18,10 +19,9 @@ use tokio::task::JoinSet;
 const ELECTIONS: usize = 10_000;
 const TTL: Duration = Duration::from_secs(10);
 
-/// Each of them takes all that the machine has.
+/// Serializes the tests: each loads the whole machine.
 static ALONE: Mutex<()> = Mutex::const_new(());
 
-/// What became of the elections.
 #[derive(Default)]
 struct Counts {
     leading: AtomicUsize,
@@ -29,7 +29,7 @@ struct Counts {
 }
 
 impl Counts {
-    /// Waits until so many elections are led.
+    /// Waits until exactly `wanted` elections are led, and returns how long that took.
     async fn leading(&self, wanted: usize) -> Duration {
         let start = Instant::now();
         let reached = async {
@@ -41,11 +41,11 @@ impl Counts {
             let [leading, lost] = [&self.leading, &self.lost].map(|count| count.load(Ordering::SeqCst));
             panic!("{leading} elections are led instead of {wanted}, and {lost} were lost");
         }
-        Instant::now().saturating_duration_since(start)
+        elapsed(start)
     }
 }
 
-/// Leads until it is told to stop.
+/// Leads, and campaigns again after each loss, until `stop` is set.
 async fn lead(elector: Arc<dyn Elector>, counts: Arc<Counts>, stop: watch::Receiver<bool>) {
     struct Leading(Arc<Counts>);
     impl Drop for Leading {
@@ -71,8 +71,7 @@ async fn lead(elector: Arc<dyn Elector>, counts: Arc<Counts>, stop: watch::Recei
 }
 
 async fn lead_many(cluster: &mut Cluster, process: RaftCoordinator) {
-    let electors: Vec<_> =
-        (0..ELECTIONS).map(|place| process.elector(&format!("burst-{place}")).unwrap()).collect();
+    let electors: Vec<_> = (0..ELECTIONS).map(|i| process.elector(&format!("burst-{i}")).unwrap()).collect();
     let (counts, (stop, stopped)) = (Arc::new(Counts::default()), watch::channel(false));
     let mut all = JoinSet::new();
     for elector in &electors {
@@ -93,7 +92,7 @@ async fn lead_many(cluster: &mut Cluster, process: RaftCoordinator) {
         }
     })
     .await;
-    println!("they are seen after {:?}", Instant::now().saturating_duration_since(start));
+    println!("they are seen after {:?}", elapsed(start));
     assert_eq!(counts.lost.load(Ordering::SeqCst), 0);
 
     cluster.running().into_iter().for_each(|id| cluster.pause(id));
@@ -105,7 +104,7 @@ async fn lead_many(cluster: &mut Cluster, process: RaftCoordinator) {
     let start = Instant::now();
     stop.send(true).unwrap();
     soon("to resign", async { while all.join_next().await.is_some() {} }).await;
-    println!("they are given back after {:?}", Instant::now().saturating_duration_since(start));
+    println!("they are given back after {:?}", elapsed(start));
     assert_eq!(soon("the status", admin(cluster).status()).await.elections, 0);
 }
 

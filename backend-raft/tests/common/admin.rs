@@ -1,11 +1,12 @@
-//! What tests of changing members share.
+//! Helpers that inspect and change a group.
 
 use std::time::Duration;
 
 use election_raft::{RaftAdmin, Role, Transport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
-use super::{Cluster, secured, soon};
+use super::{Cluster, eventually, secured, soon};
 
 /// An administrator of the group.
 pub(crate) fn admin(cluster: &Cluster) -> RaftAdmin {
@@ -17,23 +18,18 @@ pub(crate) fn admin(cluster: &Cluster) -> RaftAdmin {
     RaftAdmin::new(&config).unwrap()
 }
 
-/// Waits until a node has a role, or none.
+/// Waits until the group is healthy and `node` has `role`, or with `None` is no member.
 pub(crate) async fn wait_for_role(admin: &RaftAdmin, node: u64, role: Option<Role>) {
-    soon("the role", async {
-        loop {
-            let status = admin.status().await;
-            let found = status.members.iter().find(|member| member.id == node).map(|member| member.role);
-            if found.filter(|role| *role != Role::Listed) == role && status.is_healthy() {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    eventually("the role", async || {
+        let status = admin.status().await;
+        let found = status.members.iter().find(|member| member.id == node).map(|member| member.role);
+        (found.filter(|role| *role != Role::Listed) == role && status.is_healthy()).then_some(())
     })
     .await;
 }
 
-/// Waits until nothing is written any more, and says how much was. (A fresh group takes down which data directories its
-/// members have.)
+/// Waits until the commit index stops moving, and returns it. (A new group first records its members' data
+/// directories.)
 pub(crate) async fn wait_until_idle(admin: &RaftAdmin) -> u64 {
     soon("a quiet group", async {
         let mut before = 0;
@@ -43,30 +39,24 @@ pub(crate) async fn wait_until_idle(admin: &RaftAdmin) -> u64 {
                 return committed;
             }
             before = committed;
-            // Longer than a slow disk takes for an entry.
+            // Longer than a slow disk takes to commit an entry.
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
     })
     .await
 }
 
-/// Removes a member; asks again, as it is told to, while another change is under way. A node that joined asks for itself
-/// once more if the Raft leader died before it answered.
-pub(crate) async fn removed(admin: &RaftAdmin, node: u64) -> Vec<(u64, String)> {
-    soon("removed", async {
-        loop {
-            match admin.remove_member(node, false).await {
-                Err(error) if error.to_string().contains("retry when it is done") => {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-                answer => return answer.unwrap(),
-            }
-        }
+/// Removes a member, retrying while another change is in progress: a node that has joined repeats its request if the
+/// Raft leader died before responding.
+pub(crate) async fn remove_member(admin: &RaftAdmin, node: u64) -> Vec<(u64, String)> {
+    eventually("the removal", async || match admin.remove_member(node, false).await {
+        Err(error) if error.to_string().contains("retry when it is done") => None,
+        answer => Some(answer.unwrap()),
     })
     .await
 }
 
-/// Runs a node that must fail, and checks what it says.
+/// Runs a node that must fail to start, with `says` in its log.
 pub(crate) fn fails(cluster: &Cluster, url: &str, says: &str) {
     let mut process = cluster.start_url(url, "failing.log");
     let status = process.wait();
@@ -76,18 +66,10 @@ pub(crate) fn fails(cluster: &Cluster, url: &str, says: &str) {
     assert!(log.contains("raft-node: raft: connect:") && log.contains(says), "no {says:?} in:\n{log}");
 }
 
-/// Waits until a node answers. It listens before it has a data directory, and then takes connections that wait.
+/// Waits until a node serves connections. It listens earlier, before it has opened its data directory.
 pub(crate) async fn wait_until_serving(address: &str) {
-    soon("the node to answer", async {
-        loop {
-            if let Ok(mut stream) = tokio::net::TcpStream::connect(address).await {
-                // No greeting and no handshake: a node that serves hangs up.
-                stream.write_all(&[0xff; 16]).await.ok();
-                stream.read_u8().await.ok();
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    let mut stream = eventually("the node to listen", async || TcpStream::connect(address).await.ok()).await;
+    // Once it serves, it closes the connection on this garbage.
+    stream.write_all(&[0xff; 16]).await.ok();
+    soon("the node to serve", stream.read_u8()).await.ok();
 }

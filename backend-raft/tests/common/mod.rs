@@ -1,4 +1,4 @@
-//! A group of real node processes that ends with its test.
+//! [`Cluster`]: a group of `raft-node` processes that ends with its test, and small helpers.
 
 #![allow(dead_code, reason = "each test file uses its part of this")]
 
@@ -8,16 +8,19 @@ pub(crate) mod worker;
 pub(crate) mod workloads;
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
+use std::str::FromStr;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use election_core::clock::Instant;
-use election_core::{Candidate, Coordinator, Elector, Leadership};
+use election_core::{Candidate, Coordinator, Elector, Leader, LeaderEvent, LeaderEvents, Leadership};
 use election_raft::{Profile, RaftConfig, RaftCoordinator};
+use futures::StreamExt;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::ports::Port;
@@ -25,15 +28,61 @@ use testkit::proxy::{Direction, Proxy};
 
 use election_embedded::testing::certificates::{Authority, Files};
 
-/// How long anything may take before a test gives up.
+/// The timeout of every wait in these tests.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Waits for a future, but not for ever.
+/// Awaits `future`, and panics after [`PATIENCE`].
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
 }
 
-/// Much longer than anything takes on an idle machine: these tests also pass on a busy one.
+/// Polls `probe` until it returns a value.
+pub(crate) async fn eventually<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+    soon(what, async {
+        loop {
+            match probe().await {
+                Some(value) => return value,
+                None => tokio::time::sleep(Duration::from_millis(10)).await,
+            }
+        }
+    })
+    .await
+}
+
+/// Blocks until `probe` returns a value. Returns `None` after [`PATIENCE`].
+pub(crate) fn block_until<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
+    let started = Instant::now();
+    while elapsed(started) < PATIENCE {
+        match probe() {
+            None => std::thread::sleep(Duration::from_millis(5)),
+            found => return found,
+        }
+    }
+    None
+}
+
+pub(crate) fn elapsed(since: Instant) -> Duration {
+    Instant::now().saturating_duration_since(since)
+}
+
+/// An environment variable, or `default` if it is not set.
+pub(crate) fn env_or<T: FromStr<Err: Debug>>(name: &str, default: T) -> T {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}
+
+/// Skips events until the observer reports a leader, and returns it.
+pub(crate) async fn next_leader(events: &mut LeaderEvents) -> Leader {
+    soon("a leader to be observed", async {
+        loop {
+            if let LeaderEvent::Elected(leader) = events.next().await.unwrap().unwrap() {
+                return leader;
+            }
+        }
+    })
+    .await
+}
+
+/// A session TTL that is long enough for a busy machine.
 pub(crate) const TTL: Duration = Duration::from_secs(8);
 
 /// A candidate without a value.
@@ -54,19 +103,19 @@ pub(crate) async fn elect(elector: &dyn Elector, candidate: Candidate) -> Leader
     .await
 }
 
-/// The same, where it does not matter as whom.
+/// Campaigns for `election` until elected.
 pub(crate) async fn win(client: &RaftCoordinator, election: &str) -> Leadership {
     elect(&*client.elector(election).unwrap(), candidate("c")).await
 }
 
-/// What the kernel says of a process, by the name that the line begins with.
+/// The number after `name` in `/proc/<pid>/<file>`.
 pub(crate) fn proc_field(pid: u32, file: &str, name: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-/// The same with these certificates.
+/// `config` with TLS and these certificates.
 pub(crate) fn secured(config: RaftConfig, files: &Files) -> RaftConfig {
     config.with_tls(&files.ca, &files.cert, &files.key)
 }
@@ -76,7 +125,6 @@ pub(crate) fn copy_data(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for file in std::fs::read_dir(from).unwrap() {
         let name = file.unwrap().file_name();
-        // The process that opens the directory makes its own.
         if name != "lock" {
             std::fs::copy(from.join(&name), to.join(&name))
                 .unwrap_or_else(|error| panic!("{name:?}: {error}"));
@@ -84,25 +132,18 @@ pub(crate) fn copy_data(from: &Path, to: &Path) {
     }
 }
 
-/// Written to a log when a process that logs there is started: one that was killed did not say what it left.
+/// Separates the runs of a node in its log.
 const STARTED: &str = "--- started ---";
 
-/// Opens the log of a process that is about to be started.
-pub(crate) fn open_log(path: &Path) -> File {
-    let mut log = File::options().create(true).append(true).open(path).unwrap();
-    writeln!(log, "{STARTED}").unwrap();
-    log
-}
-
-/// Whether the process that logs there holds, by its own account, the office of Raft leader.
+/// Whether, according to its log, the latest run of a node is the Raft leader.
 pub(crate) fn is_raft_leader(log: &Path) -> bool {
     let log = std::fs::read_to_string(log).unwrap_or_default();
-    let life = log.rsplit(STARTED).next().unwrap_or_default();
-    let count = |text: &str| life.matches(text).count();
+    let last_run = log.rsplit(STARTED).next().unwrap_or_default();
+    let count = |text: &str| last_run.matches(text).count();
     count("this node is the Raft leader") > count("no longer serves as Raft leader")
 }
 
-/// One node process. It ends with this one, however that ends.
+/// A child process with a log file. It is killed when dropped, or when the test process dies.
 pub(crate) struct Process {
     child: testkit::process::Process,
     lines: Receiver<String>,
@@ -110,16 +151,17 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    fn start(url: &str, log: PathBuf) -> Self {
-        Self::run(Path::new(env!("CARGO_BIN_EXE_raft-node")), &[url], log)
+    /// Starts `raft-node` with these arguments.
+    pub(crate) fn node(arguments: &[&str], log: PathBuf) -> Self {
+        Self::start(Command::new(env!("CARGO_BIN_EXE_raft-node")).args(arguments), "debug", log)
     }
 
-    /// Starts a node of any version, with any arguments.
-    pub(crate) fn run(program: &Path, arguments: &[&str], log: PathBuf) -> Self {
-        let output = open_log(&log);
-        let mut command = Command::new(program);
-        command.args(arguments).env("RUST_LOG", "election_raft=debug,election_embedded=debug,openraft=warn");
-        let child = testkit::process::Process::start(&command, |command| {
+    /// Starts `command`, and appends its standard error to `log`.
+    fn start(command: &mut Command, level: &str, log: PathBuf) -> Self {
+        let mut output = File::options().create(true).append(true).open(&log).unwrap();
+        writeln!(output, "{STARTED}").unwrap();
+        command.env("RUST_LOG", format!("election_raft={level},election_embedded={level},openraft=warn"));
+        let child = testkit::process::Process::start(command, |command| {
             command.stdout(Stdio::piped()).stderr(output);
         });
         let child = child.unwrap();
@@ -133,17 +175,17 @@ impl Process {
         Self { child, lines, log }
     }
 
-    /// Ends it without warning.
+    /// Sends SIGKILL.
     pub(crate) fn kill(&mut self) {
         self.child.kill().unwrap();
     }
 
-    /// Stops it in its tracks, as a debugger or a hypervisor would. False if it has ended.
+    /// Sends SIGSTOP. Returns false if the process has exited.
     pub(crate) fn pause(&self) -> bool {
         self.child.pause().is_ok()
     }
 
-    /// Lets it go on.
+    /// Sends SIGCONT.
     pub(crate) fn resume(&self) -> bool {
         self.child.resume().is_ok()
     }
@@ -152,42 +194,28 @@ impl Process {
         self.child.signal(signal).unwrap();
     }
 
-    /// Waits for the line `ready` and tells which node was the Raft leader then.
+    /// Waits for the `ready` line, and returns the Raft leader that it names.
     pub(crate) fn ready(&self) -> u64 {
         let line = self.lines.recv_timeout(PATIENCE);
         let line = line.unwrap_or_else(|_| panic!("a node is not ready:\n{}", self.log()));
         line.rsplit_once("leader=").unwrap().1.parse().unwrap()
     }
 
-    /// Whether it says `ready` so soon.
     pub(crate) fn is_ready_within(&self, patience: Duration) -> bool {
         self.lines.recv_timeout(patience).is_ok()
     }
 
-    /// Waits for its end.
     pub(crate) fn wait(&mut self) -> ExitStatus {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.child.exit_status().unwrap() {
-                return status;
-            }
-            let waited = Instant::now().saturating_duration_since(started);
-            assert!(waited < PATIENCE, "a node does not end:\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let status = block_until(|| self.child.exit_status().unwrap());
+        status.unwrap_or_else(|| panic!("a node does not exit:\n{}", self.log()))
     }
 
     /// Waits until it has logged `text`.
     pub(crate) async fn logs(&self, text: &str) {
-        let looked = tokio::time::timeout(PATIENCE, async {
-            while !self.log().contains(text) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        });
-        assert!(looked.await.is_ok(), "no {text:?} in\n{}", self.log());
+        let what = format!("{text:?} in {}", self.log.display());
+        eventually(&what, async || self.log().contains(text).then_some(())).await;
     }
 
-    /// Its number.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -207,34 +235,34 @@ impl Drop for Process {
     }
 }
 
-/// Three nodes in processes of their own.
+/// Three nodes, and those that join later, each in its own process.
 pub(crate) struct Cluster {
-    // Before the directory: a node that fails shows its log, which lies in there.
+    // Dropped before `dir`: a failing test prints the nodes' logs from there.
     nodes: Vec<Option<Process>>,
     pub(crate) dir: TempDir,
     pub(crate) members: Vec<String>,
-    /// Nobody else's, as long as it lives: also those of nodes that have ended, and may come back.
+    /// Leased for the last_run of the cluster, so that stopped nodes can come back.
     ports: Vec<Port>,
     parameters: String,
-    /// The command lines of those that joined later.
+    /// URLs that replace the default one, by node id.
     joined: BTreeMap<u64, String>,
-    /// Their addresses, as in a list.
+    /// The nodes that joined later, as `id@host:port`.
     newcomers: Vec<String>,
     /// Whether nodes that join list those that joined before them.
     pub(crate) lists_newcomers: bool,
-    /// Who signed the members' certificates, if they have any.
+    /// The certificate authority, if the cluster uses TLS.
     authority: Option<Authority>,
 }
 
 impl Cluster {
-    /// Starts three nodes, each by one command, and waits until the group is formed.
+    /// Starts three nodes, and waits until the group is formed.
     pub(crate) fn start(parameters: &str) -> Self {
         let mut cluster = Self::prepare(parameters);
         cluster.form();
         cluster
     }
 
-    /// The same over TLS.
+    /// [`start`](Self::start) with TLS.
     pub(crate) fn start_secure(parameters: &str) -> Self {
         let mut cluster = Self::prepare_secure(parameters);
         (1..=3).for_each(|id| drop(cluster.authority().node(id, "election")));
@@ -242,8 +270,8 @@ impl Cluster {
         cluster
     }
 
-    /// From now on the nodes reach each other through proxies, on which each connection passes so many bytes a second. Clients do not,
-    /// if they know only the addresses that this answers.
+    /// Routes the nodes' connections to each other through throttled proxies. Returns the direct addresses, for
+    /// clients, and the proxies.
     pub(crate) async fn throttle(&mut self, bytes_per_second: usize) -> (Vec<String>, Vec<Proxy>) {
         let mut proxies = Vec::new();
         for address in &self.members {
@@ -266,20 +294,18 @@ impl Cluster {
         }
     }
 
-    /// The same as [`prepare`](Self::prepare) with an authority; each node needs its certificate before it
-    /// starts.
+    /// [`prepare`](Self::prepare) with a certificate authority. Issue each node's certificate before starting it.
     pub(crate) fn prepare_secure(parameters: &str) -> Self {
         let mut cluster = Self::prepare(parameters);
         cluster.authority = Some(Authority::new(cluster.dir.path(), "ca"));
         cluster
     }
 
-    /// Who signed the certificates.
     pub(crate) fn authority(&self) -> &Authority {
         self.authority.as_ref().unwrap()
     }
 
-    /// Three addresses and no node yet.
+    /// Reserves three addresses, and starts no node.
     pub(crate) fn prepare(parameters: &str) -> Self {
         let mut cluster = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -296,7 +322,7 @@ impl Cluster {
         cluster
     }
 
-    /// An address where nobody listens, and nobody but this cluster will.
+    /// Reserves an unused address.
     pub(crate) fn free_address(&mut self) -> String {
         let port = Port::lease().unwrap();
         let address = port.address().to_string();
@@ -304,7 +330,6 @@ impl Cluster {
         address
     }
 
-    /// Several of them.
     pub(crate) fn free_addresses(&mut self, count: usize) -> Vec<String> {
         (0..count).map(|_| self.free_address()).collect()
     }
@@ -314,7 +339,11 @@ impl Cluster {
         self.dir.path().join(format!("node-{id}"))
     }
 
-    /// The command line of a node.
+    pub(crate) fn log_path(&self, id: u64) -> PathBuf {
+        self.dir.path().join(format!("node-{id}.log"))
+    }
+
+    /// A node's URL.
     pub(crate) fn url(&self, id: u64, data: &Path) -> String {
         let (members, data) = (self.members.join(","), data.display());
         let rest = format!("{members}?node={id}&data={data}&{}", self.parameters);
@@ -329,41 +358,42 @@ impl Cluster {
         }
     }
 
-    /// From now on the nodes are also told this.
-    pub(crate) fn tell(&mut self, parameter: &str) {
+    /// Adds a URL parameter for nodes that start later.
+    pub(crate) fn add_parameter(&mut self, parameter: &str) {
         self.parameters = format!("{}&{parameter}", self.parameters);
     }
 
-    /// Starts a node.
     pub(crate) fn start_node(&mut self, id: u64) {
-        let log = self.dir.path().join(format!("node-{id}.log"));
         let url = self.joined.get(&id).cloned().unwrap_or_else(|| self.url(id, &self.data(id)));
-        let process = Process::start(&url, log);
+        let process = Process::node(&[&url], self.log_path(id));
         self.nodes[id as usize - 1] = Some(process);
     }
 
-    /// Starts a node that is to join, at a new address, which it answers. It is given the list of those who formed the
-    /// group, and itself.
+    /// Starts a node and waits until it is ready.
+    pub(crate) fn restart(&mut self, id: u64) {
+        self.start_node(id);
+        self.node(id).ready();
+    }
+
+    /// Starts a new node with the URL parameters `how`, and returns its address. Its list has the founders and itself.
     pub(crate) fn join(&mut self, id: u64, how: &str) -> String {
         let address = self.free_address();
         if let Some(authority) = &self.authority {
             authority.node(id, "election");
         }
-        let list = |from: &[String]| from.join(",");
         let url = self.url(id, &self.data(id));
         let newcomers = self.newcomers.iter().filter(|_| self.lists_newcomers).cloned();
         let all: Vec<String> = self.members.iter().cloned().chain(newcomers).collect();
-        let with_own = format!("{},{id}@{address}", list(&all));
+        let with_own = format!("{},{id}@{address}", all.join(","));
         self.newcomers.push(format!("{id}@{address}"));
-        let url = url.replacen(&list(&self.members), &with_own, 1) + "&" + how;
+        let url = url.replacen(&self.members.join(","), &with_own, 1) + "&" + how;
         self.joined.insert(id, url);
         self.nodes.resize_with(self.nodes.len().max(id as usize), || None);
         self.start_node(id);
         address
     }
 
-    /// Starts nothing under this id any more: waits for the end of its process, and answers whether it was a success
-    /// and what it has logged since it was started last.
+    /// Waits for a node to exit by itself. Returns whether it succeeded, and the log of its last run.
     pub(crate) fn ended(&mut self, id: u64) -> (bool, String) {
         let mut process = self.nodes[id as usize - 1].take().unwrap();
         let status = process.wait();
@@ -383,12 +413,13 @@ impl Cluster {
 
     /// Waits until nodes have logged `text` more often than `seen` times.
     pub(crate) async fn logs_more(&self, text: &str, seen: usize) {
-        let looked = tokio::time::timeout(PATIENCE, async {
+        // Polls fast: callers interrupt what the line announces.
+        let logged = async {
             while self.count(text) <= seen {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
-        });
-        assert!(looked.await.is_ok(), "nobody logs {text:?} once more");
+        };
+        soon(&format!("another {text:?} in a log"), logged).await;
     }
 
     /// Waits until a node has logged `text`.
@@ -396,14 +427,14 @@ impl Cluster {
         self.logs_more(text, 0).await;
     }
 
-    /// The ids of all that run.
+    /// The ids of the running nodes.
     pub(crate) fn running(&self) -> Vec<u64> {
         (1..).zip(&self.nodes).filter_map(|(id, node)| node.as_ref().map(|_| id)).collect()
     }
 
-    /// Starts any command line, logging under `name`.
+    /// Starts a node from any URL, logging to the file `name`.
     pub(crate) fn start_url(&self, url: &str, name: &str) -> Process {
-        Process::start(url, self.dir.path().join(name))
+        Process::node(&[url], self.dir.path().join(name))
     }
 
     /// A node's process.
@@ -411,24 +442,23 @@ impl Cluster {
         self.nodes[id as usize - 1].as_mut().unwrap()
     }
 
-    /// Kills a node without warning.
     pub(crate) fn kill(&mut self, id: u64) {
         self.nodes[id as usize - 1].take().unwrap().kill();
     }
 
-    /// Asks a node to stop and waits until it has.
+    /// Sends SIGTERM, and waits for the exit.
     pub(crate) fn terminate(&mut self, id: u64) -> ExitStatus {
         let mut process = self.nodes[id as usize - 1].take().unwrap();
         process.signal(Signal::TERM);
         process.wait()
     }
 
-    /// Stops a node's process in its tracks.
+    /// Sends SIGSTOP.
     pub(crate) fn pause(&mut self, id: u64) {
         assert!(self.node(id).pause());
     }
 
-    /// Lets it go on.
+    /// Sends SIGCONT.
     pub(crate) fn resume(&mut self, id: u64) {
         assert!(self.node(id).resume());
     }
@@ -436,7 +466,7 @@ impl Cluster {
     /// A client's configuration.
     pub(crate) fn client_config(&self) -> RaftConfig {
         let mut config = RaftConfig::new(self.members.clone()).with_profile(Profile::Wan);
-        // On a busy machine, too; and so that nothing is asked twice.
+        // Long enough that no request is retried, even on a busy machine.
         config.timeout = PATIENCE / 4;
         match &self.authority {
             None => config,
@@ -449,20 +479,15 @@ impl Cluster {
         soon("a client", RaftCoordinator::connect(self.client_config().with_ttl(ttl))).await.unwrap()
     }
 
-    /// The Raft leader, asked of the nodes' own logs: the last of them that took office.
+    /// Waits until a node's log shows that it is the Raft leader.
     pub(crate) fn raft_leader(&self) -> u64 {
-        let started = Instant::now();
-        loop {
-            let office = |id: u64| {
-                let log = self.dir.path().join(format!("node-{id}.log"));
-                (self.nodes[id as usize - 1].is_some() && is_raft_leader(&log)).then_some(id)
-            };
-            if let Some(leader) = (1..=self.nodes.len() as u64).find_map(office) {
-                return leader;
-            }
-            let waited = Instant::now().saturating_duration_since(started);
-            assert!(waited < PATIENCE, "nobody is the Raft leader");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let leader =
+            block_until(|| self.running().into_iter().find(|id| is_raft_leader(&self.log_path(*id))));
+        leader.expect("a Raft leader")
+    }
+
+    /// One of the first two members that is not the Raft leader.
+    pub(crate) fn follower(&self) -> u64 {
+        if self.raft_leader() == 1 { 2 } else { 1 }
     }
 }

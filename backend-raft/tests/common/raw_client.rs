@@ -1,5 +1,5 @@
-//! A peer that speaks the protocol by hand, and wrongly if it wants to. Its own copy of the messages also pins
-//! their encoding: it must change only together with the protocol's version.
+//! A hand-written client that can violate the protocol. Its own copy of the message types also pins their encoding,
+//! which may change only with the protocol's version.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -69,7 +69,7 @@ pub(crate) struct Welcome {
 
 pub(crate) type Greeting = Result<Welcome, Refused>;
 
-/// The requests, as far as they are needed; those before it only keep the place.
+/// The requests that tests send. Variants without fields only keep the numbering.
 #[derive(Debug, Serialize)]
 pub(crate) enum Request {
     Peer,
@@ -89,7 +89,7 @@ pub(crate) enum Up {
     Ping,
 }
 
-/// What a node ends a connection with: the fifth of its messages.
+/// The server's messages. Tests decode only the payload of `Bye`.
 #[derive(Debug, Deserialize)]
 pub(crate) enum Down {
     Reply,
@@ -120,7 +120,7 @@ pub(crate) async fn read_frame(io: &mut (impl AsyncRead + Unpin)) -> io::Result<
     Ok(bytes)
 }
 
-/// Greets, and hears the answer.
+/// Sends `hello`, and reads the response.
 pub(crate) async fn greet(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
     hello: &Hello,
@@ -130,7 +130,7 @@ pub(crate) async fn greet(
     read(io).await
 }
 
-/// Reads until the other end hangs up, and says for how long and what came last.
+/// Reads until the peer closes the connection, which it must do `within` that time.
 pub(crate) async fn read_until_closed(io: &mut (impl AsyncRead + Unpin), within: Duration) -> Vec<u8> {
     let mut rest = Vec::new();
     let read = async { io.read_to_end(&mut rest).await };
@@ -145,7 +145,7 @@ pub(crate) async fn connect_from(from: [u8; 4], to: &str) -> io::Result<TcpStrea
     socket.connect(to.parse().unwrap()).await
 }
 
-/// A TLS connection that shows `files`, if any, and wants to see a certificate for `name` signed by `ca`.
+/// Connects with TLS, presenting `files` if given, and expecting a certificate for `name` signed by `ca`.
 pub(crate) async fn tls(
     stream: TcpStream,
     ca: &Path,

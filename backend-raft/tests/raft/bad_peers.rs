@@ -1,10 +1,10 @@
-//! Whoever must not come in: each is told why, the nodes' logs say so too, and the group goes on leading.
+//! Peers that must be refused: each gets the reason, the node logs it, and elections are not disturbed.
 
 use std::time::Duration;
 
 use crate::common::raw_client::{self, Greeting, Hello, Refused, Request, Sender, Up};
 use crate::common::workloads::MonitoredLeadership;
-use crate::common::{Cluster, secured, soon};
+use crate::common::{Cluster, elapsed, eventually, secured};
 use election_embedded::testing::certificates::{Authority, EXPIRED, Files, VALID};
 
 use election_core::Kind;
@@ -16,42 +16,47 @@ use tokio_rustls::client::TlsStream;
 
 /// Long enough for a busy machine, short enough to be lost if renewals failed while a test runs.
 const TTL: Duration = Duration::from_secs(6);
-/// By when a node has hung up on whoever says nothing, with a good deal to spare.
+/// A generous bound on how long a node keeps a silent connection open.
 const SOON: Duration = Duration::from_secs(15);
 
-async fn steady(cluster: &Cluster) -> MonitoredLeadership {
+async fn monitored(cluster: &Cluster) -> MonitoredLeadership {
     MonitoredLeadership::lead(cluster, cluster.client(TTL).await).await
 }
 
-/// A TLS connection to node 1, as whoever `files` says.
+/// A TLS connection to node 1 with the certificate in `files`. Retries, because a stall of two seconds closes it.
 async fn to_node_1(cluster: &Cluster, files: &Files) -> TlsStream<TcpStream> {
-    soon("a handshake", async {
-        loop {
-            let stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
-            // A machine that stands still for two seconds costs the connection: then again.
-            if let Ok(stream) =
-                raw_client::tls(stream, &cluster.authority().ca, Some(files), "node-1.election").await
-            {
-                return stream;
-            }
-        }
+    eventually("a TLS handshake", async || {
+        let stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
+        raw_client::tls(stream, &cluster.authority().ca, Some(files), "node-1.election").await.ok()
     })
     .await
 }
 
+/// Node 1's response to `hello`.
 async fn greeting(cluster: &Cluster, files: &Files, hello: &Hello) -> Greeting {
-    soon("an answer", async {
-        loop {
-            // As above.
-            if let Ok(answer) = raw_client::greet(&mut to_node_1(cluster, files).await, hello).await {
-                return answer;
-            }
-        }
+    eventually("a response", async || {
+        raw_client::greet(&mut to_node_1(cluster, files).await, hello).await.ok()
     })
     .await
 }
 
-/// What a node answers to a certificate that it does not accept: it comes after the handshake, in TLS 1.3.
+/// A client's connection to node 1 after a successful handshake.
+async fn accepted(cluster: &Cluster, files: &Files) -> TlsStream<TcpStream> {
+    let mut stream = to_node_1(cluster, files).await;
+    raw_client::greet(&mut stream, &Hello::new(Sender::Client, 1)).await.unwrap().unwrap();
+    stream
+}
+
+/// The next message that is not a pong.
+async fn next_message(stream: &mut TlsStream<TcpStream>) -> raw_client::Down {
+    eventually("a message", async || match raw_client::read(stream).await.unwrap() {
+        raw_client::Down::Pong => None,
+        other => Some(other),
+    })
+    .await
+}
+
+/// The TLS alert for a rejected certificate. In TLS 1.3 it arrives after the client's handshake has completed.
 async fn alert(cluster: &Cluster, files: Option<&Files>) -> String {
     let stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
     let opened = raw_client::tls(stream, &cluster.authority().ca, files, "node-1.election").await;
@@ -62,9 +67,9 @@ async fn alert(cluster: &Cluster, files: Option<&Files>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_that_are_not_good() {
+async fn invalid_certificates_are_refused() {
     let mut cluster = Cluster::start_secure("profile=wan");
-    let steady = steady(&cluster).await;
+    let monitored = monitored(&cluster).await;
     let authority = cluster.authority();
     let stranger = Authority::new(cluster.dir.path(), "stranger");
 
@@ -75,7 +80,7 @@ async fn certificates_that_are_not_good() {
     let said = alert(&cluster, None).await;
     assert!(said.contains("CertificateRequired"), "{said}");
 
-    // The same through the library, with a process that trusts both authorities and is trusted by neither.
+    // Through the library: a client that trusts both authorities, with a certificate from the wrong one.
     let both = cluster.dir.path().join("both.pem");
     let pem = |files: &Files| std::fs::read_to_string(&files.ca).unwrap();
     let foreign = stranger.client("y", "election");
@@ -94,13 +99,13 @@ async fn certificates_that_are_not_good() {
     for line in ["UnknownIssuer", "certificate expired", "peer sent no certificates"] {
         node.logs(line).await;
     }
-    steady.assert_held(&cluster).await;
+    monitored.assert_held(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_that_are_somebody_elses() {
+async fn certificates_for_another_identity_are_refused() {
     let mut cluster = Cluster::start_secure("profile=wan");
-    let steady = steady(&cluster).await;
+    let monitored = monitored(&cluster).await;
     let authority = cluster.authority();
     let (two, three) = (authority.node(2, "election"), authority.node(3, "election"));
     let client = authority.client("x", "election");
@@ -123,9 +128,9 @@ async fn certificates_that_are_somebody_elses() {
     ] {
         assert_eq!(greeting(&cluster, &files, &member(2)).await, identity(shown, "node-2.election"));
     }
-    // Nobody's claim has been remembered: the real node 2 goes on, also after a restart.
+    // Node 1 has remembered none of these claims, so it still knows the real node 2.
     assert_eq!(greeting(&cluster, &two, &member(2)).await, Err(Refused::Incarnation { id: 2 }));
-    // Whoever has a certificate for an id that node 1 has not heard of may have been let in by the others meanwhile.
+    // An unknown id with a valid certificate is accepted: the others may have added it meanwhile.
     assert!(greeting(&cluster, &authority.node(4, "election"), &member(4)).await.is_ok());
     assert_eq!(
         greeting(&cluster, &authority.client("x", "other"), &Hello::new(Sender::Client, 1)).await,
@@ -147,7 +152,7 @@ async fn certificates_that_are_somebody_elses() {
     }
     assert!(greeting(&cluster, &client, &Hello::new(Sender::Client, 1)).await.is_ok());
 
-    // Members that are listed in another order show each other's names.
+    // With the list in another order, each member presents an unexpected name.
     let mut config = cluster.client_config();
     config.members.rotate_left(1);
     let error = RaftCoordinator::connect(config).await.unwrap_err();
@@ -155,109 +160,86 @@ async fn certificates_that_are_somebody_elses() {
     assert!(error.to_string().contains("not valid for name \"node-"), "{error}");
 
     cluster.node(1).logs("the certificate shown to the node is for ").await;
-    steady.assert_held(&cluster).await;
+    monitored.assert_held(&cluster).await;
     cluster.terminate(2);
-    cluster.start_node(2);
-    cluster.node(2).ready();
+    cluster.restart(2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_that_are_no_message() {
+async fn garbage_closes_the_connection() {
     let mut cluster = Cluster::start_secure("profile=wan");
-    let steady = steady(&cluster).await;
+    let monitored = monitored(&cluster).await;
     let client = cluster.authority().client("x", "election");
-    let hello = Hello::new(Sender::Client, 1);
 
-    // Instead of a handshake.
+    // Instead of the TLS handshake.
     for garbage in [&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..], &[0; 4096], &[0xff; 64], &[0x16; 4096]] {
         let mut stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         raw_client::read_until_closed(&mut stream, SOON).await;
     }
-    // Instead of a greeting.
+    // Instead of `Hello`.
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0, 0, 0, 3, 1, 2, 3], &[0, 0, 0, 0], &[0xff; 64]] {
         let mut stream = to_node_1(&cluster, &client).await;
         stream.write_all(garbage).await.unwrap();
         let said = raw_client::read_until_closed(&mut stream, SOON).await;
         assert!(said.is_empty(), "{said:?}");
     }
-    // Instead of a request: the last word says why.
+    // Instead of a request: the final message gives the reason.
     for (garbage, why) in [
         (&[0, 0, 0, 2, 0xff, 0xff][..], "malformed Raft message"),
         (&[0, 0x7f, 0xff, 0xff], "a message of more than 131072 bytes"),
         (&[0xff, 0xff, 0xff, 0xff], "a message of more than 131072 bytes"),
     ] {
-        let mut stream = to_node_1(&cluster, &client).await;
-        raw_client::greet(&mut stream, &hello).await.unwrap().unwrap();
+        let mut stream = accepted(&cluster, &client).await;
         stream.write_all(garbage).await.unwrap();
-        loop {
-            match raw_client::read(&mut stream).await.unwrap() {
-                raw_client::Down::Pong => {}
-                raw_client::Down::Bye { why: said } => {
-                    assert!(said.contains(why), "{said}");
-                    break;
-                }
-                other => panic!("{other:?}"),
-            }
-        }
+        let last = next_message(&mut stream).await;
+        assert!(matches!(&last, raw_client::Down::Bye { why: said } if said.contains(why)), "{last:?}");
     }
-    // Half a message, and the end.
-    let mut stream = to_node_1(&cluster, &client).await;
-    raw_client::greet(&mut stream, &hello).await.unwrap().unwrap();
+    // Half a message, then end of stream.
+    let mut stream = accepted(&cluster, &client).await;
     stream.write_all(&[0, 0, 1, 0, 1, 2, 3]).await.unwrap();
     stream.shutdown().await.unwrap();
     raw_client::read_until_closed(&mut stream, SOON).await;
-    // A flag of Raft's where a client may not have one: the request itself, not its bytes, is refused.
-    let mut stream = to_node_1(&cluster, &client).await;
-    raw_client::greet(&mut stream, &hello).await.unwrap().unwrap();
+    // A well-formed request with an invalid TTL gets a response, and does not close the connection.
+    let mut stream = accepted(&cluster, &client).await;
     let open = Up::Call { id: 1, request: Request::Open { key: 1, ttl_ms: 1 } };
     stream.write_all(&raw_client::frame(&open)).await.unwrap();
-    let answer = soon("an answer", async {
-        loop {
-            match raw_client::read(&mut stream).await.unwrap() {
-                raw_client::Down::Pong => {}
-                other => return other,
-            }
-        }
-    });
-    let answer = answer.await;
+    let answer = next_message(&mut stream).await;
     assert!(matches!(answer, raw_client::Down::Reply), "{answer:?}");
 
     let node = cluster.node(1);
     node.logs("a connection was refused or ended").await;
-    steady.assert_held(&cluster).await;
+    monitored.assert_held(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_say_nothing_or_next_to_nothing() {
+async fn silent_and_slow_connections_are_closed() {
     let mut cluster = Cluster::start_secure("profile=wan");
-    let steady = steady(&cluster).await;
+    let monitored = monitored(&cluster).await;
     let client = cluster.authority().client("x", "election");
 
-    // Half open: not a byte; and not a byte after the handshake.
+    // Silence before the TLS handshake, and after it.
     let mut silent = TcpStream::connect(&cluster.members[0]).await.unwrap();
     raw_client::read_until_closed(&mut silent, SOON).await;
     cluster.node(1).logs("it did not say who it is in time").await;
     let mut silent = to_node_1(&cluster, &client).await;
     raw_client::read_until_closed(&mut silent, SOON).await;
-    // And not a byte after it was let in, as if its host had gone.
-    let mut silent = to_node_1(&cluster, &client).await;
-    raw_client::greet(&mut silent, &Hello::new(Sender::Client, 1)).await.unwrap().unwrap();
+    // Silence after `Hello`, as if the host had died.
+    let mut silent = accepted(&cluster, &client).await;
     raw_client::read_until_closed(&mut silent, SOON).await;
     cluster.node(1).logs("the other side has fallen silent").await;
-    // Slow-loris: a byte now and then, of a handshake and of a greeting, keeps no connection.
+    // Slowloris: trickling a TLS handshake or a `Hello` does not keep the connection open.
     let mut hand = TcpStream::connect(&cluster.members[0]).await.unwrap();
     trickle(&mut hand, &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]).await;
     let mut greeting = to_node_1(&cluster, &client).await;
     trickle(&mut greeting, &raw_client::frame(&Hello::new(Sender::Client, 1))[..11]).await;
-    // Of a request, once it is in: a message that has begun must end.
-    let mut stream = to_node_1(&cluster, &client).await;
-    raw_client::greet(&mut stream, &Hello::new(Sender::Client, 1)).await.unwrap().unwrap();
+    // Nor does trickling a request.
+    let mut stream = accepted(&cluster, &client).await;
     trickle(&mut stream, &[0, 0, 0, 200, 0, 1, 9, 200, 1, b'x', b'x']).await;
-    steady.assert_held(&cluster).await;
+    monitored.assert_held(&cluster).await;
 }
 
-/// Sends the bytes one by one, over more time than a node is ready to wait, and expects it to hang up.
+/// Sends the bytes slowly, and expects the node to close the connection.
 async fn trickle(stream: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin), bytes: &[u8]) {
     let pause = Duration::from_millis(300);
     let begun = Instant::now();
@@ -265,12 +247,12 @@ async fn trickle(stream: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite
         if stream.write_all(&[*byte]).await.is_err() || stream.flush().await.is_err() {
             return;
         }
-        // Pongs may come; the end is what counts.
+        // Ignore pongs.
         let mut some = [0; 1024];
         if let Ok(Ok(0) | Err(_)) = tokio::time::timeout(pause, stream.read(&mut some)).await {
             return;
         }
-        let took = Instant::now().saturating_duration_since(begun);
+        let took = elapsed(begun);
         assert!(took < SOON, "the node listens for {took:?}");
     }
 }

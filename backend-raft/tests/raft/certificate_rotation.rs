@@ -1,9 +1,9 @@
-//! Certificates that run out, and those that replace them in time.
+//! Expiry and rotation of certificates.
 
 use std::time::Duration;
 
 use crate::common::workloads::MonitoredLeadership;
-use crate::common::{Cluster, secured, soon};
+use crate::common::{Cluster, elapsed, eventually, secured, soon};
 use election_embedded::testing::certificates::{Authority, VALID, Validity};
 
 use election_core::clock::Instant;
@@ -15,22 +15,13 @@ const TTL: Duration = Duration::from_secs(8);
 /// How long the first certificates last.
 const FIRST: Duration = Duration::from_secs(45);
 
-/// How many of its files a node has taken up since it was started.
-fn taken_up(cluster: &mut Cluster, id: u64) -> usize {
-    cluster.node(id).log().matches("new certificate files are in use").count()
-}
-
-/// Waits until each node has taken up so many new sets of files.
-async fn all_have_taken_up(cluster: &mut Cluster, sets: usize) {
+/// Waits until every node has reloaded its certificate files `sets` times.
+async fn wait_for_reloads(cluster: &mut Cluster, sets: usize) {
     for id in 1..=3 {
-        soon("a node to take up its files", async {
-            while taken_up(cluster, id) < sets {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await;
+        let reloads = |log: String| log.matches("new certificate files are in use").count();
+        eventually("a reload", async || (reloads(cluster.node(id).log()) >= sets).then_some(())).await;
     }
-    // The client of this test does so as often as the nodes, and tells nobody.
+    // The client reloads at the same interval, but has no log to wait for.
     tokio::time::sleep(Duration::from_secs(5)).await;
 }
 
@@ -42,7 +33,7 @@ fn issue(authority: &Authority, validity: Validity) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_and_their_authority_are_replaced_and_nobody_notices() {
+async fn certificates_and_their_authority_rotate_without_disruption() {
     let mut cluster = Cluster::prepare_secure("profile=wan");
     let config = cluster.client_config().with_ttl(TTL);
     let begun = Instant::now();
@@ -50,10 +41,9 @@ async fn certificates_and_their_authority_are_replaced_and_nobody_notices() {
     cluster.form();
     let ca = cluster.authority().ca.clone();
     let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
-    let steady = MonitoredLeadership::lead(&cluster, client).await;
+    let monitored = MonitoredLeadership::lead(&cluster, client).await;
 
-    // As the README says: first everybody trusts both authorities, then the certificates change, then the old
-    // authority goes.
+    // As in the README: trust both authorities, replace the certificates, and then drop the old authority.
     let new = Authority::new(cluster.dir.path(), "new-ca");
     let new_ca = new.ca.clone();
     let pem = |path: &std::path::Path| std::fs::read_to_string(path).unwrap();
@@ -62,26 +52,26 @@ async fn certificates_and_their_authority_are_replaced_and_nobody_notices() {
         std::fs::rename(ca.with_extension("new"), &ca).unwrap();
     };
     put(pem(&ca) + &pem(&new_ca));
-    all_have_taken_up(&mut cluster, 1).await;
+    wait_for_reloads(&mut cluster, 1).await;
     issue(&new, VALID);
-    all_have_taken_up(&mut cluster, 2).await;
-    // What was under way on the old connections has ended by then, and they with it.
+    wait_for_reloads(&mut cluster, 2).await;
+    // Wait until the old connections have drained and closed.
     tokio::time::sleep(Duration::from_secs(18)).await;
     put(pem(&new_ca));
-    all_have_taken_up(&mut cluster, 3).await;
-    // Beyond the end of the first certificates, and a TTL.
+    wait_for_reloads(&mut cluster, 3).await;
+    // Wait until the first certificates have expired, plus a TTL.
     let end = FIRST + Duration::from_secs(5);
-    tokio::time::sleep(end.saturating_sub(Instant::now().saturating_duration_since(begun)) + TTL).await;
-    steady.assert_held(&cluster).await;
+    tokio::time::sleep(end.saturating_sub(elapsed(begun)) + TTL).await;
+    monitored.assert_held(&cluster).await;
     for id in 1..=3 {
         let log = cluster.node(id).log();
-        // Made anew before the old ones had to end, which is more than that nobody noticed.
+        // Connections were replaced before they had to be closed.
         assert!(log.contains("a connection was made anew") && !log.contains("no longer accepted"), "{log}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_runs_out_ends_its_connections_and_a_new_one_makes_them_anew() {
+async fn an_expired_certificate_disconnects_and_a_new_one_reconnects() {
     let mut cluster = Cluster::prepare_secure("profile=wan");
     issue(cluster.authority(), VALID);
     cluster.form();

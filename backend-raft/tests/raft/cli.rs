@@ -1,11 +1,11 @@
-//! What an administrator types, and what comes out.
+//! The commands of `raft-node`, their output and their exit codes.
 
 use std::fs::File;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use crate::common::admin::wait_until_serving;
-use crate::common::{Cluster, soon};
+use crate::common::{Cluster, eventually, soon};
 use election_raft::{RaftConfig, RaftCoordinator};
 
 use election_core::{Candidate, Coordinator};
@@ -20,7 +20,7 @@ fn run(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_raft-node")).args(arguments).output().unwrap()
 }
 
-/// What a command prints; it must end with `code`.
+/// Runs a command that must exit with `code`, and returns its output.
 fn says(code: i32, arguments: &[&str]) -> String {
     let output = run(arguments);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -64,18 +64,13 @@ async fn an_administrator_sees_and_changes_a_group() {
     assert_eq!(queue[0]["candidate"], "worker-1");
     let session = queue[0]["session"].to_string();
 
-    // A member that waits is added, twice, and removed, twice.
+    // Adding and removing are idempotent.
     let address = cluster.join(4, "join=wait");
     let member = format!("4@{address}");
-    let added = soon("added", async {
-        loop {
-            let output = run(&["add", url, &member]);
-            // It may not listen yet.
-            match output.status.code() {
-                Some(3) => tokio::time::sleep(Duration::from_millis(20)).await,
-                _ => return String::from_utf8_lossy(&output.stdout).into_owned(),
-            }
-        }
+    let added = eventually("added", async || {
+        let output = run(&["add", url, &member]);
+        // Exit code 3: the node may not listen yet.
+        (output.status.code() != Some(3)).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     })
     .await;
     assert!(added.starts_with("members: 1@") && added.trim_end().ends_with(&member), "{added}");
@@ -91,7 +86,7 @@ async fn an_administrator_sees_and_changes_a_group() {
     assert_eq!(says(0, &["remove", url, "5"]), says(0, &["remove", url, "5"]));
     cluster.ended(5);
 
-    // What cannot be: for good, on the command line, and for now.
+    // Permanent failures and usage errors.
     assert!(says(1, &["add", url, &member]).contains("no id is ever used twice"));
     assert!(says(1, &["status", "raft://"]).contains("members is empty"));
     assert!(says(1, &["status", &cluster.url(1, &cluster.data(1))]).contains("no node and no data"));
@@ -100,7 +95,7 @@ async fn an_administrator_sees_and_changes_a_group() {
     assert!(says(0, &["--help"]).contains("Exit codes: 0 success"));
     assert!(says(0, &["run", "--help"]).contains("together they form the group"));
     assert!(says(2, &["remove", url, "three"]).contains("invalid value 'three'"));
-    // So patient that it is not asked twice.
+    // A long timeout, so that the request is not retried.
     assert_eq!(says(0, &["end-session", &format!("{url}?timeout=60s"), &session]), "ended\n");
     assert_eq!(says(0, &["end-session", url, &session]), "there is no such session\n");
     soon("to be lost", leadership.lost()).await;
@@ -111,7 +106,7 @@ async fn an_administrator_sees_and_changes_a_group() {
     assert!(says(3, &["status", &format!("{url}?timeout=1s")]).contains("the group does not work"));
 }
 
-/// What members say of themselves proves nothing: one that is cut off answers, and has applied all that it knows of.
+/// A partitioned member still responds and has applied all that it knows of, so its own report proves nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy() {
     if !need::has(Tool::Namespaces) {
@@ -122,35 +117,32 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     let options = RaftOptions::new(env!("CARGO_BIN_EXE_raft-node")).profile("wan").on(hosts.clone());
     let group = RaftCluster::start(options).await.unwrap();
     let url = &format!("raft://{}?timeout=2s&plaintext=yes", group.authority());
-    let in_step = async |id: &str| {
-        let fails = || !run(&["status", url, "--member", id]).status.success();
-        let in_step = async {
-            while fails() {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        soon("a member in step", in_step).await;
+    let wait_until_ready = async |id: &str| {
+        eventually("a ready member", async || {
+            run(&["status", url, "--member", id]).status.success().then_some(())
+        })
+        .await;
     };
-    in_step("1").await;
+    wait_until_ready("1").await;
 
-    // We still reach all three.
+    // The test can still reach all three.
     let cut = NetworkFault::begin(Rule::around(&hosts[0], &hosts, Packets::Dropped)).unwrap();
     let said = says(3, &["status", url, "--member", "1"]);
     assert!(said.contains("no quorum has confirmed a Raft leader to it within 2s"), "{said}");
-    in_step("2").await;
+    wait_until_ready("2").await;
 
-    // Two of three answer still.
+    // Two of three still respond, but cannot reach each other.
     group.pause(2).unwrap();
     let said = says(3, &["status", url]);
     assert!(said.contains("the group does not work: no quorum confirms a Raft leader"), "{said}");
     group.resume(2).unwrap();
     assert!(cut.end().unwrap() > 0);
-    in_step("1").await;
+    wait_until_ready("1").await;
 }
 
-/// On a full disk, say.
+/// Its standard error is on a full disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_log_cannot_be_written_serves() {
+async fn a_member_serves_when_stderr_cannot_be_written() {
     const TTL: Duration = Duration::from_secs(5);
     let (data, port) = (tempfile::tempdir().unwrap(), Port::lease().unwrap());
     let members = format!("raft://{}", port.address());
@@ -165,12 +157,12 @@ async fn a_member_whose_log_cannot_be_written_serves() {
     let client = RaftCoordinator::connect(client).await.unwrap();
     let elector = client.elector("billing").unwrap();
     let leadership = soon("won", elector.campaign(Candidate::new("worker-1").unwrap())).await.unwrap();
-    // The Raft leader has logged that it is one, and renews it.
+    // By now the Raft leader has tried to log, and must still renew the session.
     tokio::time::sleep(2 * TTL).await;
     leadership.check().unwrap();
 }
 
-/// A member lists a thousand at a time.
+/// One response holds a thousand elections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_election_is_listed_however_many_there_are() {
     const MANY: usize = 1001;
@@ -184,16 +176,11 @@ async fn every_election_is_listed_however_many_there_are() {
     let waiting = tokio::spawn(async move { last.campaign(candidate()).await });
 
     let url = &format!("raft://{}", cluster.members.join(","));
-    let listed = soon("the one who waits", async {
-        loop {
-            let listed = json(&["elections", url, "--json"]);
-            if listed.as_array().unwrap().iter().any(|election| election["waiting"] == 1) {
-                return listed;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    });
-    let listed = listed.await;
+    let listed = eventually("the waiting candidate", async || {
+        let listed = json(&["elections", url, "--json"]);
+        listed.as_array().unwrap().iter().any(|election| election["waiting"] == 1).then_some(listed)
+    })
+    .await;
     let names = listed.as_array().unwrap().iter().map(|election| election["election"].as_str().unwrap());
     assert!(names.eq((0..MANY).map(|i| format!("e-{i:04}"))), "{listed:#}");
     assert_eq!(listed[MANY - 1]["waiting"], 1);
@@ -201,16 +188,15 @@ async fn every_election_is_listed_however_many_there_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_force_a_group_without_a_majority_stands_still_until_it_has_one() {
+async fn a_forced_removal_blocks_the_group_until_it_has_a_quorum() {
     let mut cluster = Cluster::start("profile=wan");
     let url = &format!("raft://{}", cluster.members.join(","));
     let before = cluster.raft_leader();
     let down = if before == 1 { 2 } else { 1 };
     cluster.kill(down);
-    // A leader that is new has never heard of a member that is down: it need not be waited for.
+    // A new Raft leader has never heard from the dead member, so it counts it as down at once.
     cluster.kill(before);
-    cluster.start_node(before);
-    cluster.node(before).ready();
+    cluster.restart(before);
     let leader = cluster.raft_leader();
     let gone = 6 - leader - down;
     let which = &gone.to_string();

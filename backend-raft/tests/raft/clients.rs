@@ -1,57 +1,25 @@
-//! Clients of a group of node processes: what they leave behind, and what they hear of.
+//! Client behaviour that is specific to this backend, beyond the conformance laws.
 
 use std::time::Duration;
 
 use crate::common::admin::{admin, wait_until_idle};
 use crate::common::workloads::raft_leader_terms;
-use crate::common::{Cluster, PATIENCE, TTL, candidate, soon, win};
+use crate::common::{Cluster, PATIENCE, TTL, candidate, elapsed, eventually, next_leader, soon, win};
 
 use election_core::clock::Instant;
-use election_core::{Coordinator, ElectionName, FencingToken, Kind, LeaderEvent, Loss};
-use election_raft::{CandidateRecord, Profile, RaftAdmin, RaftConfig, RaftCoordinator, RaftMember, Role};
+use election_core::{Coordinator, ElectionName, FencingToken, Kind, Loss};
+use election_raft::{Profile, RaftAdmin, RaftConfig, RaftCoordinator, RaftMember, Role};
 use futures::StreamExt;
 use testkit::ports::Port;
 use tokio::runtime::Builder;
 
-/// Waits until the queue is as wanted.
-async fn until(
-    admin: &RaftAdmin,
-    election: &ElectionName,
-    wanted: impl Fn(&[CandidateRecord]) -> bool,
-) -> Vec<CandidateRecord> {
-    soon("the queue to be as wanted", async {
-        loop {
-            let queue = admin.queue(election).await.unwrap();
-            if wanted(&queue) {
-                return queue;
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    })
-    .await
+/// Waits until `election` has `length` candidates.
+async fn wait_for_queue(admin: &RaftAdmin, election: &ElectionName, length: usize) {
+    eventually("the queue", async || (admin.queue(election).await.unwrap().len() == length).then_some(()))
+        .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropped_campaigns_and_leaderships_leave_nothing() {
-    let cluster = Cluster::start("profile=wan");
-    let (client, admin) = (cluster.client(TTL).await, admin(&cluster));
-    let election = ElectionName::new("e").unwrap();
-    let elector = client.elector("e").unwrap();
-    let held = soon("won", elector.campaign(candidate("held"))).await.unwrap();
-    // Dropped at every kind of moment: before the first request is answered, and while waiting.
-    for micros in [0, 1, 50, 200, 500, 1000, 2000, 5000, 20_000] {
-        let campaign = elector.campaign(candidate("dropped"));
-        tokio::time::timeout(Duration::from_micros(micros), campaign).await.unwrap_err();
-    }
-    let queue = until(&admin, &election, |queue| queue.len() == 1).await;
-    assert_eq!(queue[0].token, Some(held.token()));
-    // A drop needs no runtime.
-    std::thread::spawn(move || drop(held)).join().unwrap();
-    until(&admin, &election, <[CandidateRecord]>::is_empty).await;
-}
-
-/// Each of the two groups would have a leader. One client has first a member of one, and then of the other; the second one
-/// the reverse.
+/// Otherwise each group would elect a leader. The two clients list the groups in opposite orders.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_of_two_groups_in_one_list_are_refused() {
     let (a, b) = (Cluster::start("profile=wan"), Cluster::start("profile=wan"));
@@ -95,9 +63,9 @@ async fn a_campaign_is_one_entry_a_resign_is_one_and_a_handover_is_the_resign() 
     let election = ElectionName::new("e").unwrap();
     let elector = client.elector("e").unwrap();
     let win = async |name| soon("won", elector.campaign(candidate(name))).await.unwrap();
-    // A quorum round that takes longer than a second writes an entry: a slow disk has some.
+    // A quorum round that takes over a second writes an extra entry, which can happen on a slow disk.
     let begun = Instant::now();
-    let besides = |usual: u64| usual + Instant::now().saturating_duration_since(begun).as_secs();
+    let slack = |usual: u64| usual + elapsed(begun).as_secs();
     let first = win("first").await;
     let token = first.token().get();
     first.resign().await.unwrap();
@@ -107,59 +75,43 @@ async fn a_campaign_is_one_entry_a_resign_is_one_and_a_handover_is_the_resign() 
     let mut leader = win("leader").await;
     let written = leader.token().get() - token;
     println!("{written} entries for 100 cycles");
-    assert!((202..=202 + besides(13)).contains(&written), "{written} entries for 100 cycles");
+    assert!((202..=202 + slack(13)).contains(&written), "{written} entries for 100 cycles");
 
     let mut waiting = Vec::new();
     for i in 1..=20 {
         let elector = client.elector("e").unwrap();
         waiting.push(tokio::spawn(async move { elector.campaign(candidate("waits")).await }));
-        until(&admin, &election, |queue| queue.len() == i + 1).await;
+        wait_for_queue(&admin, &election, i + 1).await;
     }
     let first = leader.token().get();
     for waiter in waiting {
         leader.resign().await.unwrap();
         leader = soon("won", waiter).await.unwrap().unwrap();
     }
-    // The campaigns were written before the first of the handovers, whose token is after them.
+    // Twenty campaigns, and then twenty resignations that each grant the next token.
     let written = leader.token().get() - first;
     println!("{written} entries for 20 campaigns that wait and 20 handovers");
-    assert!((40..=40 + besides(10)).contains(&written), "{written} entries for 20 handovers");
+    assert!((40..=40 + slack(10)).contains(&written), "{written} entries for 20 handovers");
 }
 
+/// The conformance laws cover the rest of removals and expiries. They allow other backends vaguer answers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_an_administrator_removes_ends_its_leadership_or_its_campaign() {
+async fn a_removed_record_and_an_ended_session_are_reported_precisely() {
     let cluster = Cluster::start("profile=wan");
     let (client, admin) = (cluster.client(TTL).await, admin(&cluster));
     let election = ElectionName::new("e").unwrap();
-    let elector = client.elector("e").unwrap();
-    let leader = soon("won", elector.campaign(candidate("leader"))).await.unwrap();
-    let waiting = tokio::spawn({
-        let elector = client.elector("e").unwrap();
-        async move { elector.campaign(candidate("waiting")).await }
-    });
-    let queue = until(&admin, &election, |queue| queue.len() == 2).await;
-    assert!(admin.remove(&election, &queue[1]).await.unwrap());
-    let error = soon("the campaign to fail", waiting).await.unwrap().unwrap_err();
-    assert_eq!(error.kind(), Kind::SessionLost, "{error}");
-    let started = Instant::now();
-    assert!(admin.remove(&election, &queue[0]).await.unwrap());
-    assert!(!admin.remove(&election, &queue[0]).await.unwrap(), "it is gone");
+    let leader = win(&client, "e").await;
+    let record = admin.queue(&election).await.unwrap().remove(0);
+    assert!(admin.remove(&election, &record).await.unwrap());
+    assert!(!admin.remove(&election, &record).await.unwrap(), "it is gone");
     assert_eq!(soon("to be deposed", leader.lost()).await, Loss::Deposed);
-    assert!(Instant::now().saturating_duration_since(started) < TTL / 2);
     assert_eq!(leader.resign().await.unwrap_err().kind(), Kind::NotLeader);
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_that_is_ended_at_the_service_takes_its_leaderships_along_and_is_replaced() {
-    let cluster = Cluster::start("profile=wan");
-    let (client, admin) = (cluster.client(TTL).await, admin(&cluster));
-    let elector = client.elector("e").unwrap();
-    let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
+    let leader = win(&client, "e").await;
     let session = client.session_id().unwrap();
     assert!(admin.end_session(session).await.unwrap());
-    assert_eq!(soon("to be lost", leadership.lost()).await, Loss::SessionExpired);
-    let again = soon("won again", elector.campaign(candidate("c"))).await.unwrap();
-    assert!(again.token() > leadership.token());
+    assert_eq!(soon("to be lost", leader.lost()).await, Loss::SessionExpired);
+    assert!(win(&client, "e").await.token() > leader.token());
     assert_ne!(client.session_id().unwrap(), session);
 }
 
@@ -177,7 +129,7 @@ async fn a_leadership_outlives_the_handles_it_was_won_with() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_leader_that_hangs_delays_nobody_until_the_ttl_has_passed() {
+async fn a_handover_past_a_hanging_raft_leader_takes_less_than_the_ttl() {
     let mut cluster = Cluster::start("profile=wan");
     let ttl = 4 * TTL;
     let (client, other) = (cluster.client(ttl).await, cluster.client(ttl).await);
@@ -188,53 +140,26 @@ async fn a_raft_leader_that_hangs_delays_nobody_until_the_ttl_has_passed() {
         async move { elector.campaign(candidate("b")).await }
     });
     let election = ElectionName::new("e").unwrap();
-    until(&admin(&cluster), &election, |queue| queue.len() == 2).await;
+    wait_for_queue(&admin(&cluster), &election, 2).await;
     let hanging = cluster.raft_leader();
     cluster.pause(hanging);
     let started = Instant::now();
     soon("resigned", leadership.resign()).await.unwrap();
     let next = soon("won", waiting).await.unwrap().unwrap();
-    soon("the observer to see it", async {
-        loop {
-            if let LeaderEvent::Elected(leader) = events.next().await.unwrap().unwrap()
-                && leader.token == next.token()
-            {
-                break;
-            }
-        }
-    })
-    .await;
-    let took = Instant::now().saturating_duration_since(started);
+    while next_leader(&mut events).await.token != next.token() {}
+    let took = elapsed(started);
     assert!(took < ttl, "{took:?}");
     cluster.resume(hanging);
     next.check().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observer_says_that_the_group_is_gone_and_goes_on_when_it_is_back() {
+async fn the_status_shows_live_and_dead_members() {
     let mut cluster = Cluster::start("profile=wan");
-    let client = cluster.client(TTL).await;
-    let mut events = client.elector("e").unwrap().observe();
-    assert_eq!(soon("vacant", events.next()).await.unwrap().unwrap(), LeaderEvent::Vacant);
-    (1..=3).for_each(|id| cluster.kill(id));
-    let gone = soon("disconnected", events.next()).await.unwrap().unwrap();
-    assert!(matches!(gone, LeaderEvent::Disconnected { .. }), "{gone:?}");
-    (1..=3).for_each(|id| cluster.start_node(id));
-    assert_eq!(soon("vacant again", events.next()).await.unwrap().unwrap(), LeaderEvent::Vacant);
-    soon("closed", client.close()).await.unwrap();
-    let error = soon("the end", events.next()).await.unwrap().unwrap_err();
-    assert_eq!(error.kind(), Kind::Closed);
-    assert!(events.next().await.is_none());
-    assert_eq!(client.elector("e").unwrap().campaign(candidate("c")).await.unwrap_err().kind(), Kind::Closed);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_member_tells_how_it_is() {
-    let mut cluster = Cluster::start("profile=wan");
-    // Each of them has applied something.
+    // Wait until every member has applied something.
     wait_until_idle(&admin(&cluster)).await;
     let leader = cluster.raft_leader();
-    let dead = (1..=3).find(|id| *id != leader).unwrap();
+    let dead = cluster.follower();
     cluster.kill(dead);
     let status = tokio::time::timeout(PATIENCE, admin(&cluster).status()).await.unwrap();
     assert!(status.is_healthy() && status.leader == Some(leader) && status.members.len() == 3, "{status:?}");
@@ -248,7 +173,7 @@ async fn every_member_tells_how_it_is() {
 }
 
 #[tokio::test]
-async fn an_application_that_blocks_its_only_thread_goes_on_leading() {
+async fn an_application_that_blocks_its_only_thread_keeps_leading() {
     let (cluster, port) = (Cluster::start("profile=wan"), Port::lease().unwrap());
     let client = cluster.client(TTL).await;
     let url = format!("raft://{}?node=1&data={}", port.address(), cluster.data(9).display());
@@ -262,7 +187,7 @@ async fn an_application_that_blocks_its_only_thread_goes_on_leading() {
 }
 
 #[test]
-fn a_close_after_the_end_of_the_runtime_ends_the_session() {
+fn close_works_after_the_first_runtime_has_ended() {
     let cluster = Cluster::start("profile=wan");
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
     let client = runtime().block_on(cluster.client(PATIENCE));
@@ -272,29 +197,20 @@ fn a_close_after_the_end_of_the_runtime_ends_the_session() {
     });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_close_that_nobody_confirms_is_no_success() {
-    let mut cluster = Cluster::start("profile=wan");
-    let client = cluster.client(Duration::from_secs(2)).await;
-    (1..=3).for_each(|id| cluster.kill(id));
-    let error = soon("closed", client.close()).await.unwrap_err();
-    assert!(error.to_string().contains("not confirmed"), "{error}");
-}
-
 #[tokio::test]
-async fn a_candidate_that_waits_logs_for_whom() {
+async fn a_waiting_candidate_logs_the_leader() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let writer = log.reopen().unwrap();
     let subscriber =
         tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.try_clone().unwrap());
-    // Of this thread: the candidate's.
+    // Captures only this thread, which polls the campaign.
     let _logging = tracing::subscriber::set_default(subscriber.finish());
     let cluster = Cluster::start("profile=wan");
     let client = cluster.client(TTL).await;
     let elector = client.elector("e").unwrap();
     let logs = |token: FencingToken| {
         let log = std::fs::read_to_string(log.path()).unwrap();
-        log.lines().any(|line| line.contains("waiting: ") && line.contains(&format!("token={token}")))
+        log.lines().any(|line| line.contains("waiting for") && line.contains(&format!("token={token}")))
     };
     let mut first = soon("won", elector.campaign(candidate("a"))).await.unwrap();
     let next = tokio::spawn({
@@ -302,7 +218,7 @@ async fn a_candidate_that_waits_logs_for_whom() {
         async move { elector.campaign(candidate("b")).await.unwrap() }
     });
     let mut next = Some(next);
-    until(&admin(&cluster), &ElectionName::new("e").unwrap(), |queue| queue.len() == 2).await;
+    wait_for_queue(&admin(&cluster), &ElectionName::new("e").unwrap(), 2).await;
     let mut waiting = elector.campaign(candidate("c"));
     for _ in 0..2 {
         soon("the leader to be logged", async {
@@ -314,7 +230,7 @@ async fn a_candidate_that_waits_logs_for_whom() {
             }
         })
         .await;
-        // Whenever that changes.
+        // The next leader is logged too.
         if let Some(next) = next.take() {
             first.resign().await.unwrap();
             first = soon("won", next).await.unwrap();
@@ -322,13 +238,13 @@ async fn a_candidate_that_waits_logs_for_whom() {
     }
 }
 
-/// An application whose tasks keep its threads busy loses its own leaderships at most.
+/// An application that blocks its runtime does not stall its embedded member.
 #[test]
-fn a_member_whose_application_stands_still_goes_on_as_raft_leader() {
+fn a_member_whose_application_is_blocked_stays_raft_leader() {
     let mut cluster = Cluster::prepare("profile=wan");
     (2..=3).for_each(|id| cluster.start_node(id));
     let config = RaftConfig::from_url(&cluster.url(1, &cluster.data(1))).unwrap();
-    // It moves only while it is asked to.
+    // This runtime runs only inside `block_on`.
     let application = Builder::new_current_thread().enable_all().build().unwrap();
     let member = application.block_on(RaftMember::start(&config)).unwrap();
     let mut leader = cluster.node(2).ready();

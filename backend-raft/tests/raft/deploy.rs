@@ -1,4 +1,4 @@
-//! What is in `deploy/` works: it can be read, and the members that it starts are those of one group.
+//! The files in `deploy/` parse, and the members that they start form one group.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,12 +15,13 @@ fn text<'a>(node: &'a Yaml<'_>) -> &'a str {
     node.as_str().unwrap_or_else(|| panic!("no text: {node:?}"))
 }
 
-/// What `raft-node` is told in the pod of this name, by the very script that Kubernetes runs.
-fn told(map: &[(&str, &str)], pod: &str, words: &[&str]) -> Vec<String> {
+/// The arguments that the manifest's script passes to `raft-node` in `pod`.
+fn arguments(map: &[(&str, &str)], pod: &str, words: &[&str]) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
     map.iter().for_each(|(name, content)| std::fs::write(dir.path().join(name), content).unwrap());
     let program = dir.path().join("raft-node");
-    // No script: whoever is being started beside this test may hold it open for writing, and then nobody can run it.
+    // A symlink, not a script: a process forked by another test could inherit the script's open file, and executing it
+    // would fail with ETXTBSY.
     std::os::unix::fs::symlink("/bin/echo", &program).unwrap();
     let path = format!("{}:/usr/bin:/bin", dir.path().display());
     let mut shell = Command::new("/bin/sh");
@@ -50,7 +51,7 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group() {
     assert_eq!(container["ports"][0]["containerPort"].as_integer(), Some(port));
     let pod = |ordinal| format!("{}-{ordinal}", text(&set["metadata"]["name"]));
     let address = |ordinal| format!("{}.{}:{port}", pod(ordinal), text(&service["metadata"]["name"]));
-    // As it is applied first, and after the second one's volume was lost.
+    // As first applied, and after the second pod's volume was lost.
     let ids = text(&map["data"]["ids"]);
     let [profile, cluster] = ["profile", "cluster"].map(|key| text(&map["data"][key]));
     for (ids, expected) in [(ids, [Join::Form; 3]), ("1 4 3", [Join::Form, Join::Ask, Join::Form])] {
@@ -59,14 +60,14 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group() {
         let numbers: Vec<u64> = ids.split(' ').map(|id| id.parse().unwrap()).collect();
         assert_eq!(numbers.len() as i64, replicas);
         for (ordinal, id) in numbers.iter().enumerate() {
-            let run = told(&config_map, &pod(ordinal), &["run"]);
+            let run = arguments(&config_map, &pod(ordinal), &["run"]);
             assert_eq!(run[..3], ["run", "--metrics", "0.0.0.0:9464"]);
             let config = RaftConfig::from_url(&run[3]).unwrap();
             let node = config.node.unwrap();
             assert_eq!(node.id, *id);
             assert_eq!((node.join, config.cluster.as_str()), (expected[ordinal], cluster));
             let listed: Vec<_> =
-                numbers.iter().enumerate().map(|(place, id)| format!("{id}@{}", address(place))).collect();
+                numbers.iter().enumerate().map(|(i, id)| format!("{id}@{}", address(i))).collect();
             assert_eq!(config.members, listed);
             let mounts = container["volumeMounts"].as_vec().unwrap();
             let mounted =
@@ -77,15 +78,15 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group() {
                     && [&files.ca, &files.cert, &files.key].into_iter().all(|file| mounted(file))
             );
             assert!(files.cert.ends_with(format!("node-{id}.pem")));
-            let ready = told(&config_map, &pod(ordinal), &["ready"]);
+            let ready = arguments(&config_map, &pod(ordinal), &["ready"]);
             assert_eq!(ready[..3], ["status".into(), "--member".into(), id.to_string()]);
             assert!(RaftConfig::from_url(&ready[3]).unwrap().node.is_none());
-            let remove = told(&config_map, &pod(ordinal), &["admin", "remove", "2", "--force"]);
+            let remove = arguments(&config_map, &pod(ordinal), &["admin", "remove", "2", "--force"]);
             assert_eq!([&remove[0], &remove[2], &remove[3]], ["remove", "2", "--force"]);
             assert!(RaftConfig::from_url(&remove[1]).unwrap().node.is_none());
         }
     }
-    // A majority stays, whatever is drained.
+    // Draining nodes never takes down a majority.
     assert_eq!(of_kind("PodDisruptionBudget")["spec"]["maxUnavailable"].as_integer(), Some(1));
 }
 
@@ -103,7 +104,7 @@ fn the_unit_starts_a_member_where_it_may_write() {
     assert!(value(&unit, "ExecStart").ends_with("raft-node run $RAFT_OPTIONS ${RAFT_URL}"));
 }
 
-/// systemd's own opinion. A machine without it can run everything else; CI must have it.
+/// Skipped without `systemd-analyze`, except in CI.
 #[test]
 fn systemd_finds_nothing_wrong_with_the_unit() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/raft-node.service");

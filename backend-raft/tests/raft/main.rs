@@ -1,5 +1,5 @@
-//! The backend on real members, each a process of its own. What loads the whole machine is a program by itself, beside
-//! this one: `burst`, `failover`, `flood` and `many`.
+//! The backend on real members, each in its own process. Tests that load the whole machine are separate binaries:
+//! `failover`, `flood`, `many_elections` and `many_sessions`.
 
 mod bad_peers;
 mod certificate_rotation;
@@ -18,8 +18,8 @@ mod sizing;
 mod startup;
 mod tls;
 
-/// The job of the processes that the tests start.
-#[test]
-fn a_worker() {
-    common::worker::work();
+/// The entry point of [`common::worker::Worker`] processes.
+#[tokio::test]
+async fn a_worker() {
+    common::worker::work().await;
 }

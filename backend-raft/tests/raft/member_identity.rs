@@ -1,12 +1,13 @@
-//! Who is a member and who is not: ids, data directories and lists.
+//! Member ids, data directories and member lists: which processes a group refuses.
 
 use std::time::Duration;
 
 use crate::common::admin::{admin, fails, wait_for_role, wait_until_serving};
-use crate::common::{Cluster, TTL, candidate, copy_data, soon, win};
+use crate::common::{Cluster, PATIENCE, TTL, candidate, copy_data, elapsed, soon, win};
 
+use election_core::clock::Instant;
 use election_core::{Coordinator, Kind};
-use election_raft::Role;
+use election_raft::{RaftCoordinator, Role};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
@@ -16,32 +17,28 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
     cluster.join(4, "join=yes");
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
 
-    // A member whose disk was lost, and which meets nobody but the one that has not met it before.
-    let lost = (1..=3).find(|id| *id != cluster.raft_leader()).unwrap();
+    // A member loses its disk, and contacts only node 4, which has never been connected to it.
+    let lost = cluster.follower();
     cluster.kill(lost);
     let four = admin.status().await.members.into_iter().find(|member| member.id == 4).unwrap().address;
     let address = &first[lost as usize - 1];
     let empty = cluster.dir.path().join("empty");
     let url = format!("raft://{lost}@{address},4@{four}?node={lost}&data={}&profile=wan", empty.display());
-    for (url, says) in [
-        (url.clone(), "seen before with another data directory"),
-        (format!("{url}&join=yes"), "seen before with another data directory"),
-    ] {
-        fails(&cluster, &url, says);
+    for url in [url.clone(), format!("{url}&join=yes")] {
+        fails(&cluster, &url, "seen before with another data directory");
     }
 
-    // Under a new id it takes its old place, at its old address.
+    // Under a new id it replaces itself, at its old address.
     let url = format!(
-        "raft://4@{four},{address}?node=5&data={}&profile=wan&join=yes&replaces={lost}",
+        "raft://4@{four},5@{address}?node=5&data={}&profile=wan&join=yes&replaces={lost}",
         cluster.data(5).display()
-    )
-    .replace(&format!(",{address}"), &format!(",5@{address}"));
+    );
     let five = cluster.start_url(&url, "node-5.log");
     five.ready();
     wait_for_role(&admin, 5, Some(Role::Voter)).await;
     wait_for_role(&admin, lost, None).await;
 
-    // Snapshots have taken the place of the log. What was used stays used, in this life of the members and the next.
+    // Removed ids stay used after the log is compacted, and after restarts.
     let client = cluster.client(TTL).await;
     let elector = client.elector("e").unwrap();
     for _ in 0..200 {
@@ -49,7 +46,10 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
     }
     cluster.join(6, "join=yes");
     wait_for_role(&admin, 6, Some(Role::Voter)).await;
-    assert!(cluster.data(6).join("snapshot").exists(), "it got the log, and this shows nothing");
+    assert!(
+        cluster.data(6).join("snapshot").exists(),
+        "node 6 caught up from the log, so snapshots were not tested"
+    );
     for round in 0..2 {
         let free = cluster.free_address();
         let url = format!(
@@ -65,7 +65,7 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_is_refused_with_what_to_do() {
+async fn invalid_membership_changes_are_refused_with_advice() {
     let mut cluster = Cluster::start("profile=wan");
     let admin = admin(&cluster);
     let list = cluster.members.join(",");
@@ -80,7 +80,7 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
     fails(&cluster, &url(4, ""), "node 4 is not a member of it");
     fails(&cluster, &url(4, "join=yes&replaces=9"), "node 9, which is to be replaced, is not a member");
 
-    // The data of a group of its own.
+    // A node with the data of another group.
     let data = cluster.dir.path().join("alone");
     let rest = format!("node=5&data={}&profile=wan", data.display());
     let mut own = cluster.start_url(&format!("raft://5@{alone}?{rest}"), "alone.log");
@@ -89,11 +89,11 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("give it an empty data directory"), "{error}");
     own.kill();
-    // It finds out from its own data or is told by the group, whichever comes first.
+    // Either its own data or the group reveals the conflict.
     let url = format!("raft://{list},5@{alone}?{rest}&join=yes");
     fails(&cluster, &url, "give it an empty data directory");
 
-    // Nobody there; somebody else there.
+    // An address with no node, and one with another member.
     let error = soon("refused", admin.add_member(6, &alone, None)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
     assert!(error.to_string().contains("node 6 does not answer at"), "{error}");
@@ -101,7 +101,7 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
     let error = soon("refused", admin.add_member(6, &taken, None)).await.unwrap_err();
     assert!(error.to_string().contains("node 1 is the member at"), "{error}");
 
-    // One change at a time: this one lasts, because the node that is to learn has stopped in its tracks.
+    // One change at a time. This one lasts, because the learner is paused.
     let address = cluster.join(7, "join=wait");
     wait_until_serving(&address).await;
     let adding = tokio::spawn({
@@ -113,14 +113,14 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
     let leader = cluster.raft_leader();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let known = cluster.members[follower as usize - 1].clone();
-    // It is a member already.
+    // Otherwise a no-op: it is a member already.
     let refused = soon("an answer", admin.add_member(follower, &known, None)).await;
     if let Err(error) = refused {
         assert_eq!(error.kind(), Kind::Unavailable, "{error}");
         assert!(error.to_string().contains("another change is under way (node 7 is being added)"), "{error}");
         cluster.resume(7);
     }
-    // Else it had learned everything before it was stopped, and is not waited for.
+    // If the learner had caught up before the pause, the change did not wait for it.
     soon("added", adding).await.unwrap().unwrap();
     cluster.resume(7);
     soon("removed", admin.remove_member(7, false)).await.unwrap();
@@ -129,7 +129,7 @@ async fn what_cannot_be_is_refused_with_what_to_do() {
     // A removal that would leave no majority up.
     let dead = (1..=3).find(|id| *id != leader && *id != follower).unwrap();
     cluster.kill(dead);
-    // Whether it is up is known for as long as two election timeouts after its last word.
+    // A member counts as up for two election timeouts after its last response.
     let error = soon("refused", async {
         let status =
             async || admin.status().await.members.into_iter().find(|member| member.id == dead).unwrap();
@@ -156,13 +156,12 @@ fn two_lists_that_share_a_member_form_no_group_and_say_so() {
     fails(&cluster, &url, "was started with another list of members");
     [2, 3].into_iter().for_each(|id| cluster.start_node(id));
     cluster.node(2).ready();
-    // And when the group exists: the place is somebody else's.
+    // Once the group exists, the id belongs to another address.
     fails(&cluster, &url, "give all members the same list");
 }
 
-/// Both would have the votes and the log of one member: each could be elected with the third one's vote, in one term.
-/// The copy is started beside the member, and both stand still at a moment that is another one each time, while the Raft
-/// leader dies.
+/// Both processes would hold one member's vote and log, so each could be elected in the same term with the third
+/// member's vote. In each round both are paused at a different moment while the Raft leader dies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_process_on_a_copy_of_a_data_directory_is_refused() {
     let mut cluster = Cluster::start("profile=default");
@@ -173,21 +172,19 @@ async fn a_second_process_on_a_copy_of_a_data_directory_is_refused() {
         let copy = cluster.dir.path().join(format!("copy-{round}"));
         cluster.terminate(copied);
         copy_data(&cluster.data(copied), &copy);
-        cluster.start_node(copied);
-        cluster.node(copied).ready();
+        cluster.restart(copied);
 
         let url = format!("{}&listen={}", cluster.url(copied, &copy), cluster.free_address());
         let mut second = cluster.start_url(&url, &format!("copy-{round}.log"));
-        // From before it has said a word until it has been refused.
+        // The delays range from before its first message until after it was refused.
         tokio::time::sleep(Duration::from_millis(25) * round).await;
-        let stands_still = second.pause();
+        let paused = second.pause();
         cluster.pause(copied);
         cluster.kill(leader);
-        assert_eq!(second.resume(), stands_still);
+        assert_eq!(second.resume(), paused);
         cluster.resume(copied);
         win(&client, "e").await.check().unwrap();
-        cluster.start_node(leader);
-        cluster.node(leader).ready();
+        cluster.restart(leader);
         assert!(!second.wait().success());
         let log = second.log();
         assert!(log.contains(&format!("another process runs as node {copied}, at ")), "{log}");
@@ -195,18 +192,16 @@ async fn a_second_process_on_a_copy_of_a_data_directory_is_refused() {
     }
 }
 
-/// It has forgotten what it acknowledged: entries that others count on, and votes.
+/// An older copy has forgotten entries and votes that it acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_of_a_data_directory_is_refused_for_good() {
+async fn an_older_copy_of_a_data_directory_is_refused_permanently() {
     let mut cluster = Cluster::start("profile=wan");
     let client = cluster.client(TTL).await;
-    let leader = cluster.raft_leader();
-    let restored = if leader == 1 { 2 } else { 1 };
+    let restored = cluster.follower();
     let older = cluster.dir.path().join("older");
     cluster.terminate(restored);
     copy_data(&cluster.data(restored), &older);
-    cluster.start_node(restored);
-    cluster.node(restored).ready();
+    cluster.restart(restored);
     for _ in 0..10 {
         win(&client, "e").await.resign().await.unwrap();
     }
@@ -218,12 +213,61 @@ async fn an_older_copy_of_a_data_directory_is_refused_for_good() {
     let (success, log) = cluster.ended(restored);
     assert!(!success && log.contains(&format!("node {restored} has lost data")), "{log}");
     assert!(log.contains(&format!("replaces={restored}")), "{log}");
-    // The others do not mind.
+    // The group is not affected.
     win(&client, "e").await.check().unwrap();
 
-    // It knows by itself, when those who told it are gone.
+    // It remembers the refusal when the others are down.
     cluster.running().into_iter().for_each(|id| cluster.kill(id));
     cluster.start_node(restored);
     let (success, log) = cluster.ended(restored);
     assert!(!success && log.contains("acknowledged commits are missing in the data directory"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_of_another_cluster_is_refused_at_once() {
+    let cluster = Cluster::start("profile=wan&cluster=right");
+    let mut config = cluster.client_config();
+    config.cluster = "wrong".into();
+    config.timeout = PATIENCE;
+    let started = Instant::now();
+    let error = RaftCoordinator::connect(config).await.unwrap_err();
+    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
+    assert!(error.to_string().contains("belongs to cluster \"right\", not \"wrong\""), "{error}");
+    assert!(elapsed(started) < PATIENCE / 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_lists_the_members_in_another_order_is_refused() {
+    let cluster = Cluster::start("profile=wan");
+    let mut config = cluster.client_config();
+    config.members.reverse();
+    config.members.swap(0, 1);
+    let error = RaftCoordinator::connect(config).await.unwrap_err();
+    assert!(error.to_string().contains("list the members in the same order"), "{error}");
+}
+
+#[test]
+fn a_data_directory_of_another_node_or_cluster_ends_the_process_with_its_own_error() {
+    let mut cluster = Cluster::start("profile=wan");
+    cluster.terminate(1);
+    let url = cluster.url(1, &cluster.data(2));
+    fails(&cluster, &url, "in use by another process");
+    cluster.terminate(2);
+    fails(&cluster, &url, "belongs to node 2, not 1");
+    let url = format!("{}&cluster=other", cluster.url(2, &cluster.data(2)));
+    fails(&cluster, &url, "belongs to cluster \"election\", not \"other\"");
+}
+
+#[test]
+fn a_wiped_node_and_a_second_node_of_one_id_are_refused() {
+    let mut cluster = Cluster::start("profile=wan");
+    // Wiped: the same id, an empty directory.
+    cluster.terminate(3);
+    let empty = cluster.dir.path().join("empty");
+    fails(&cluster, &cluster.url(3, &empty), "seen before with another data directory");
+    // Twice at once: the real node 3 is up, and another one listens elsewhere under its id.
+    cluster.restart(3);
+    let elsewhere = cluster.free_address();
+    let url = format!("{}&listen={elsewhere}", cluster.url(3, &cluster.dir.path().join("twin")));
+    fails(&cluster, &url, "seen before with another data directory");
 }

@@ -1,10 +1,10 @@
-//! The members of a group change while it works.
+//! Membership changes while the group serves elections.
 
 use std::time::Duration;
 
-use crate::common::admin::{admin, removed, wait_for_role, wait_until_idle, wait_until_serving};
+use crate::common::admin::{admin, remove_member, wait_for_role, wait_until_idle, wait_until_serving};
 use crate::common::workloads::{Contenders, MonitoredLeadership};
-use crate::common::{Cluster, TTL, candidate, is_raft_leader, soon, win};
+use crate::common::{Cluster, TTL, candidate, eventually, is_raft_leader, soon, win};
 
 use election_core::{Coordinator, Kind, LeaderEvent};
 use election_raft::{RaftAdmin, RaftConfig, RaftCoordinator, Role};
@@ -15,14 +15,14 @@ fn ids(members: &[(u64, String)]) -> Vec<u64> {
     members.iter().map(|(id, _)| *id).collect()
 }
 
-/// What the Raft leader knows of it is a round trip old: more entries than that are always on their way.
+/// The leader's view of the learner is a round trip old, so under load the learner never appears fully caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_far_away_gets_its_vote_while_much_is_written() {
+async fn a_distant_learner_is_promoted_under_write_load() {
     let mut cluster = Cluster::start("profile=wan");
     let client = cluster.client(TTL).await;
     let busy: Vec<_> = (0..64)
-        .map(|place| {
-            let elector = client.elector(&format!("busy-{place}")).unwrap();
+        .map(|i| {
+            let elector = client.elector(&format!("busy-{i}")).unwrap();
             tokio::spawn(async move {
                 loop {
                     if let Ok(leadership) = elector.campaign(candidate("c")).await {
@@ -48,29 +48,26 @@ async fn a_member_far_away_gets_its_vote_while_much_is_written() {
     busy.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-/// Adds, replaces and removes followers; whatever is led stays led.
-async fn changes_cost_nothing(mut cluster: Cluster) {
+/// Adds, replaces and removes followers. No leadership is lost.
+async fn change_members_under_load(mut cluster: Cluster) {
     let admin = admin(&cluster);
-    let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
-    let contest = Contenders::begin(&cluster).await;
-    contest.goes_on().await;
+    let monitored = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
+    let contenders = Contenders::begin(&cluster).await;
+    contenders.wait_for_progress().await;
     let leader = cluster.raft_leader();
-    let [one, other] =
-        [1, 2, 3].map(|id| (id != leader).then_some(id)).into_iter().flatten().collect::<Vec<_>>()[..]
-    else {
-        panic!("three members");
-    };
+    let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let (one, other) = (followers[0], followers[1]);
 
-    // Added: it asks by itself.
+    // Add a node with `join=yes`.
     cluster.join(4, "join=yes");
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
     cluster.node(leader).logs("membership change completed").await;
     let log = cluster.node(leader).log();
     let when = |text| log.find(text).unwrap_or_else(|| panic!("no {text:?} in\n{log}"));
     assert!(when("added a learner") < when("membership change completed"), "{log}");
-    contest.goes_on().await;
+    contenders.wait_for_progress().await;
 
-    // Replaced, at an administrator's word, given twice; by one that waits for it.
+    // An administrator replaces a member with a waiting node. Repeating the request is harmless.
     let address = cluster.join(5, "join=wait");
     wait_until_serving(&address).await;
     let replaced = soon("replaced", admin.add_member(5, &address, Some(one)));
@@ -81,9 +78,9 @@ async fn changes_cost_nothing(mut cluster: Cluster) {
     let (success, log) = cluster.ended(one);
     assert!(!success && log.contains("this node was removed from the group"), "{log}");
     assert!(log.contains("it must join as node 6, with an empty data directory"), "{log}");
-    contest.goes_on().await;
+    contenders.wait_for_progress().await;
 
-    // Removed, twice; also one that was never there.
+    // Remove a member twice, and then an id that was never a member.
     let removed = soon("removed", admin.remove_member(other, false)).await.unwrap();
     assert_eq!(removed, soon("removed again", admin.remove_member(other, false)).await.unwrap());
     let mut left = vec![4, 5, leader];
@@ -94,21 +91,21 @@ async fn changes_cost_nothing(mut cluster: Cluster) {
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("node 77 was never a member: the members are"), "{error}");
 
-    // Who was removed and comes back with its data says so, and does so even when nobody is there to tell it.
+    // A removed member that restarts with its data exits with the reason.
     cluster.start_node(one);
     let (success, log) = cluster.ended(one);
     assert!(!success && log.contains("was removed from the group"), "{log}");
-    contest.end().await;
-    steady.assert_held(&cluster).await;
+    contenders.end().await;
+    monitored.assert_held(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_is_added_replaced_and_removed_and_no_leadership_is_lost() {
-    changes_cost_nothing(Cluster::start("profile=wan")).await;
+    change_members_under_load(Cluster::start("profile=wan")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_over_tls_and_not_by_a_client() {
+async fn members_change_over_tls_and_a_client_may_not_change_them() {
     let cluster = Cluster::start_secure("profile=wan");
     let client = RaftAdmin::new(&cluster.client_config()).unwrap();
     for error in [
@@ -117,7 +114,7 @@ async fn the_same_over_tls_and_not_by_a_client() {
     ] {
         assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     }
-    changes_cost_nothing(cluster).await;
+    change_members_under_load(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,7 +125,7 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     let elector = client.elector("e").unwrap();
     let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
-        // Also the Raft leader: it hands over first.
+        // If `old` is the Raft leader, it transfers the leadership first.
         cluster.join(new, &format!("join=yes&replaces={old}"));
         wait_for_role(&admin, new, Some(Role::Voter)).await;
         wait_for_role(&admin, old, None).await;
@@ -144,18 +141,18 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
             won.check().unwrap();
         }
     }
-    // Beyond the TTL: renewed by members of which this client has never been told.
+    // Past the TTL, the session was renewed by members that are not in the client's list.
     tokio::time::sleep(TTL + TTL / 4).await;
     leadership.check().unwrap();
 
-    // All of them stop and start again with lists in which nobody else is up any more.
+    // Restart all of them with lists in which every other entry is gone.
     [4, 5, 6].into_iter().for_each(|id| cluster.kill(id));
     [4, 5, 6].into_iter().for_each(|id| cluster.start_node(id));
     [4, 5, 6].into_iter().for_each(|id| assert!([4, 5, 6].contains(&cluster.node(id).ready())));
     let again = win(&client, "again");
     assert!(again.await.token() > leadership.token());
 
-    // The disks of the first three are still there. Together they would be a majority of what they remember.
+    // The first three still have their disks, and would be a quorum of the membership that they remember.
     for id in [1, 2, 3] {
         cluster.start_node(id);
     }
@@ -168,14 +165,15 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
     let mut cluster = Cluster::start("profile=wan");
-    // In the end nobody is left of those who formed the group.
+    // Eventually no founder is left.
     cluster.lists_newcomers = true;
     let admin = admin(&cluster);
-    // By then the group knows which data directory each member has: without that, nobody is replaced while one is down.
+    // Wait until the group has recorded every member's data directory. Until then it refuses a replacement while a
+    // member is down.
     wait_until_idle(&admin).await;
-    let contest = Contenders::begin(&cluster).await;
-    contest.goes_on().await;
-    // Each at another moment of a change; the last ones are over when the leader dies.
+    let contenders = Contenders::begin(&cluster).await;
+    contenders.wait_for_progress().await;
+    // Kill the leader at each step of a change. The last steps may be over before it dies.
     for (round, when) in [
         "membership change requested",
         "enrolled a new node",
@@ -196,25 +194,24 @@ async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
         wait_for_role(&admin, new, Some(Role::Voter)).await;
         wait_for_role(&admin, old, None).await;
         cluster.ended(old);
-        cluster.start_node(leader);
-        cluster.node(leader).ready();
-        contest.goes_on().await;
+        cluster.restart(leader);
+        contenders.wait_for_progress().await;
         assert_eq!(
             admin.status().await.members.iter().filter(|member| member.role == Role::Voter).count(),
             3
         );
     }
-    contest.end().await;
+    contenders.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_members_outlive_two() {
+async fn five_members_survive_the_loss_of_two() {
     let mut cluster = Cluster::start("profile=wan");
     let admin = admin(&cluster);
-    // Much longer than an election among the last three of five may take, in which nobody may be missing.
-    let steady = cluster.client(TTL * 4).await;
-    let leadership = soon("won", steady.elector("e").unwrap().campaign(candidate("c"))).await.unwrap();
-    // Both at once: one after the other is let in.
+    // An election among the last three of five needs all their votes, and can take several rounds.
+    let client = cluster.client(TTL * 4).await;
+    let leadership = soon("won", client.elector("e").unwrap().campaign(candidate("c"))).await.unwrap();
+    // Both ask at once, and are added one after the other.
     cluster.join(4, "join=yes");
     cluster.join(5, "join=yes");
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
@@ -223,17 +220,17 @@ async fn five_members_outlive_two() {
     let other = cluster.running().into_iter().find(|id| *id != leader).unwrap();
     cluster.kill(leader);
     cluster.kill(other);
-    let again = win(&steady, "again");
+    let again = win(&client, "again");
     assert!(again.await.token() > leadership.token());
     leadership.check().unwrap();
-    // Two of five are down: only one more may go.
+    // Remove the two dead members.
     let up = cluster.running();
-    assert_eq!(removed(&admin, other).await.len(), 4);
-    assert_eq!(ids(&removed(&admin, leader).await), up);
+    assert_eq!(remove_member(&admin, other).await.len(), 4);
+    assert_eq!(ids(&remove_member(&admin, leader).await), up);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_whose_member_was_removed_goes_on_as_a_client() {
+async fn a_process_whose_member_was_removed_continues_as_a_client() {
     let mut cluster = Cluster::start("profile=wan");
     let admin = admin(&cluster);
     let own = format!(",4@{}?", cluster.free_address());
@@ -243,7 +240,7 @@ async fn a_process_whose_member_was_removed_goes_on_as_a_client() {
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
     let elector = process.elector("e").unwrap();
     let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
-    removed(&admin, 4).await;
+    remove_member(&admin, 4).await;
     let error = soon("told", process.member_failed()).await;
     assert!(error.to_string().contains("was removed from the group"), "{error}");
     let token = leadership.check().unwrap();
@@ -252,11 +249,11 @@ async fn a_process_whose_member_was_removed_goes_on_as_a_client() {
     soon("closed", process.close()).await.unwrap();
 }
 
-/// All disks are lost, and the members form a group again, as they did at first.
+/// All disks are lost, and the members form the group again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_was_formed_anew_goes_on_with_higher_tokens() {
+async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
     let mut cluster = Cluster::start("profile=default");
-    // The session of the first is older than most of the log, that of the second is not.
+    // The first client's session is older than most of the log. The second one's is not.
     let first = cluster.client(TTL).await;
     let elector = first.elector("billing").unwrap();
     for _ in 0..100 {
@@ -286,7 +283,7 @@ async fn a_group_that_was_formed_anew_goes_on_with_higher_tokens() {
         let error = error.await.to_string();
         assert!(error.contains("formed anew") && error.contains("epoch=1"), "{error}");
     }
-    // Who led before is nobody's leader in the new group.
+    // The observer must not report anything from the new group as a continuation.
     let error = soon("the end", async {
         loop {
             match events.next().await.unwrap() {
@@ -300,23 +297,17 @@ async fn a_group_that_was_formed_anew_goes_on_with_higher_tokens() {
     let mut again = second.elector("billing").unwrap().observe();
     assert_eq!(soon("the new group", again.next()).await.unwrap().unwrap(), LeaderEvent::Vacant);
 
-    // Also where the group has begun without it.
+    // The epoch can be raised after the group was formed without it.
     (1..=3).for_each(|id| cluster.kill(id));
-    cluster.tell("epoch=1");
+    cluster.add_parameter("epoch=1");
     cluster.form();
-    let again = soon("a leader", async {
-        loop {
-            // At first it may be told why it had no session before.
-            if let Ok(won) = elector.campaign(candidate("again")).await {
-                return won;
-            }
-        }
-    });
+    // The first campaigns may still fail with the earlier error.
+    let again = eventually("a leader", async || elector.campaign(candidate("again")).await.ok());
     assert!(again.await.token() > led.token());
 }
 
-/// Two of three lose their disks, and a supervisor starts them again and again. The third is the only one that knows which
-/// tokens there were, and stands still for a while.
+/// Two of three members lose their disks and are restarted repeatedly. Only the third knows the past tokens, and it is
+/// paused for a while.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_lost_their_disks_form_no_second_group() {
     let mut cluster = Cluster::start("profile=default");
@@ -336,13 +327,10 @@ async fn members_that_lost_their_disks_form_no_second_group() {
     }
     cluster.pause(3);
     [1, 2].into_iter().for_each(|id| cluster.start_node(id));
-    // Many elections could be held in that time.
+    // Long enough for many Raft elections.
     tokio::time::sleep(Duration::from_secs(4)).await;
     for id in [1, 2] {
-        assert!(
-            !is_raft_leader(&cluster.dir.path().join(format!("node-{id}.log"))),
-            "node {id} leads a second group"
-        );
+        assert!(!is_raft_leader(&cluster.log_path(id)), "node {id} leads a second group");
     }
     cluster.resume(3);
     refused(&mut cluster);

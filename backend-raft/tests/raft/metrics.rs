@@ -1,11 +1,10 @@
-//! A member is scraped as Prometheus would, and its log is read as a person would.
+//! Members' Prometheus metrics and logs, and what they show about batching.
 
-use std::path::Path;
 use std::time::Duration;
 
 use crate::common::admin::{admin, wait_until_idle};
 use crate::common::worker::Worker;
-use crate::common::{Cluster, Process, TTL, candidate, soon};
+use crate::common::{Cluster, Process, TTL, candidate, eventually, soon};
 
 use election_core::{Candidate, Coordinator, LeaderEvent};
 use election_raft::RaftCoordinator;
@@ -14,20 +13,20 @@ use futures::future::{join_all, try_join_all};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A group whose members are scraped at these addresses.
+/// Starts a group, and returns it with its metrics addresses and processes.
 fn start(parameters: &str) -> (Cluster, Vec<String>, Vec<Process>) {
     let mut cluster = Cluster::prepare(parameters);
     let addresses = cluster.free_addresses(3);
     let run = |id: u64, metrics: &String| {
         let (url, log) = (cluster.url(id, &cluster.data(id)), cluster.dir.path().join(format!("{id}.log")));
-        Process::run(Path::new(env!("CARGO_BIN_EXE_raft-node")), &["run", "--metrics", metrics, &url], log)
+        Process::node(&["run", "--metrics", metrics, &url], log)
     };
     let nodes: Vec<_> = (1..).zip(&addresses).map(|(id, metrics)| run(id, metrics)).collect();
     nodes.iter().for_each(|node| assert!(node.ready() > 0));
     (cluster, addresses, nodes)
 }
 
-/// Scrapes, and gives a metric's value, if it is there (yet).
+/// Scrapes one metric. `None` if it is not exported yet.
 async fn value(address: &str, metric: &str) -> Option<f64> {
     let mut stream = TcpStream::connect(address).await.ok()?;
     let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -38,27 +37,20 @@ async fn value(address: &str, metric: &str) -> Option<f64> {
     line.map(|value| value.trim().parse().unwrap())
 }
 
-/// What each member shows.
 async fn values(addresses: &[String], metric: &str) -> Vec<Option<f64>> {
     join_all(addresses.iter().map(|address| value(address, metric))).await
 }
 
-/// What the members have counted, taken together.
+/// The sum over all members.
 async fn total(addresses: &[String], metric: &str) -> f64 {
     values(addresses, metric).await.into_iter().flatten().sum()
 }
 
-/// Waits until some member shows such a value.
+/// Waits until some member's value satisfies `wanted`.
 async fn until(addresses: &[String], metric: &str, wanted: impl Fn(f64) -> bool) {
-    soon(metric, async {
-        loop {
-            if values(addresses, metric).await.into_iter().any(|value| wanted(value.unwrap_or(0.0))) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
+    let shown =
+        async || values(addresses, metric).await.into_iter().find(|value| wanted(value.unwrap_or(0.0)));
+    eventually(metric, shown).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,23 +58,18 @@ async fn a_member_is_scraped_and_a_takeover_is_read_from_its_log() {
     let (cluster, addresses, nodes) = start("profile=wan&snapshot_every=50&keep_entries=10");
     until(&addresses, "election_raft_is_leader", |serves| serves == 1.0).await;
     until(&addresses, "election_raft_voters", |voters| voters == 3.0).await;
-    // Each of them names the one that serves, and has applied all that it has.
-    soon("every member to know the Raft leader", async {
-        loop {
-            let serves = values(&addresses, "election_raft_is_leader").await;
-            let named = values(&addresses, "election_raft_leader_id").await;
-            let lags = values(&addresses, "election_raft_apply_lag_entries").await;
-            let serving = [1.0, 2.0, 3.0].into_iter().zip(&serves).find(|(_, serves)| **serves == Some(1.0));
-            if serving.is_some_and(|(id, _)| named == [Some(id); 3]) && lags == [Some(0.0); 3] {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+    // All members name the serving Raft leader, and none lags.
+    eventually("every member to know the Raft leader", async || {
+        let serves = values(&addresses, "election_raft_is_leader").await;
+        let named = values(&addresses, "election_raft_leader_id").await;
+        let lags = values(&addresses, "election_raft_apply_lag_entries").await;
+        let serving = [1.0, 2.0, 3.0].into_iter().zip(&serves).find(|(_, serves)| **serves == Some(1.0));
+        (serving.is_some_and(|(id, _)| named == [Some(id); 3]) && lags == [Some(0.0); 3]).then_some(())
     })
     .await;
 
     let url = format!("raft://{}?ttl=2s", cluster.members.join(","));
-    let first = Worker::start(&url, &["e"], &cluster.dir.path().join("first.log"));
+    let first = Worker::start(&url, "e", cluster.dir.path().join("first.log"));
     first.wins();
     let waiting = cluster.client(Duration::from_secs(60)).await;
     let waits = tokio::spawn({
@@ -118,9 +105,8 @@ async fn a_member_is_scraped_and_a_takeover_is_read_from_its_log() {
     until(&addresses, "election_raft_snapshot_index", |found| found >= 50.0).await;
     until(&addresses, "election_raft_snapshot_bytes", |found| found > 0.0).await;
 
-    // What happened can be read in the order in which it did.
+    // The log shows the events in order.
     let log = nodes.iter().map(Process::log).find(|log| log.contains("a session has ended")).unwrap();
-    let log = strip_colours(&log);
     let story = [
         "this node is the Raft leader".to_owned(),
         "why=\"expired\"".to_owned(),
@@ -135,10 +121,10 @@ async fn a_member_is_scraped_and_a_takeover_is_read_from_its_log() {
     assert!(!log.contains("secret-value"), "a candidate's value is in the log");
 }
 
-/// What proves a session proves all that it leads, and none of that is written.
+/// One renewal covers all leaderships of a session, and writes nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_session_is_renewed_once_a_period_whatever_it_leads() {
-    /// For how many periods each number of elections is held.
+    /// How many renewal intervals each measurement lasts.
     const PERIODS: u32 = 6;
     let (cluster, addresses, _nodes) = start("profile=wan");
     let (admin, config) = (admin(&cluster), cluster.client_config());
@@ -155,13 +141,13 @@ async fn an_idle_session_is_renewed_once_a_period_whatever_it_leads() {
         tokio::time::sleep(period * PERIODS).await;
         let renewals = total(&addresses, "election_quorum_round_requests_sum").await - before;
         println!("{renewals} renewals in {PERIODS} periods with {elections} elections");
-        // On a busy machine some come late, and one that is not answered soon is sent once more.
+        // On a busy machine some renewals are late, and slow ones are sent twice.
         let expected = f64::from(PERIODS) / 2.0..=f64::from(PERIODS) * 2.0;
         assert!(
             expected.contains(&renewals),
             "{renewals} renewals in {PERIODS} periods, {elections} elections"
         );
-        // A Raft leader that was out of touch for a moment writes an entry. One for each renewal would be more.
+        // A Raft leader that briefly lost its quorum writes an entry, so allow a few.
         let written = admin.status().await.committed - written;
         assert!(written < u64::from(PERIODS) / 2, "{written} entries for {elections} elections");
     }
@@ -169,7 +155,7 @@ async fn an_idle_session_is_renewed_once_a_period_whatever_it_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_who_ask_at_one_moment_share_a_quorum_round() {
+async fn concurrent_reads_share_a_quorum_round() {
     const OBSERVERS: u32 = 500;
     let (cluster, addresses, _nodes) = start("profile=wan");
     let client = cluster.client(TTL).await;
@@ -186,13 +172,13 @@ async fn those_who_ask_at_one_moment_share_a_quorum_round() {
     let (rounds, requests) = (after.0 - before.0, after.1 - before.1);
     println!("{requests} requests in {rounds} quorum rounds");
     assert!(requests >= f64::from(OBSERVERS), "{requests} requests for {OBSERVERS} observers");
-    // How many come while a round is under way is the machine's affair; one round for each it must not be.
+    // The batch size depends on the machine, so the bound is loose.
     assert!(rounds * 4.0 <= requests, "{rounds} quorum rounds for {requests} requests");
 }
 
-/// Group commit: what is campaigned for and resigned at one moment is one write to each member's disk.
+/// Group commit: concurrent campaigns and resignations share an fsync on each member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn campaigns_and_resignations_of_one_moment_share_a_flush() {
+async fn concurrent_writes_share_an_fsync() {
     /// Each with a session of its own.
     const CLIENTS: usize = 4;
     const CANDIDATES: usize = 64;
@@ -215,11 +201,11 @@ async fn campaigns_and_resignations_of_one_moment_share_a_flush() {
     let entries = wait_until_idle(&admin).await - written;
     println!("{entries} entries, and {flushes:.0} flushes of each member");
     assert!(entries >= (2 * CANDIDATES * TERMS) as u64, "{entries} entries");
-    // How many come while a flush is under way is the disk's affair; one for each it must not be.
+    // The batch size depends on the disk, so the bound is loose.
     assert!(flushes * 2.0 <= entries as f64, "{flushes} flushes for {entries} entries");
 }
 
-/// Nor does who observes ask what has changed: he is told.
+/// Changes are pushed to observers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_costs_its_observers_no_request() {
     const OBSERVERS: usize = 100;
@@ -242,16 +228,6 @@ async fn a_change_costs_its_observers_no_request() {
     }
     let asked = total(&addresses, "election_quorum_round_requests_sum").await - before;
     println!("{asked} requests while {OBSERVERS} observers saw {} changes", 2 * TERMS);
-    // The session's renewals are among them.
+    // The count includes the session's renewals.
     assert!(asked <= f64::from(2 * TERMS), "{asked} requests for {} changes", 2 * TERMS);
-}
-
-fn strip_colours(text: &str) -> String {
-    let mut plain = String::new();
-    let mut parts = text.split('\u{1b}');
-    plain.push_str(parts.next().unwrap_or_default());
-    for part in parts {
-        plain.push_str(part.split_once('m').map_or("", |(_, rest)| rest));
-    }
-    plain
 }

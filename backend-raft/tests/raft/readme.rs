@@ -1,4 +1,4 @@
-//! The commands of the README, run.
+//! Runs the README's shell commands for certificates.
 
 use std::process::Command;
 use std::time::Duration;
@@ -18,14 +18,14 @@ async fn the_certificates_of_the_readme_form_a_group() {
     let dir = cluster.dir.path().to_owned();
     let made = Command::new("bash").args(["-euo", "pipefail", "-c", script]).current_dir(&dir).output();
     let made = made.expect("bash runs");
-    // A machine without openssl can run everything else; CI must have it.
+    // Skipped without `openssl`, except in CI.
     if String::from_utf8_lossy(&made.stderr).contains("openssl: command not found") {
         assert!(std::env::var_os("CI").is_none(), "CI has no openssl");
         eprintln!("skipped: no openssl");
         return;
     }
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    // The cluster's own names for them.
+    // Rename them to what `Cluster` expects.
     for (id, kind) in (1..=3).flat_map(|id| [(id, "pem"), (id, "key")]) {
         let (made, used) = (format!("node-{id}.{kind}"), format!("node-{id}.election.{kind}"));
         std::fs::rename(dir.join(made), dir.join(used)).unwrap();

@@ -1,8 +1,8 @@
-//! What is not there yet after a boot, and what has moved meanwhile.
+//! Starting before the group, the port, the network or the clock is ready, and at a changed address.
 
 use std::time::Duration;
 
-use crate::common::{Cluster, PATIENCE, TTL, candidate, elect, secured, soon, win};
+use crate::common::{Cluster, PATIENCE, TTL, candidate, elapsed, elect, secured, soon, win};
 use election_embedded::testing::certificates::Validity;
 
 use election_core::clock::Instant;
@@ -21,7 +21,7 @@ async fn a_client_that_starts_before_the_group_leads_once_that_is_up() {
     let elector = client.elector("e").unwrap();
     let error = elector.campaign(candidate("c")).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains(&cluster.members[0]), "{error}");
-    assert!(Instant::now().saturating_duration_since(started) < PATIENCE / 3);
+    assert!(elapsed(started) < PATIENCE / 3);
     let mut events = elector.observe();
     let event = soon("the outage", events.next()).await.unwrap().unwrap();
     assert!(matches!(event, LeaderEvent::Disconnected { .. }), "{event:?}");
@@ -46,7 +46,7 @@ async fn a_member_waits_for_its_port() {
     win(&member, "e").await.check().unwrap();
 }
 
-/// As on a machine that is starting: the name servers do not know it yet, or its network is not up.
+/// As on a booting machine, where DNS does not know the name yet or the network is not up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_waits_for_its_name_and_its_address() {
     for own in ["not-yet-known.invalid:7001", "192.0.2.1:7001"] {
@@ -59,8 +59,8 @@ async fn a_member_waits_for_its_name_and_its_address() {
     }
 }
 
-/// Until the clock of a machine is set, every certificate is for later. Here the clocks are right, and the certificates are
-/// for later.
+/// Before a machine's clock is set, every certificate is not yet valid. The test gets the same effect with certificates
+/// that become valid later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_and_clients_wait_until_their_clocks_are_set() {
     const LATER: Validity = Validity(10, 1800);

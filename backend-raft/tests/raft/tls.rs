@@ -1,8 +1,8 @@
-//! Three nodes and their clients over TLS: that it works, and who may do what.
+//! Mutual TLS: failover, authorization, and errors of configuration.
 
 use std::time::Duration;
 
-use crate::common::{self, Cluster, candidate, secured, soon};
+use crate::common::{self, Cluster, candidate, next_leader, secured, soon};
 use election_embedded::testing::certificates::{Authority, EXPIRED, Files, VALID};
 
 use election_core::{Coordinator, ElectionName, Kind, LeaderEvent};
@@ -30,24 +30,14 @@ async fn clients_lead_one_after_the_other_over_tls_and_over_changes_of_the_raft_
     // A clean stop, and a crash: neither costs the leadership.
     let leader = cluster.raft_leader();
     assert!(cluster.terminate(leader).success());
-    cluster.start_node(leader);
-    cluster.node(leader).ready();
+    cluster.restart(leader);
     let leader = cluster.raft_leader();
     cluster.kill(leader);
     tokio::time::sleep(TTL + TTL / 4).await;
     first.check().unwrap();
     soon("resigned", first.resign()).await.unwrap();
     let second = soon("won", waiting).await.unwrap().unwrap();
-    let seen = async {
-        loop {
-            if let LeaderEvent::Elected(leader) = events.next().await.unwrap().unwrap()
-                && leader.token == second.token()
-            {
-                break;
-            }
-        }
-    };
-    soon("the new leader to be seen", seen).await;
+    while next_leader(&mut events).await.token != second.token() {}
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -60,13 +50,13 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
     let authority = cluster.authority();
     let admin = |files: &Files| RaftAdmin::new(&secured(cluster.client_config(), files)).unwrap();
 
-    // Not even its own: what a client may do, it does through its session.
+    // A client may not even remove its own record this way, only through its session.
     for who in ["one", "other"] {
         let not_admin = admin(&authority.client(who, "election"));
-        let place = soon("the queue", not_admin.queue(&election)).await.unwrap().remove(0);
+        let record = soon("the queue", not_admin.queue(&election)).await.unwrap().remove(0);
         for error in [
-            soon("refused", not_admin.remove(&election, &place)).await.unwrap_err(),
-            soon("refused", not_admin.end_session(place.session)).await.unwrap_err(),
+            soon("refused", not_admin.remove(&election, &record)).await.unwrap_err(),
+            soon("refused", not_admin.end_session(record.session)).await.unwrap_err(),
         ] {
             assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
             assert!(error.to_string().contains("an administrator's, or a member's, is needed"), "{error}");
@@ -75,8 +65,8 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
     leadership.check().unwrap();
 
     let real = admin(&authority.admin("ops", "election"));
-    let place = soon("the queue", real.queue(&election)).await.unwrap().remove(0);
-    assert!(soon("removed", real.remove(&election, &place)).await.unwrap());
+    let record = soon("the queue", real.queue(&election)).await.unwrap().remove(0);
+    assert!(soon("removed", real.remove(&election, &record)).await.unwrap());
     soon("to be deposed", leadership.lost()).await;
     let again = lead().await;
     let member = admin(&authority.node(1, "election"));
@@ -85,9 +75,9 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_groups_of_one_authority_are_two_groups() {
+async fn a_certificate_for_another_cluster_of_the_same_authority_is_refused() {
     let mut cluster = Cluster::prepare_secure("profile=wan&cluster=billing");
-    // Each node has both certificates at hand; the one of its own group lies where it looks.
+    // Issue certificates for the cluster `billing` under the file names that `Cluster` expects.
     for id in 1..=3 {
         let name = format!("node-{id}.billing");
         cluster.authority().issue(&format!("node-{id}.election"), &[&name], VALID);
@@ -95,7 +85,7 @@ async fn two_groups_of_one_authority_are_two_groups() {
     cluster.form();
     let mut config = cluster.client_config();
     config.cluster = "billing".into();
-    // A client of the group `election`, as client_config() made it, shows a name of that group.
+    // `client_config` made a certificate for the cluster `election`.
     let error = RaftCoordinator::connect(config.clone()).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(
@@ -109,12 +99,12 @@ async fn two_groups_of_one_authority_are_two_groups() {
 }
 
 #[test]
-fn a_node_that_cannot_show_who_it_is_does_not_start_and_says_why() {
+fn a_node_with_an_unusable_certificate_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
     let (authority, other) = (Authority::new(dir.path(), "ca"), Authority::new(dir.path(), "other"));
     let cluster = Cluster::prepare("profile=wan");
     let good = authority.node(1, "election");
-    for (place, (files, says)) in [
+    for (i, (files, says)) in [
         (
             authority.node(2, "election"),
             "its names are node-2.election, and this process needs node-1.election",
@@ -131,17 +121,17 @@ fn a_node_that_cannot_show_who_it_is_does_not_start_and_says_why() {
         let data = cluster.data(1);
         let url =
             format!("rafts://{}?node=1&data={}&{}", cluster.members.join(","), data.display(), files.query());
-        let mut process = cluster.start_url(&url, &format!("{place}.log"));
+        let mut process = cluster.start_url(&url, &format!("{i}.log"));
         let status = process.wait();
         let log = process.log();
         assert!(!status.success() && log.contains(says), "no {says:?} in:\n{log}");
-        // Not by way of a panic, and before anything was written.
+        // It fails with an error, not a panic, and before it writes anything.
         assert!(log.contains("raft-node: raft: connect: ") && !data.exists(), "{log}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plaintext_and_tls_tell_each_other_what_is_wrong() {
+async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
     let mut secure = Cluster::start_secure("profile=wan");
     let plain = RaftConfig::new(secure.members.clone());
     let error = RaftCoordinator::connect(plain).await.unwrap_err();
@@ -158,7 +148,7 @@ async fn plaintext_and_tls_tell_each_other_what_is_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plaintext_beyond_loopback_is_refused_without_a_word_and_loud_with_one() {
+async fn plaintext_beyond_loopback_needs_an_opt_in_and_logs_a_warning() {
     let cluster = Cluster::prepare("profile=wan");
     let (member, port) = (&cluster.members[0], Port::lease().unwrap());
     let (data, port) = (cluster.data(1), port.number());
