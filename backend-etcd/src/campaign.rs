@@ -34,13 +34,13 @@ use tokio::time::{Instant, sleep};
 use crate::coordinator::Shared;
 use crate::error::{self, BACKEND};
 use crate::record::{self, Record};
-use crate::requests::{self, Ahead, Created, Deleted, Standing};
-use crate::servers::Bound;
+use crate::requests::{self, Created, Deleted, Position, Predecessor};
+use crate::servers::Timeouts;
 use crate::session::{Session, move_all};
-use crate::watch::{Change, Extent, Notice, Spec};
+use crate::watch::{Change, KeyRange, WatchEvent, WatchSpec};
 
 /// How often a waiting candidate checks that its predecessor has a lease, and so can expire.
-const LONG_WAIT: Duration = Duration::from_secs(60);
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The [`Elector`] of one election.
 pub(crate) struct EtcdElector {
@@ -92,13 +92,15 @@ async fn campaign(
         sessions += 1;
         match join(shared, election, keys, &candidate).await {
             // The session was lost before any record was created, so retry on the next session.
-            Err(NotIn { error, untouched: true }) if sessions < 3 => tracing::debug!(%error, "joining anew"),
-            joined => break joined.map_err(|not_in| not_in.error)?,
+            Err(JoinError { error, can_rejoin: true }) if sessions < 3 => {
+                tracing::debug!(%error, "the session was lost: joining again")
+            }
+            joined => break joined.map_err(|failure| failure.error)?,
         }
     };
     if let Some(ahead) = ahead {
-        let place = Place { shared, session: &candidacy.record().session, record: &record };
-        place.wait(ahead, revision).await?;
+        let waiter = Waiter { shared, session: &candidacy.record().session, record: &record };
+        waiter.wait(ahead, revision).await?;
     }
     let leadership = candidacy.win(election.clone(), candidate, record.token())?;
     record.set_leader(leadership.handle());
@@ -110,8 +112,8 @@ async fn join(
     election: &ElectionName,
     keys: &Arc<KeyReuse>,
     candidate: &Candidate,
-) -> Result<Joined, NotIn> {
-    let permit = shared.servers.turn_to_join(shared.config.timeout).await?;
+) -> Result<Joined, JoinError> {
+    let permit = shared.servers.join_permit(shared.config.timeout).await?;
     let session = shared.sessions.current(Operation::Campaign).await?;
     let abandoned = Arc::new(AtomicBool::new(false));
     let join = Join {
@@ -123,7 +125,7 @@ async fn join(
         candidate: candidate.clone(),
         abandoned: abandoned.clone(),
     };
-    let joined = Uncancelled { future: Some(Box::pin(join.run())), abandoned }.await;
+    let joined = DetachOnDrop { future: Some(Box::pin(join.run())), abandoned }.await;
     if joined.is_ok() {
         permit.answered();
     }
@@ -132,13 +134,13 @@ async fn join(
 
 /// A join that finishes in the background when dropped. A request in flight cannot be cancelled, so we must await its
 /// outcome and delete the record it created, which dropping the resulting candidacy does.
-struct Uncancelled {
-    future: Option<BoxFuture<'static, Result<Joined, NotIn>>>,
+struct DetachOnDrop {
+    future: Option<BoxFuture<'static, Result<Joined, JoinError>>>,
     abandoned: Arc<AtomicBool>,
 }
 
-impl Future for Uncancelled {
-    type Output = Result<Joined, NotIn>;
+impl Future for DetachOnDrop {
+    type Output = Result<Joined, JoinError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(future) = &mut self.future else { return Poll::Pending };
@@ -151,7 +153,7 @@ impl Future for Uncancelled {
     }
 }
 
-impl Drop for Uncancelled {
+impl Drop for DetachOnDrop {
     fn drop(&mut self) {
         #[cfg(zoo)]
         if election_core::zoo::planted("etcd-cancelled-candidate-stays") {
@@ -168,20 +170,20 @@ impl Drop for Uncancelled {
 struct Joined {
     candidacy: Candidacy<OwnKey>,
     record: Arc<Record>,
-    ahead: Option<Ahead>,
+    ahead: Option<Predecessor>,
     revision: i64,
 }
 
 /// A failure to join the queue.
-struct NotIn {
+struct JoinError {
     error: Error,
     /// The session was lost before a record of this candidacy could exist.
-    untouched: bool,
+    can_rejoin: bool,
 }
 
-impl From<Error> for NotIn {
+impl From<Error> for JoinError {
     fn from(error: Error) -> Self {
-        Self { error, untouched: false }
+        Self { error, can_rejoin: false }
     }
 }
 
@@ -197,7 +199,7 @@ struct Join {
 }
 
 impl Join {
-    async fn run(self) -> Result<Joined, NotIn> {
+    async fn run(self) -> Result<Joined, JoinError> {
         let key = self.keys.take(&self.prefix, self.session.lease().0, self.candidate.id());
         let mut uncertain = false;
         let joined = self.join(&key.key, &mut uncertain).await;
@@ -211,9 +213,9 @@ impl Join {
         joined
     }
 
-    async fn join(&self, key: &[u8], uncertain: &mut bool) -> Result<Joined, NotIn> {
+    async fn join(&self, key: &[u8], uncertain: &mut bool) -> Result<Joined, JoinError> {
         let start = Instant::now();
-        let bound = self.shared.bound();
+        let timeouts = self.shared.timeouts();
         let (mut backoff, mut held) = (Backoff::default(), Vec::new());
         loop {
             // Hold every lease that was tried until the record is registered. An attempt whose response was lost may
@@ -221,11 +223,12 @@ impl Join {
             let lease = self.session.lease();
             held.push(lease.clone());
             let request = (self.prefix.as_slice(), key, self.candidate.value().as_ref(), lease.0);
-            let created = requests::create(&self.shared.servers, Bound::once(bound.attempt), request).await;
+            let created =
+                requests::create(&self.shared.servers, Timeouts::once(timeouts.attempt), request).await;
             let error = match created {
                 Ok(created) => {
                     *uncertain |= !created.once;
-                    return Ok(self.settle(key, created).await?);
+                    return Ok(self.register(key, created).await?);
                 }
                 Err(error) => error,
             };
@@ -234,8 +237,8 @@ impl Join {
                     *uncertain = true;
                     let delay = backoff.next_delay();
                     let abandoned = self.abandoned.load(Ordering::SeqCst);
-                    if abandoned || start.elapsed() + delay > bound.total {
-                        return Err(self.shared.servers.gave_up(error, bound.total).into());
+                    if abandoned || start.elapsed() + delay > timeouts.total {
+                        return Err(self.shared.servers.retries_exhausted(error, timeouts.total).into());
                     }
                     sleep(delay).await;
                 }
@@ -244,7 +247,7 @@ impl Join {
                 Kind::SessionLost if self.session.lease().0 != lease.0 => {}
                 Kind::SessionLost => {
                     self.session.state.end(Loss::SessionExpired);
-                    return Err(NotIn { error, untouched: !*uncertain });
+                    return Err(JoinError { error, can_rejoin: !*uncertain });
                 }
                 kind => {
                     // After a malformed response, the request may still have been applied.
@@ -257,13 +260,13 @@ impl Join {
     }
 
     /// Registers the new record with the session, moving it to the current lease if necessary.
-    async fn settle(&self, key: &[u8], created: Created) -> Result<Joined> {
+    async fn register(&self, key: &[u8], created: Created) -> Result<Joined> {
         let Created { created, version, revision, view, .. } = created;
         let record = Arc::new(Record::new(self.election.clone(), key.to_vec(), created, version));
         // From here on an error drops the candidacy, which removes the record.
         let candidacy = self.candidacy(key.to_vec(), Some(record.clone()));
         let mut held = Vec::new();
-        while !self.session.settle(&record) {
+        while !self.session.register(&record) {
             // A renewal replaced the lease while the request was in flight.
             let lease = self.session.lease();
             held.push(lease.clone());
@@ -279,8 +282,8 @@ impl Join {
             Some(ahead) => (revision, ahead),
             // The create response did not identify the predecessor, so read it.
             None => {
-                let place = Place { shared: &self.shared, session: &self.session, record: &record };
-                place.read(revision).await?
+                let waiter = Waiter { shared: &self.shared, session: &self.session, record: &record };
+                waiter.read(revision).await?
             }
         };
         Ok(Joined { candidacy, record, ahead, revision })
@@ -322,10 +325,10 @@ impl OwnKey {
     }
 
     /// Stops renewing and watching the record.
-    fn let_go(&self) {
+    fn unregister(&self) {
         if let Some(record) = &self.record {
-            self.session.leave(record);
-            if record.mark_over() {
+            self.session.unregister(record);
+            if record.mark_ended() {
                 self.shared.own_records.forget(record);
             }
         }
@@ -334,7 +337,7 @@ impl OwnKey {
 
 impl Drop for OwnKey {
     fn drop(&mut self) {
-        self.let_go();
+        self.unregister();
     }
 }
 
@@ -346,13 +349,13 @@ impl CandidateRecord for OwnKey {
         // A renewal compares the record's mod revision. Let a late one finish, so that our writes cannot starve it.
         let mut late = self.shared.servers.renewal_is_late.subscribe();
         let _ = late.wait_for(|late| !late).await;
-        requests::set_value(&self.shared.servers, self.shared.bound(), record, &value).await
+        requests::set_value(&self.shared.servers, self.shared.timeouts(), record, &value).await
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
-        self.let_go();
-        let (servers, bound) = (&self.shared.servers, self.shared.bound());
-        let once = Bound::once(bound.attempt);
+        self.unregister();
+        let (servers, timeouts) = (&self.shared.servers, self.shared.timeouts());
+        let once = Timeouts::once(timeouts.attempt);
         let deleted = requests::delete(servers, Operation::Resign, once, &self.key).await;
         let uncertain = self.uncertain.load(Ordering::SeqCst);
         // We may have removed the record ourselves: a renewal skips records that are being deleted and then revokes
@@ -363,7 +366,7 @@ impl CandidateRecord for OwnKey {
         match deleted {
             Ok(Deleted { existed: true, once }) => {
                 if let (true, false, Some((keys, key))) = (once, uncertain, self.reusable().take()) {
-                    keys.give_back(key);
+                    keys.release(key);
                 }
                 ControlFlow::Break(Ok(()))
             }
@@ -371,14 +374,16 @@ impl CandidateRecord for OwnKey {
             Ok(deleted) if uncertain || !deleted.once || may_be_revoked() => ControlFlow::Break(Ok(())),
             Ok(_) => ControlFlow::Break(Err(error::new(Kind::NotLeader, Operation::Resign)
                 .election(&self.election)
-                .message("the record had been deleted before: another candidate may have led since"))),
+                .message("the record was already deleted: another candidate may have led since"))),
             Err(error) if error.is_retryable() => {
                 self.uncertain.store(true, Ordering::SeqCst);
-                ControlFlow::Continue(servers.gave_up(error, bound.total).election(&self.election))
+                ControlFlow::Continue(
+                    servers.retries_exhausted(error, timeouts.total).election(&self.election),
+                )
             }
             Err(error) => {
                 if log_due(&error.reason()) {
-                    tracing::warn!(%error, "a record could not be removed: it goes with its lease");
+                    tracing::warn!(%error, "cannot delete a record: it will expire with its lease");
                 }
                 ControlFlow::Break(Err(error.election(&self.election)))
             }
@@ -423,7 +428,7 @@ impl KeyReuse {
     }
 
     /// Makes the key available for reuse. No request for it may be in flight.
-    fn give_back(&self, key: ReusableKey) {
+    fn release(&self, key: ReusableKey) {
         *self.spare() = Some(key);
     }
 
@@ -433,18 +438,18 @@ impl KeyReuse {
 }
 
 /// A candidate that waits in the queue.
-struct Place<'a> {
+struct Waiter<'a> {
     shared: &'a Arc<Shared>,
     session: &'a Session,
     record: &'a Arc<Record>,
 }
 
-impl Place<'_> {
+impl Waiter<'_> {
     /// Waits until our record is the oldest.
     ///
     /// # Errors
     /// `SessionLost` as soon as the record or the session is known to be gone.
-    async fn wait(&self, ahead: Ahead, revision: i64) -> Result<()> {
+    async fn wait(&self, ahead: Predecessor, revision: i64) -> Result<()> {
         #[cfg(zoo)]
         if election_core::zoo::planted("etcd-no-ownership-check") {
             return self.queue(ahead, revision).await;
@@ -454,15 +459,15 @@ impl Place<'_> {
             .campaign(async {
                 tokio::select! {
                     biased;
-                    () = self.record.gone() => Err(gone(self.record)),
+                    () = self.record.gone() => Err(record_lost(self.record)),
                     outcome = self.queue(ahead, revision) => outcome,
                 }
             })
             .await
     }
 
-    async fn queue(&self, mut ahead: Ahead, mut revision: i64) -> Result<()> {
-        let (servers, bound) = (&self.shared.servers, self.shared.bound());
+    async fn queue(&self, mut ahead: Predecessor, mut revision: i64) -> Result<()> {
+        let (servers, timeouts) = (&self.shared.servers, self.shared.timeouts());
         let prefix = record::prefix(&self.shared.config.root, &self.record.election);
         loop {
             record::check_format(&prefix, &ahead.key)?;
@@ -470,23 +475,23 @@ impl Place<'_> {
             let local = self.session.record(ahead.created);
             let id = record::candidate_id(&prefix, &ahead.key).unwrap_or_default();
             let token = FencingToken::new(ahead.created.unsigned_abs());
-            let departed = log_waiting(self.record.election.as_str(), id, token, async {
+            let deleted_at = log_waiting(self.record.election.as_str(), id, token, async {
                 tokio::select! {
-                    departed = self.departure(&ahead, revision) => departed,
-                    never = self.warn_if_ahead_for_ever(&ahead) => match never {},
+                    deleted_at = self.wait_for_deletion(&ahead, revision) => deleted_at,
+                    never = self.warn_if_unleased(&ahead) => match never {},
                 }
             });
-            let departed = departed.await?;
+            let deleted_at = deleted_at.await?;
             if ahead.first {
                 return Ok(());
             }
             if local.is_some_and(|local| local.has_led()) {
                 let own = [(self.record.key.as_slice(), self.record.created)];
-                let exists = requests::exist(servers, bound, &own, departed);
-                let found = servers.read_in_turn(bound, exists).await?;
-                return if found.1 == [true] { Ok(()) } else { Err(gone(self.record)) };
+                let exists = requests::exist(servers, timeouts, &own, deleted_at);
+                let found = servers.limited_read(timeouts, exists).await?;
+                return if found.1 == [true] { Ok(()) } else { Err(record_lost(self.record)) };
             }
-            match servers.read_in_turn(bound, self.read(departed)).await? {
+            match servers.limited_read(timeouts, self.read(deleted_at)).await? {
                 (_, None) => return Ok(()),
                 (seen, Some(next)) => (revision, ahead) = (seen, next),
             }
@@ -494,25 +499,25 @@ impl Place<'_> {
     }
 
     /// Reads the predecessor at a revision that is at least `not_before` and at which our record exists.
-    async fn read(&self, not_before: i64) -> Result<(i64, Option<Ahead>)> {
+    async fn read(&self, not_before: i64) -> Result<(i64, Option<Predecessor>)> {
         let prefix = record::prefix(&self.shared.config.root, &self.record.election);
-        let (servers, bound) = (&self.shared.servers, self.shared.bound());
-        match requests::standing(servers, bound, &prefix, self.record, not_before).await? {
-            (revision, Standing::First) => Ok((revision, None)),
-            (revision, Standing::Behind(ahead)) => Ok((revision, Some(ahead))),
-            (_, Standing::Gone) => Err(gone(self.record)),
+        let (servers, timeouts) = (&self.shared.servers, self.shared.timeouts());
+        match requests::position(servers, timeouts, &prefix, self.record, not_before).await? {
+            (revision, Position::First) => Ok((revision, None)),
+            (revision, Position::Behind(ahead)) => Ok((revision, Some(ahead))),
+            (_, Position::Gone) => Err(record_lost(self.record)),
         }
     }
 
     /// Warns periodically if the predecessor has no lease, because it then blocks the election until it is deleted.
     /// Overwriting a record by hand detaches it from its lease; its owner, if alive, reattaches it at the next
     /// renewal.
-    async fn warn_if_ahead_for_ever(&self, ahead: &Ahead) -> Infallible {
+    async fn warn_if_unleased(&self, ahead: &Predecessor) -> Infallible {
         loop {
-            sleep(LONG_WAIT).await;
-            let (servers, bound) = (&self.shared.servers, self.shared.bound());
+            sleep(LEASE_CHECK_INTERVAL).await;
+            let (servers, timeouts) = (&self.shared.servers, self.shared.timeouts());
             let read =
-                requests::get(servers, Operation::Campaign, bound, &ahead.key, GetOptions::new()).await;
+                requests::get(servers, Operation::Campaign, timeouts, &ahead.key, GetOptions::new()).await;
             if let Ok(read) = read
                 && read
                     .kvs()
@@ -521,8 +526,8 @@ impl Place<'_> {
             {
                 let key = String::from_utf8_lossy(&ahead.key);
                 tracing::warn!(
-                    "etcd: {key} blocks its election for ever, as no lease holds it: make sure that its process does not lead, \
-                     then delete it (etcdctl del {key})"
+                    "etcd: {key} has no lease and blocks its election forever: make sure that its owner is not \
+                     leading, then delete it (etcdctl del {key})"
                 );
             }
         }
@@ -530,37 +535,37 @@ impl Place<'_> {
 
     /// Waits until the predecessor, which existed at `revision`, is deleted, and returns a revision at which it is
     /// gone. If it was known to be the head of the queue, our own record exists at that revision.
-    async fn departure(&self, ahead: &Ahead, mut revision: i64) -> Result<i64> {
+    async fn wait_for_deletion(&self, ahead: &Predecessor, mut revision: i64) -> Result<i64> {
         let Self { shared, record, .. } = self;
         loop {
-            let (notices, mut heard) = mpsc::unbounded_channel();
-            let _watcher = shared.watches.watch(self.spec(ahead), move |notice| drop(notices.send(notice)));
+            let (sender, mut events) = mpsc::unbounded_channel();
+            let _watcher = shared.watches.watch(self.spec(ahead), move |event| drop(sender.send(event)));
             loop {
                 // The channel closes with the coordinator.
-                let Some(notice) = heard.recv().await else {
+                let Some(event) = events.recv().await else {
                     return Err(Loss::Closed.during(Operation::Campaign));
                 };
-                match notice {
-                    Notice::Watching(since) if since > revision => {
+                match event {
+                    WatchEvent::Watching(since) if since > revision => {
                         let keys = [(ahead.key.as_slice(), ahead.created), (&record.key, record.created)];
-                        let exist = requests::exist(&shared.servers, shared.bound(), &keys, since);
-                        let (seen, found) = shared.servers.read_in_turn(shared.bound(), exist).await?;
+                        let exist = requests::exist(&shared.servers, shared.timeouts(), &keys, since);
+                        let (seen, found) = shared.servers.limited_read(shared.timeouts(), exist).await?;
                         if found[1..] != [true] {
-                            return Err(gone(record));
+                            return Err(record_lost(record));
                         }
                         if found[..1] != [true] {
                             return Ok(seen);
                         }
                         revision = since;
                     }
-                    Notice::Changes(changes) => {
-                        if let Some(departed) = departed(&changes, ahead, record)? {
-                            return Ok(departed);
+                    WatchEvent::Changes(changes) => {
+                        if let Some(deleted_at) = predecessor_deletion(&changes, ahead, record)? {
+                            return Ok(deleted_at);
                         }
                     }
-                    Notice::Watching(_) | Notice::Interrupted => {}
-                    Notice::Compacted => break,
-                    Notice::Refused(error) => return Err(error.during(Operation::Campaign)),
+                    WatchEvent::Watching(_) | WatchEvent::Interrupted => {}
+                    WatchEvent::Compacted => break,
+                    WatchEvent::Refused(error) => return Err(error.during(Operation::Campaign)),
                 }
             }
         }
@@ -568,28 +573,32 @@ impl Place<'_> {
 
     /// The watch starts now, not at the revision of the join: etcd serves a watch on a past revision from a catch-up
     /// loop that runs only every 100 ms.
-    fn spec(&self, ahead: &Ahead) -> Spec {
+    fn spec(&self, ahead: &Predecessor) -> WatchSpec {
         let (ahead_key, own) = (&ahead.key, &self.record.key);
-        let (key, extent) = if ahead.first {
-            (ahead_key.min(own).clone(), Extent::Through(ahead_key.max(own).clone()))
+        let (key, range) = if ahead.first {
+            (ahead_key.min(own).clone(), KeyRange::Through(ahead_key.max(own).clone()))
         } else {
-            (ahead_key.clone(), Extent::Key)
+            (ahead_key.clone(), KeyRange::Key)
         };
-        Spec { key, extent, from: 0, deletes_only: true }
+        WatchSpec { key, range, from: 0, deletes_only: true }
     }
 }
 
 /// The revision at which the predecessor was deleted, if `changes` contain that. Fails if they contain the deletion
 /// of our own record, even at a later revision: a candidate whose record is known to be gone must not win.
-fn departed(changes: &[Change], ahead: &Ahead, record: &Arc<Record>) -> Result<Option<i64>> {
-    let departed = end(changes, &ahead.key, ahead.created);
+fn predecessor_deletion(
+    changes: &[Change],
+    ahead: &Predecessor,
+    record: &Arc<Record>,
+) -> Result<Option<i64>> {
+    let deleted_at = deletion_revision(changes, &ahead.key, ahead.created);
     #[cfg(zoo)]
     if election_core::zoo::planted("etcd-no-ownership-check") {
-        return Ok(departed);
+        return Ok(deleted_at);
     }
-    match end(changes, &record.key, record.created) {
-        Some(_) => Err(gone(record)),
-        None => Ok(departed),
+    match deletion_revision(changes, &record.key, record.created) {
+        Some(_) => Err(record_lost(record)),
+        None => Ok(deleted_at),
     }
 }
 
@@ -597,12 +606,13 @@ fn departed(changes: &[Change], ahead: &Ahead, record: &Arc<Record>) -> Result<O
 ///
 /// On a lagging member the watch starts before the record was created, and may report the deletion of an earlier
 /// record with the same key.
-fn end(changes: &[Change], key: &[u8], created: i64) -> Option<i64> {
-    let end = |change: &&Change| change.put.is_none() && change.key == key && change.revision > created;
-    changes.iter().find(end).map(|change| change.revision)
+fn deletion_revision(changes: &[Change], key: &[u8], created: i64) -> Option<i64> {
+    let is_deletion =
+        |change: &&Change| change.put.is_none() && change.key == key && change.revision > created;
+    changes.iter().find(is_deletion).map(|change| change.revision)
 }
 
-fn gone(record: &Record) -> Error {
+fn record_lost(record: &Record) -> Error {
     record.mark_gone();
     error::new(Kind::SessionLost, Operation::Campaign)
         .message("the candidate's record was deleted while it waited: campaign again")
@@ -619,12 +629,13 @@ mod tests {
 
     #[test]
     fn a_candidate_deleted_together_with_its_predecessor_does_not_win() {
-        let ahead = Ahead { key: b"a".to_vec(), created: 3, first: true };
+        let ahead = Predecessor { key: b"a".to_vec(), created: 3, first: true };
         let election = ElectionName::new("billing").unwrap();
         let record = Arc::new(Record::new(election, b"b".to_vec(), 5, Version { lease: 1, modified: 5 }));
-        assert_eq!(departed(&[deleted("a", 7)], &ahead, &record).unwrap(), Some(7));
+        assert_eq!(predecessor_deletion(&[deleted("a", 7)], &ahead, &record).unwrap(), Some(7));
         for own in [6, 7, 8] {
-            let error = departed(&[deleted("a", 7), deleted("b", own)], &ahead, &record).unwrap_err();
+            let error =
+                predecessor_deletion(&[deleted("a", 7), deleted("b", own)], &ahead, &record).unwrap_err();
             assert_eq!(error.kind(), Kind::SessionLost, "{own}");
         }
     }
@@ -632,10 +643,10 @@ mod tests {
     #[test]
     fn the_deletion_of_an_earlier_record_with_the_same_key_is_ignored() {
         let changes = [deleted("a", 4), deleted("b", 6)];
-        assert_eq!(end(&changes, b"a", 5), None);
-        assert_eq!(end(&changes, b"b", 5), Some(6));
+        assert_eq!(deletion_revision(&changes, b"a", 5), None);
+        assert_eq!(deletion_revision(&changes, b"b", 5), Some(6));
         let changes = [deleted("a", 4), deleted("a", 9)];
-        assert_eq!(end(&changes, b"a", 5), Some(9));
+        assert_eq!(deletion_revision(&changes, b"a", 5), Some(9));
     }
 
     #[test]
@@ -646,13 +657,13 @@ mod tests {
         let second = keys.take(prefix, 1, &a);
         assert_ne!(first.key, second.key);
         let key = first.key.clone();
-        keys.give_back(first);
+        keys.release(first);
         let again = keys.take(prefix, 1, &a);
         assert_eq!(again.key, key);
         assert_ne!(keys.take(prefix, 1, &a).key, key);
-        keys.give_back(again);
+        keys.release(again);
         assert_ne!(keys.take(prefix, 1, &b).key, key, "another candidate");
-        keys.give_back(second);
+        keys.release(second);
         assert!(keys.take(prefix, 2, &a).key.starts_with(b"/election/billing/2-"), "another lease");
     }
 }

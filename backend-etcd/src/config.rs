@@ -93,7 +93,7 @@ const KNOWN: &str = "root, ttl, drift, margin, timeout, ca, cert, key, domain";
 ///
 /// Parsed by hand, because the standard URL grammar allows only one host.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Address {
+pub(crate) struct ParsedUrl {
     /// `host:port`, in the order given.
     pub(crate) hosts: Vec<String>,
     pub(crate) user: Option<(String, Secret)>,
@@ -132,7 +132,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-impl Address {
+impl ParsedUrl {
     pub(crate) fn parse(text: &str) -> Result<Self> {
         Self::read(text).map_err(|error| error.backend(BACKEND))
     }
@@ -189,7 +189,7 @@ impl Parameters {
             "domain" => self.domain = Some(value),
             _ => {
                 return Err(invalid(format!(
-                    "the URL has the unknown parameter {name:?}: known are {KNOWN}"
+                    "the URL has the unknown parameter {name:?}: valid parameters are {KNOWN}"
                 )));
             }
         }
@@ -242,7 +242,7 @@ fn host(text: &str) -> Result<String> {
         Some(rest) => {
             let (address, port) = rest.split_once(']').ok_or_else(|| wrong("lacks a ']'"))?;
             if address.parse::<std::net::Ipv6Addr>().is_err() {
-                return Err(wrong("is no IPv6 address"));
+                return Err(wrong("is not an IPv6 address"));
             }
             if !port.is_empty() && !port.starts_with(':') {
                 return Err(wrong("has something other than a port after the ']'"));
@@ -255,7 +255,7 @@ fn host(text: &str) -> Result<String> {
                 return Err(wrong("has no name"));
             }
             if !name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')) {
-                return Err(wrong("has a name with other than ASCII letters, digits, '.', '-' and '_'"));
+                return Err(wrong("has characters other than ASCII letters, digits, '.', '-' and '_'"));
             }
             (name.to_owned(), port)
         }
@@ -263,7 +263,7 @@ fn host(text: &str) -> Result<String> {
     let port = port.unwrap_or(DEFAULT_PORT);
     match port.parse::<u16>() {
         Ok(1..) => Ok(format!("{name}:{port}")),
-        _ => Err(wrong("has a port that is none")),
+        _ => Err(wrong("has an invalid port")),
     }
 }
 
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn parses_hosts_credentials_and_parameters() {
-        let address = Address::parse(
+        let address = ParsedUrl::parse(
             "etcd://us%40er:p%2Bw+@h1:2380,h2,[::1]:1/?ttl=1500ms&root=/prod%2Felection&drift=0.05",
         )
         .unwrap();
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn parses_tls_parameters() {
         let tls =
-            Address::parse("etcds://h?ca=/c.pem&cert=/e.pem&key=/k.pem&domain=etcd").unwrap().tls.unwrap();
+            ParsedUrl::parse("etcds://h?ca=/c.pem&cert=/e.pem&key=/k.pem&domain=etcd").unwrap().tls.unwrap();
         assert_eq!(tls.ca, PathBuf::from("/c.pem"));
         assert_eq!(tls.identity, Some(("/e.pem".into(), "/k.pem".into())));
         assert_eq!(tls.domain.as_deref(), Some("etcd"));
@@ -331,11 +331,11 @@ mod tests {
             ("etcd://h?drift=fast", "drift is \"fast\""),
             ("etcd://", "the host \"\" has no name"),
             ("etcd://h1,,h2", "the host \"\" has no name"),
-            ("etcd://h:port", "a port that is none"),
-            ("etcd://h:0", "a port that is none"),
+            ("etcd://h:port", "an invalid port"),
+            ("etcd://h:0", "an invalid port"),
             ("etcd://[::1", "lacks a ']'"),
             ("etcd://[::1]2379", "other than a port after the ']'"),
-            ("etcd://h%zz", "a name with other than ASCII letters"),
+            ("etcd://h%zz", "characters other than ASCII letters"),
             ("etcd://h/election", "give the root as ?root=/election"),
             ("etcd://h?ca=/x", "give etcds://"),
             ("etcds://h", "needs ca=FILE"),
@@ -345,7 +345,7 @@ mod tests {
             ("etcd://:hunter2@h", "the user name in the URL is empty"),
             ("etcd://u:hunter2@h?x=hunter2", "unknown parameter \"x\""),
         ] {
-            let error = Address::parse(url).unwrap_err();
+            let error = ParsedUrl::parse(url).unwrap_err();
             assert_eq!(error.kind(), election_core::Kind::InvalidConfig, "{url}");
             assert!(error.to_string().starts_with("etcd: "), "{url}: {error}");
             assert!(error.to_string().contains(says), "{url}: {error}");

@@ -17,7 +17,7 @@ use crate::error;
 #[cfg(zoo)]
 use crate::keep_alive::KeepAlive;
 use crate::own_record_watch::OwnRecordWatch;
-use crate::servers::{Bound, Servers};
+use crate::servers::{Servers, Timeouts};
 use crate::session::EtcdSessions;
 use crate::watch::Watches;
 
@@ -45,9 +45,9 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// The timeouts of one user-facing operation.
-    pub(crate) fn bound(&self) -> Bound {
+    pub(crate) fn timeouts(&self) -> Timeouts {
         // Allow three attempts: if one of three servers hangs, the second or third attempt reaches another.
-        Bound { attempt: self.config.timeout / 3, total: self.config.timeout }
+        Timeouts { attempt: self.config.timeout / 3, total: self.config.timeout }
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) fn has_advice(error: &Error) -> bool {
 
 /// Chooses which of two consecutive failures to report. A retryable error outranks a fatal one, so that the caller
 /// retries. Among retryable errors, one with advice outranks a timeout.
-pub(crate) fn more_telling(before: Option<Error>, now: Error) -> Error {
+pub(crate) fn most_relevant(before: Option<Error>, now: Error) -> Error {
     match before {
         Some(before) if !now.is_retryable() => before,
         Some(before) if now.kind() == Kind::Timeout && before.is_retryable() && has_advice(&before) => before,
@@ -58,7 +58,7 @@ pub(crate) fn more_telling(before: Option<Error>, now: Error) -> Error {
 
 /// Whether etcd denied access to a key of the request. False for a rejected password or token, which affects every
 /// request, and for a denial by a proxy.
-pub(crate) fn forbids_a_key(error: &Error) -> bool {
+pub(crate) fn is_key_forbidden(error: &Error) -> bool {
     match cause(error).map(|cause| &cause.inner) {
         Some(EtcdError::GRpcStatus(status)) => {
             status.code() == Code::PermissionDenied && status.message().starts_with("etcdserver:")
@@ -68,29 +68,30 @@ pub(crate) fn forbids_a_key(error: &Error) -> bool {
 }
 
 /// Whether the request itself caused the error, so that every server would return it.
-pub(crate) fn is_of_the_cluster(error: &Error) -> bool {
-    let of_the_request = matches!(error.kind(), Kind::SessionLost | Kind::InvalidConfig) && !fails_tls(error);
-    of_the_request || forbids_a_key(error) || is_too_long(error)
+pub(crate) fn is_request_error(error: &Error) -> bool {
+    let caused_by_request =
+        matches!(error.kind(), Kind::SessionLost | Kind::InvalidConfig) && !is_tls_failure(error);
+    caused_by_request || is_key_forbidden(error) || is_response_too_large(error)
 }
 
 /// Whether TLS with this server fails until a certificate or a setting is changed.
-pub(crate) fn fails_tls(error: &Error) -> bool {
+pub(crate) fn is_tls_failure(error: &Error) -> bool {
     cause(error).is_some_and(|cause| tls_advice(&cause.text).is_some())
 }
 
 /// Whether the response exceeded our message size limit.
-pub(crate) fn is_too_long(error: &Error) -> bool {
+pub(crate) fn is_response_too_large(error: &Error) -> bool {
     matches!(cause(error).map(|cause| &cause.inner), Some(EtcdError::GRpcStatus(status)) if status.code() == Code::OutOfRange)
 }
 
 /// Whether users or roles changed after the auth token was issued, or while the request was in flight. etcd-client
 /// does not refresh the token in this case, only when the server calls it invalid.
-pub(crate) fn wants_a_new_token(error: &EtcdError) -> bool {
-    matches!(error, EtcdError::GRpcStatus(status) if is_of_old_users(status.message()))
+pub(crate) fn is_stale_token(error: &EtcdError) -> bool {
+    matches!(error, EtcdError::GRpcStatus(status) if is_stale_auth_revision(status.message()))
 }
 
 /// Matches the message of etcd 3.4 and later, and that of older versions, which send no status code (etcd #13300).
-fn is_of_old_users(message: &str) -> bool {
+fn is_stale_auth_revision(message: &str) -> bool {
     message.contains("revision of auth store is old") || message.contains("auth: revision in header is old")
 }
 
@@ -113,7 +114,7 @@ fn kind_of(error: &EtcdError) -> Kind {
 /// Messages of a server that cannot serve now while others may: it has no leader, leadership is being transferred, it
 /// is being removed, it lags, or it is a learner. Matched by text, because some have no status code and others
 /// changed theirs in etcd 3.6.
-const NOT_NOW: [&str; 5] = [
+const TRANSIENT: [&str; 5] = [
     "raft proposal dropped",
     "raft: stopped",
     "too many requests",
@@ -124,12 +125,12 @@ const NOT_NOW: [&str; 5] = [
 fn status_kind(status: &Status) -> Kind {
     let message = status.message();
     match status.code() {
-        _ if NOT_NOW.iter().any(|words| message.contains(words)) => Kind::Unavailable,
+        _ if TRANSIENT.iter().any(|words| message.contains(words)) => Kind::Unavailable,
         // An HTTP proxy or some other server responded. etcd may come back, or another endpoint may work.
-        _ if message.contains(NO_GRPC) => Kind::Unavailable,
+        _ if message.contains(NOT_GRPC) => Kind::Unavailable,
         Code::DeadlineExceeded | Code::Cancelled => Kind::Timeout,
         Code::Unauthenticated | Code::PermissionDenied => Kind::PermissionDenied,
-        Code::InvalidArgument if is_of_old_users(message) => Kind::Unavailable,
+        Code::InvalidArgument if is_stale_auth_revision(message) => Kind::Unavailable,
         Code::InvalidArgument if message.contains("auth") || message.contains("user name is empty") => {
             Kind::PermissionDenied
         }
@@ -159,7 +160,7 @@ fn status_kind(status: &Status) -> Kind {
 }
 
 /// tonic's message for an HTTP response that is not gRPC.
-const NO_GRPC: &str = "grpc-status header missing";
+const NOT_GRPC: &str = "grpc-status header missing";
 
 /// A rejected certificate is fatal; any other connection failure is retryable.
 fn transport_kind(text: &str) -> Kind {
@@ -187,7 +188,7 @@ fn tls_advice(text: &str) -> Option<(Kind, &'static str)> {
         let advice = "TLS was refused: check ca=, cert=, key= and domain= against the server's certificate";
         Some((Kind::PermissionDenied, advice))
     } else if says(&["InvalidContentType"]) {
-        Some((Kind::InvalidConfig, "the server speaks no TLS: give etcd:// instead of etcds://"))
+        Some((Kind::InvalidConfig, "the server does not use TLS: give etcd:// instead of etcds://"))
     } else {
         None
     }
@@ -202,17 +203,17 @@ fn advice(text: &str) -> Option<&'static str> {
         Some("the cluster has authentication off: remove the user from the URL")
     } else if says("database space exceeded") {
         Some(
-            "etcd's database is full: compact, defragment and disarm the NOSPACE alarm, and switch on \
+            "etcd's database is full: compact, defragment and disarm the NOSPACE alarm, and enable \
              --auto-compaction-retention",
         )
-    } else if says(NO_GRPC) || says("unknown service") {
+    } else if says(NOT_GRPC) || says("unknown service") {
         Some("an HTTP proxy or another server has answered instead of etcd: check the address and the proxy")
     } else if ["because of a broken pipe", "Connection reset by peer", "tls handshake eof"]
         .into_iter()
         .any(says)
     {
         Some(
-            "the server has ended the connection: it is restarting, or the URL has etcd:// for one with TLS, or etcds:// for one without",
+            "the server closed the connection: it is restarting, or the scheme is wrong (etcds:// with TLS, etcd:// without)",
         )
     } else {
         None
@@ -348,7 +349,7 @@ mod tests {
     fn a_forbidden_key_is_distinguished_from_a_failed_login() {
         let forbids = |code, message: &str| {
             let status = EtcdError::GRpcStatus(Status::new(code, message));
-            forbids_a_key(&from_etcd(status, Operation::Renew))
+            is_key_forbidden(&from_etcd(status, Operation::Renew))
         };
         assert!(forbids(Code::PermissionDenied, "etcdserver: permission denied"));
         assert!(!forbids(Code::Unauthenticated, "etcdserver: invalid auth token"));
@@ -363,7 +364,7 @@ mod tests {
         let error = |code, message: &str| {
             from_etcd(EtcdError::GRpcStatus(Status::new(code, message)), Operation::Campaign)
         };
-        let after = |before| more_telling(Some(before), error(Code::Cancelled, "Timeout expired")).kind();
+        let after = |before| most_relevant(Some(before), error(Code::Cancelled, "Timeout expired")).kind();
         let full = error(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
         assert_eq!(after(full), Kind::Unavailable);
         // Reporting the fatal error would end `lead` permanently.

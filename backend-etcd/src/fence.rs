@@ -44,23 +44,23 @@ impl EtcdCoordinator {
     pub async fn fenced(&self, leadership: &LeadershipHandle, operations: Vec<TxnOp>) -> Result<TxnResponse> {
         let shared = self.shared();
         let txn = Txn::new().when([self.fence(leadership)?]).and_then(operations);
-        let answer = requests::txn_counted(&shared.servers, Operation::Fence, shared.bound(), txn).await;
-        let (answer, once) = answer.map_err(|error| error.election(leadership.election()))?;
-        if answer.succeeded() {
-            return Ok(answer);
+        let response = requests::txn_counted(&shared.servers, Operation::Fence, shared.timeouts(), txn).await;
+        let (response, once) = response.map_err(|error| error.election(leadership.election()))?;
+        if response.succeeded() {
+            return Ok(response);
         }
-        Err(refusal(leadership, once))
+        Err(comparison_failed(leadership, once))
     }
 }
 
 /// The error for a failed fence comparison. Unless the transaction was sent only once, an earlier attempt may have
 /// been applied.
-fn refusal(leadership: &LeadershipHandle, once: bool) -> election_core::Error {
+fn comparison_failed(leadership: &LeadershipHandle, once: bool) -> election_core::Error {
     if once {
         return not_leader(leadership).message("the record of that leadership is gone: nothing was written");
     }
     error::new(Kind::Timeout, Operation::Fence).election(leadership.election()).message(
-        "the record of that leadership is gone, and an attempt before was not answered: it may have been written",
+        "the record of that leadership is gone, and an earlier attempt got no response: it may have been written",
     )
 }
 

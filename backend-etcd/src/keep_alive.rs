@@ -23,7 +23,7 @@ pub(crate) struct KeepAlive {
 
 struct Open {
     keeper: LeaseKeeper,
-    answers: LeaseKeepAliveStream,
+    responses: LeaseKeepAliveStream,
     server: usize,
 }
 
@@ -39,10 +39,10 @@ impl KeepAlive {
         let answered = timeout(session.attempt(), self.keep_alive(servers, lease.0)).await;
         let answered = answered.unwrap_or_else(|_| Err(error::new(Kind::Timeout, Operation::Renew)));
         let ttl = match answered {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(error) => {
                 // Drop the stream: the next attempt opens a new one on another server.
-                servers.avoid(self.open.take().map_or(servers.preferred(), |open| open.server));
+                servers.fail_over(self.open.take().map_or(servers.preferred(), |open| open.server));
                 return Err(error);
             }
         };
@@ -66,7 +66,7 @@ impl KeepAlive {
             });
             // Opening the stream also sends a keep-alive, and fails if the lease is gone.
             match opened.await {
-                Ok((keeper, answers)) => self.open = Some(Open { keeper, answers, server }),
+                Ok((keeper, responses)) => self.open = Some(Open { keeper, responses, server }),
                 Err(error) if error.kind() == Kind::SessionLost => return Ok(Duration::ZERO),
                 Err(error) => return Err(error),
             }
@@ -74,7 +74,7 @@ impl KeepAlive {
         let ended = || error::new(Kind::Unavailable, Operation::Renew);
         let open = self.open.as_mut().ok_or_else(ended)?;
         open.keeper.keep_alive().await.map_err(etcd)?;
-        let answer = open.answers.message().await.map_err(etcd)?.ok_or_else(ended)?;
-        Ok(Duration::from_secs(answer.ttl().max(0).unsigned_abs()))
+        let response = open.responses.message().await.map_err(etcd)?.ok_or_else(ended)?;
+        Ok(Duration::from_secs(response.ttl().max(0).unsigned_abs()))
     }
 }

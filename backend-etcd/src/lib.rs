@@ -107,8 +107,8 @@ pub use etcd_client;
 /// # Cancel safety
 /// Cancel safe: a session that was being opened expires with its TTL.
 pub async fn connect(url: &str) -> Result<Arc<EtcdCoordinator>> {
-    let address = config::Address::parse(url)?;
-    let servers = servers::Servers::at(&address).await?;
+    let address = config::ParsedUrl::parse(url)?;
+    let servers = servers::Servers::from_url(&address).await?;
     EtcdCoordinator::start(servers, address.config).await
 }
 

@@ -18,16 +18,16 @@ use tokio::time::{sleep, sleep_until};
 use crate::coordinator::Shared;
 use crate::error::{self, BACKEND};
 use crate::record;
-use crate::requests::{self, WITH_VALUES};
-use crate::servers::{self, Bound};
-use crate::watch::{Change, Extent, Notice, Put, Spec};
+use crate::requests::{self, VALUES_PER_READ};
+use crate::servers::{self, Timeouts};
+use crate::watch::{Change, KeyRange, Put, WatchEvent, WatchSpec};
 
 /// Interruptions shorter than this, such as a failover to another server, are hidden from observers.
-const GRACE: Duration = Duration::from_millis(250);
+const DISCONNECT_GRACE: Duration = Duration::from_millis(250);
 
 /// How long we tolerate reads older than a revision already seen. A server that was paused serves them briefly; a
 /// cluster restored from a backup does until it has caught up.
-const STALE: Duration = Duration::from_secs(10);
+const STALE_LIMIT: Duration = Duration::from_secs(10);
 
 impl Observe for Shared {
     const BACKEND: &'static str = BACKEND;
@@ -41,91 +41,91 @@ impl Observe for Shared {
     }
 
     async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let mut follower = Follower::new(self, election);
+        let mut watcher = ElectionWatcher::new(self, election);
         loop {
-            let (notices, mut heard) = mpsc::unbounded_channel();
-            let (key, extent) = (follower.prefix.clone(), Extent::Prefix);
+            let (sender, mut watch_events) = mpsc::unbounded_channel();
+            let (key, range) = (watcher.prefix.clone(), KeyRange::Prefix);
             let mut interrupted = false;
             // Queue only one `Interrupted` per outage: the channel is not drained while a read is being retried,
             // which may take days.
-            let sink = move |notice| {
-                let before = std::mem::replace(&mut interrupted, matches!(notice, Notice::Interrupted));
+            let sink = move |event| {
+                let before = std::mem::replace(&mut interrupted, matches!(event, WatchEvent::Interrupted));
                 if !(before && interrupted) {
-                    drop(notices.send(notice));
+                    drop(sender.send(event));
                 }
             };
-            let _watch = self.watches.watch(Spec { key, extent, from: 0, deletes_only: false }, sink);
-            follower.follow_watch(&mut heard, feed).await?;
+            let _watch = self.watches.watch(WatchSpec { key, range, from: 0, deletes_only: false }, sink);
+            watcher.follow_watch(&mut watch_events, feed).await?;
         }
     }
 }
 
 /// Follows one election for all observers of this process.
-struct Follower<'a> {
+struct ElectionWatcher<'a> {
     shared: &'a Shared,
     prefix: Vec<u8>,
     /// The revision of the newest published state.
-    shown: i64,
+    published: i64,
     /// The id of the cluster that this state came from; 0 before the first read.
     cluster: u64,
 }
 
 /// The state of an election at `revision`.
-struct Read {
+struct Snapshot {
     revision: i64,
     /// Empty if only the first record was read.
     queue: QueueView,
     leader: Option<Leader>,
 }
 
-impl<'a> Follower<'a> {
+impl<'a> ElectionWatcher<'a> {
     fn new(shared: &'a Shared, election: &ElectionName) -> Self {
         let prefix = record::prefix(&shared.config.root, election);
-        Self { shared, prefix, shown: 0, cluster: 0 }
+        Self { shared, prefix, published: 0, cluster: 0 }
     }
 
     /// Publishes the changes that one watch reports. Returns `Ok` when compaction has cancelled the watch.
     async fn follow_watch(
         &mut self,
-        heard: &mut mpsc::UnboundedReceiver<Notice>,
+        watch_events: &mut mpsc::UnboundedReceiver<WatchEvent>,
         feed: &mut LeaderFeed,
     ) -> Result<()> {
         let mut known = None;
         // When the watch was interrupted, and when to report that to the observers.
-        let (mut interrupted, mut tell) = (None, None);
+        let (mut interrupted, mut report_at) = (None, None);
         loop {
             let (servers, cluster) = (&self.shared.servers, self.cluster);
-            let notice = tokio::select! {
+            let event = tokio::select! {
                 biased;
                 error = servers.cluster.lost(cluster, Operation::Observe) => return Err(error),
                 () = feed.read_requested() => {
-                    let question = feed.begin_read();
+                    let ticket = feed.begin_read();
                     let read = self.read(feed, 0, None, false).await?;
-                    feed.publish_read(question, read.leader)?;
+                    feed.publish_read(ticket, read.leader)?;
                     continue;
                 }
-                () = sleep_until(tell.unwrap_or_else(tokio::time::Instant::now)), if tell.is_some() => {
-                    tell = None;
+                () = sleep_until(report_at.unwrap_or_else(tokio::time::Instant::now)), if report_at.is_some() => {
+                    report_at = None;
                     feed.disconnected(interrupted.unwrap_or_else(|| self.shared.clock.now()));
                     continue;
                 }
-                notice = heard.recv() => notice,
+                event = watch_events.recv() => event,
             };
-            match notice {
+            match event {
                 #[cfg(zoo)]
-                Some(Notice::Watching(_))
-                    if self.shown > 0 && election_core::zoo::planted("etcd-no-list-after-compaction") =>
+                Some(WatchEvent::Watching(_))
+                    if self.published > 0 && election_core::zoo::planted("etcd-no-list-after-compaction") =>
                 {
-                    known.get_or_insert((self.shown, QueueView::new(self.prefix.clone(), &[], &[])));
-                    (interrupted, tell) = (None, None);
+                    known.get_or_insert((self.published, QueueView::new(self.prefix.clone(), &[], &[])));
+                    (interrupted, report_at) = (None, None);
                 }
-                Some(Notice::Watching(since)) => {
+                Some(WatchEvent::Watching(since)) => {
                     // Read the state that the watch continues from. Nothing is missed, and events that the read
                     // already covers are skipped.
                     known = Some(self.list(feed, since, interrupted).await?);
-                    (interrupted, tell) = (None, None);
+                    (interrupted, report_at) = (None, None);
                 }
-                Some(Notice::Changes(changes)) => {
+                Some(WatchEvent::Changes(changes)) => {
                     let Some((seen, queue)) = &mut known else { continue };
                     // Changes can share a revision: an expiring lease deletes all its records at once.
                     let before = *seen;
@@ -136,23 +136,23 @@ impl<'a> Follower<'a> {
                     let seen = *seen;
                     match self.leader(queue).await {
                         // Otherwise a newer state has already been published.
-                        Ok(leader) if seen >= self.shown => {
-                            self.shown = seen;
+                        Ok(leader) if seen >= self.published => {
+                            self.published = seen;
                             feed.publish(leader)?;
                         }
                         Ok(_) => {}
                         Err(error) => {
-                            tracing::debug!(%error, "a leader could not be read for the observers");
+                            tracing::debug!(%error, "cannot read the leader's value");
                             known = Some(self.list(feed, seen, interrupted).await?);
                         }
                     }
                 }
-                Some(Notice::Interrupted) => {
+                Some(WatchEvent::Interrupted) => {
                     interrupted.get_or_insert_with(|| self.shared.clock.now());
-                    tell.get_or_insert_with(|| tokio::time::Instant::now() + GRACE);
+                    report_at.get_or_insert_with(|| tokio::time::Instant::now() + DISCONNECT_GRACE);
                 }
-                Some(Notice::Refused(error)) => return Err(error),
-                Some(Notice::Compacted) => return Ok(()),
+                Some(WatchEvent::Refused(error)) => return Err(error),
+                Some(WatchEvent::Compacted) => return Ok(()),
                 // The coordinator is closed.
                 None => return std::future::pending().await,
             }
@@ -166,9 +166,9 @@ impl<'a> Follower<'a> {
         since: i64,
         interrupted: Option<Instant>,
     ) -> Result<(i64, QueueView)> {
-        let question = feed.begin_read();
+        let ticket = feed.begin_read();
         let read = self.read(feed, since, interrupted, true).await?;
-        feed.publish_read(question, read.leader)?;
+        feed.publish_read(ticket, read.leader)?;
         Ok((read.revision, read.queue))
     }
 
@@ -180,16 +180,16 @@ impl<'a> Follower<'a> {
         since: i64,
         interrupted: Option<Instant>,
         whole: bool,
-    ) -> Result<Read> {
+    ) -> Result<Snapshot> {
         let Shared { servers, clock, .. } = self.shared;
-        let not_before = since.max(self.shown).max(newest_own_record(self.shared));
+        let not_before = since.max(self.published).max(newest_own_record(self.shared));
         let mut backoff = Backoff::default();
         let mut stale_since = None;
         loop {
             let read = async { if whole { self.try_list().await } else { self.first().await } };
-            let error = match servers.read_in_turn(self.shared.bound(), read).await {
+            let error = match servers.limited_read(self.shared.timeouts(), read).await {
                 Ok(read) if read.revision >= not_before => {
-                    (self.shown, self.cluster) = (read.revision, servers.cluster.get());
+                    (self.published, self.cluster) = (read.revision, servers.cluster.get());
                     return Ok(read);
                 }
                 // Accepting a stale read would lose the changes between it and the start of the watch.
@@ -203,8 +203,9 @@ impl<'a> Follower<'a> {
                 }
             };
             let now = clock.now();
-            let for_good = stale_since.is_some_and(|since| now.saturating_duration_since(since) > STALE);
-            if for_good || !error.is_retryable() || error::fails_tls(&error) {
+            let stale_too_long =
+                stale_since.is_some_and(|since| now.saturating_duration_since(since) > STALE_LIMIT);
+            if stale_too_long || !error.is_retryable() || error::is_tls_failure(&error) {
                 return Err(error);
             }
             tracing::debug!(%error, "reading an election for its observers failed");
@@ -213,27 +214,27 @@ impl<'a> Follower<'a> {
         }
     }
 
-    async fn first(&self) -> Result<Read> {
-        let bound = self.shared.bound();
-        self.shared.servers.yield_to_renewal(bound.total).await;
-        let (revision, first) = requests::first(&self.shared.servers, bound, &self.prefix).await?;
+    async fn first(&self) -> Result<Snapshot> {
+        let timeouts = self.shared.timeouts();
+        self.shared.servers.yield_to_renewal(timeouts.total).await;
+        let (revision, first) = requests::first(&self.shared.servers, timeouts, &self.prefix).await?;
         let leads = |kv: KeyValue| {
             leader(&self.prefix, kv.key(), kv.create_revision(), Bytes::copy_from_slice(kv.value()))
         };
-        Ok(Read { revision, queue: QueueView::default(), leader: first.map(leads) })
+        Ok(Snapshot { revision, queue: QueueView::default(), leader: first.map(leads) })
     }
 
     /// Reads all keys at one revision, and the values of the oldest ones.
-    async fn try_list(&self) -> Result<Read> {
-        self.shared.servers.yield_to_renewal(self.shared.bound().total).await;
-        match self.list_with(WITH_VALUES).await {
+    async fn try_list(&self) -> Result<Snapshot> {
+        self.shared.servers.yield_to_renewal(self.shared.timeouts().total).await;
+        match self.list_with(VALUES_PER_READ).await {
             // Other clients may write values larger than a megabyte.
-            Err(error) if error::is_too_long(&error) => self.list_with(1).await,
+            Err(error) if error::is_response_too_large(&error) => self.list_with(1).await,
             listed => listed,
         }
     }
 
-    async fn list_with(&self, values: i64) -> Result<Read> {
+    async fn list_with(&self, values: i64) -> Result<Snapshot> {
         let first = GetOptions::new()
             .with_prefix()
             .with_sort(SortTarget::Create, SortOrder::Ascend)
@@ -243,13 +244,13 @@ impl<'a> Follower<'a> {
             TxnOp::get(self.prefix.as_slice(), Some(first)),
             TxnOp::get(self.prefix.as_slice(), Some(all)),
         ]);
-        let answer = requests::txn(&self.shared.servers, Operation::Observe, self.once(), txn).await?;
-        let revision = servers::header(answer.header(), Operation::Observe)?.revision();
-        let ranges = requests::ranges(&answer);
+        let response = requests::txn(&self.shared.servers, Operation::Observe, self.once(), txn).await?;
+        let revision = servers::header(response.header(), Operation::Observe)?.revision();
+        let ranges = requests::ranges(&response);
         let [first, all] = ranges.as_slice() else { return Err(servers::malformed(Operation::Observe)) };
         let mut queue = QueueView::new(self.prefix.clone(), first.kvs(), all.kvs());
         let leader = self.leader(&mut queue).await?;
-        Ok(Read { revision, queue, leader })
+        Ok(Snapshot { revision, queue, leader })
     }
 
     /// Returns the leader, fetching its value if that is not cached. After an error the queue must be read again.
@@ -264,7 +265,7 @@ impl<'a> Follower<'a> {
         // If the key was recreated meanwhile, it is now at the back of the queue.
         let kv = read.take_kvs().pop().filter(|kv| kv.create_revision() == created).ok_or_else(|| {
             error::new(Kind::Unavailable, operation)
-                .message("the leader's record has gone before it was read")
+                .message("the leader's record was deleted before it could be read")
         })?;
         let value = Bytes::copy_from_slice(kv.value());
         queue.insert(&key, created, Some(value.clone()));
@@ -272,8 +273,8 @@ impl<'a> Follower<'a> {
     }
 
     /// A single attempt, so that observers learn of an outage quickly.
-    fn once(&self) -> Bound {
-        Bound::once(self.shared.bound().attempt)
+    fn once(&self) -> Timeouts {
+        Timeouts::once(self.shared.timeouts().attempt)
     }
 }
 
@@ -286,23 +287,23 @@ fn newest_own_record(shared: &Shared) -> i64 {
 /// Lists the queue: see [`Coordinator::candidates`](election_core::Coordinator::candidates).
 pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
     shared.sessions.check_open(Operation::Observe)?;
-    let (prefix, bound) = (record::prefix(&shared.config.root, election), shared.bound());
+    let (prefix, timeouts) = (record::prefix(&shared.config.root, election), shared.timeouts());
     let not_before = newest_own_record(shared);
-    let listed = requests::list(&shared.servers, bound, &prefix);
-    let (revision, listed) = shared.servers.read_in_turn(bound, listed).await?;
+    let listed = requests::list(&shared.servers, timeouts, &prefix);
+    let (revision, listed) = shared.servers.limited_read(timeouts, listed).await?;
     if revision < not_before {
         return Err(requests::stale(Operation::Observe));
     }
-    let status = |(place, kv): (usize, &KeyValue)| {
+    let status = |(index, kv): (usize, &KeyValue)| {
         let Leader { id, value, token } =
             leader(&prefix, kv.key(), kv.create_revision(), Bytes::copy_from_slice(kv.value()));
-        CandidateStatus { id, value, token: (place == 0).then_some(token) }
+        CandidateStatus { id, value, token: (index == 0).then_some(token) }
     };
     Ok(listed.iter().enumerate().map(status).collect())
 }
 
 /// The largest value that is cached for a waiting candidate. A larger one is fetched when the candidate is elected.
-const KEPT_VALUE: usize = 4096;
+const MAX_CACHED_VALUE: usize = 4096;
 
 /// A local copy of an election's queue, updated by a watch. The record with the smallest create revision leads.
 #[derive(Debug, Default)]
@@ -332,8 +333,8 @@ impl QueueView {
         for kv in all {
             view.insert(kv.key(), kv.create_revision(), None);
         }
-        for (place, kv) in first.iter().enumerate() {
-            let keep = place == 0 || kv.value().len() <= KEPT_VALUE;
+        for (index, kv) in first.iter().enumerate() {
+            let keep = index == 0 || kv.value().len() <= MAX_CACHED_VALUE;
             let value = keep.then(|| Bytes::copy_from_slice(kv.value()));
             view.insert(kv.key(), kv.create_revision(), value);
         }
@@ -359,7 +360,7 @@ impl QueueView {
         match change.put {
             Some(Put { created, value }) => {
                 let leads = self.queue.keys().next().is_none_or(|(first, _)| *first >= created);
-                let keep = leads || value.len() <= KEPT_VALUE;
+                let keep = leads || value.len() <= MAX_CACHED_VALUE;
                 self.insert(&change.key, created, keep.then_some(value));
             }
             None => {
@@ -437,9 +438,9 @@ mod tests {
     #[test]
     fn a_large_value_of_a_waiting_candidate_is_read_later() {
         let mut view = QueueView::default();
-        view.apply(put("a", 5, 5, &[0; KEPT_VALUE + 1]));
+        view.apply(put("a", 5, 5, &[0; MAX_CACHED_VALUE + 1]));
         assert_eq!(token(&view), Some(5));
-        view.apply(put("b", 6, 6, &[0; KEPT_VALUE + 1]));
+        view.apply(put("b", 6, 6, &[0; MAX_CACHED_VALUE + 1]));
         view.apply(deleted("a", 7));
         assert_eq!(view.head(), Head::Unread { key: b"b".to_vec(), created: 6 });
     }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use crate::record::Record;
-use crate::watch::{Extent, Notice, Spec, WatchGuard, Watches};
+use crate::watch::{KeyRange, WatchEvent, WatchGuard, WatchSpec, Watches};
 
 /// How old a record must be before it is watched. The watch starts at the create revision, so it misses nothing, and
 /// a short-lived candidacy needs no watch at all.
@@ -20,39 +20,43 @@ const DELAY: Duration = Duration::from_millis(10);
 
 enum Message {
     /// The pending queue is no longer empty.
-    Young,
+    Pending,
     Forget(i64),
     /// An event from the watch on the record with this create revision.
-    Heard(i64, Notice),
+    Event(i64, WatchEvent),
 }
 
 /// Records that are not watched yet, with the time when each is due, oldest first.
-type Young = Arc<Mutex<VecDeque<(Instant, Arc<Record>)>>>;
+type Pending = Arc<Mutex<VecDeque<(Instant, Arc<Record>)>>>;
 
 /// A handle to the watching task, which ends when the handle is dropped.
 pub(crate) struct OwnRecordWatch {
     messages: mpsc::UnboundedSender<Message>,
     /// Shared with the task, so that a campaign can append without waking it.
-    young: Young,
+    pending: Pending,
 }
 
 impl OwnRecordWatch {
     pub(crate) fn start(watches: Watches) -> Self {
         let (messages, received) = mpsc::unbounded_channel();
-        let young = Young::default();
+        let pending = Pending::default();
         // Weak, so that the task does not keep itself alive.
-        let task =
-            Task { watches, messages: messages.downgrade(), young: young.clone(), watched: BTreeMap::new() };
+        let task = Task {
+            watches,
+            messages: messages.downgrade(),
+            pending: pending.clone(),
+            watched: BTreeMap::new(),
+        };
         tokio::spawn(task.run(received));
-        Self { messages, young }
+        Self { messages, pending }
     }
 
     /// Watches a record until [`forget`](Self::forget) is called.
     pub(crate) fn watch(&self, record: &Arc<Record>) {
-        let mut young = lock(&self.young);
-        young.push_back((Instant::now() + DELAY, record.clone()));
-        if young.len() == 1 {
-            let _ = self.messages.send(Message::Young);
+        let mut pending = lock(&self.pending);
+        pending.push_back((Instant::now() + DELAY, record.clone()));
+        if pending.len() == 1 {
+            let _ = self.messages.send(Message::Pending);
         }
     }
 
@@ -64,7 +68,7 @@ impl OwnRecordWatch {
 struct Task {
     watches: Watches,
     messages: mpsc::WeakUnboundedSender<Message>,
-    young: Young,
+    pending: Pending,
     /// By create revision. Not a hash map, which would keep its peak capacity.
     watched: BTreeMap<i64, Watched>,
 }
@@ -78,27 +82,27 @@ struct Watched {
 impl Task {
     async fn run(mut self, mut received: mpsc::UnboundedReceiver<Message>) {
         loop {
-            let due = lock(&self.young).front().map(|(due, _)| *due);
+            let due = lock(&self.pending).front().map(|(due, _)| *due);
             tokio::select! {
                 message = received.recv() => match message {
                     Some(message) => self.handle(message),
                     None => return,
                 },
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.come_of_age(),
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.watch_due(),
             }
         }
     }
 
-    fn come_of_age(&mut self) {
+    fn watch_due(&mut self) {
         // Handle all due records at once. In a busy process many have ended by now and need no watch.
         let now = Instant::now();
         loop {
-            let mut young = lock(&self.young);
-            let record = match young.front() {
-                Some((due, _)) if *due <= now => young.pop_front(),
+            let mut pending = lock(&self.pending);
+            let record = match pending.front() {
+                Some((due, _)) if *due <= now => pending.pop_front(),
                 _ => return,
             };
-            drop(young);
+            drop(pending);
             if let Some((_, record)) = record
                 && record.mark_watched()
             {
@@ -112,11 +116,11 @@ impl Task {
 
     fn handle(&mut self, message: Message) {
         match message {
-            Message::Young => {}
+            Message::Pending => {}
             Message::Forget(created) => {
                 self.watched.remove(&created);
             }
-            Message::Heard(created, notice) => self.heard(created, notice),
+            Message::Event(created, event) => self.on_event(created, event),
         }
     }
 
@@ -124,47 +128,47 @@ impl Task {
         let created = record.created;
         let Some(messages) = self.messages.upgrade() else { return };
         let messages = messages.downgrade();
-        let spec = Spec { key: record.key.clone(), extent: Extent::Key, from, deletes_only: true };
-        let watcher = self.watches.watch(spec, move |notice| {
+        let spec = WatchSpec { key: record.key.clone(), range: KeyRange::Key, from, deletes_only: true };
+        let watcher = self.watches.watch(spec, move |event| {
             if let Some(messages) = messages.upgrade() {
-                let _ = messages.send(Message::Heard(created, notice));
+                let _ = messages.send(Message::Event(created, event));
             }
         });
         self.watched.insert(created, Watched { record, _watcher: watcher });
     }
 
-    fn heard(&mut self, created: i64, notice: Notice) {
+    fn on_event(&mut self, created: i64, event: WatchEvent) {
         let Some(watched) = self.watched.get(&created) else { return };
-        match notice {
+        match event {
             // The watch reports only deletions. A lagging member may report that of an earlier record with the same
             // key.
-            Notice::Changes(changes) if changes.iter().any(|change| change.revision > created) => {
+            WatchEvent::Changes(changes) if changes.iter().any(|change| change.revision > created) => {
                 watched.record.mark_gone();
                 self.watched.remove(&created);
             }
-            Notice::Compacted => {
+            WatchEvent::Compacted => {
                 let record = watched.record.clone();
                 self.watch(record, 0);
             }
             // After an interruption the watch is restored automatically.
-            Notice::Changes(_) | Notice::Watching(_) | Notice::Interrupted => {}
-            Notice::Refused(error) => {
+            WatchEvent::Changes(_) | WatchEvent::Watching(_) | WatchEvent::Interrupted => {}
+            WatchEvent::Refused(error) => {
                 if log_due(&error.reason()) {
-                    tracing::warn!(%error, "etcd refuses the watch on our own record");
+                    tracing::warn!(%error, "etcd denied the watch on our own record");
                 }
             }
         }
     }
 }
 
-fn lock(young: &Young) -> MutexGuard<'_, VecDeque<(Instant, Arc<Record>)>> {
-    young.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(pending: &Pending) -> MutexGuard<'_, VecDeque<(Instant, Arc<Record>)>> {
+    pending.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Address;
+    use crate::config::ParsedUrl;
     use crate::record::Version;
     use crate::servers::Servers;
     use crate::watch::Change;
@@ -173,13 +177,14 @@ mod tests {
     #[tokio::test]
     async fn the_deletion_of_an_earlier_record_with_the_same_key_does_not_depose() {
         // No server listens there: the test supplies the events.
-        let address = Address::parse("etcd://127.0.0.1:1").unwrap();
-        let watches = Watches::start(Arc::new(Servers::at(&address).await.unwrap()), Duration::from_secs(1));
+        let address = ParsedUrl::parse("etcd://127.0.0.1:1").unwrap();
+        let watches =
+            Watches::start(Arc::new(Servers::from_url(&address).await.unwrap()), Duration::from_secs(1));
         let (messages, _received) = mpsc::unbounded_channel();
         let mut task = Task {
             watches,
             messages: messages.downgrade(),
-            young: Young::default(),
+            pending: Pending::default(),
             watched: BTreeMap::new(),
         };
         let election = ElectionName::new("billing").unwrap();
@@ -188,7 +193,7 @@ mod tests {
         task.watch(record.clone(), 8);
         for (revision, gone) in [(5, false), (9, true)] {
             let deleted = Change { key: b"a".to_vec(), revision, put: None };
-            task.heard(7, Notice::Changes(vec![deleted]));
+            task.on_event(7, WatchEvent::Changes(vec![deleted]));
             assert_eq!(record.is_gone(), gone, "deleted at {revision}");
         }
     }

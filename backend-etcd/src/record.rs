@@ -58,13 +58,13 @@ fn id_and_fields<'a>(prefix: &[u8], key: &'a [u8]) -> Option<&'a str> {
 }
 
 /// Logs a key under an election's prefix that is not a candidate key.
-pub(crate) fn warn_of_stranger(prefix: &[u8], key: &[u8]) {
+pub(crate) fn warn_foreign_key(prefix: &[u8], key: &[u8]) {
     let [election, key] = [prefix, key].map(String::from_utf8_lossy);
     if log_due(&format!("a key below {election}")) {
         tracing::warn!(
             %key,
-            "etcd: there is a key below the election {election} that is no candidate. It is ignored here, but candidates of \
-             `etcdctl elect` and Go would wait for it for ever: move it, or give another root"
+            "etcd: a key under the election {election} is not a candidate key. We ignore it, but candidates of \
+             `etcdctl elect` and Go would wait for it forever: move it, or use another root"
         );
     }
 }
@@ -80,7 +80,7 @@ pub(crate) struct Record {
     gone: AtomicBool,
     vanished: Notify,
     /// Set once its candidacy or leadership has ended.
-    over: AtomicBool,
+    ended: AtomicBool,
     /// Set once a watch on it has been started.
     watched: AtomicBool,
     /// Set once the candidate is elected.
@@ -104,7 +104,7 @@ impl Record {
             version: Mutex::new(version),
             gone: AtomicBool::new(false),
             vanished: Notify::new(),
-            over: AtomicBool::new(false),
+            ended: AtomicBool::new(false),
             watched: AtomicBool::new(false),
             leader: OnceLock::new(),
         }
@@ -166,8 +166,8 @@ impl Record {
     }
 
     /// Notes that the candidacy or leadership has ended. Returns whether the record was being watched.
-    pub(crate) fn mark_over(&self) -> bool {
-        self.over.store(true, Ordering::SeqCst);
+    pub(crate) fn mark_ended(&self) -> bool {
+        self.ended.store(true, Ordering::SeqCst);
         self.watched.load(Ordering::SeqCst)
     }
 
@@ -175,7 +175,7 @@ impl Record {
     /// [`mark_ended`](Self::mark_ended), at least one call sees the other.
     pub(crate) fn mark_watched(&self) -> bool {
         self.watched.store(true, Ordering::SeqCst);
-        !self.over.load(Ordering::SeqCst)
+        !self.ended.load(Ordering::SeqCst)
     }
 
     /// Whether the candidate was elected. If so, no older record exists or ever will.
@@ -240,7 +240,7 @@ mod tests {
 
     impl CandidateRecord for Nothing {
         async fn set_value(&self, _: Bytes) -> Result<()> {
-            unreachable!("nobody changes it")
+            unreachable!("the value is never set")
         }
 
         async fn remove(&self) -> ControlFlow<Result<()>, Error> {

@@ -9,18 +9,18 @@ use tokio::time::Instant;
 
 use crate::error;
 use crate::record::{self, Record, Version};
-use crate::servers::{Bound, Servers, header, malformed};
+use crate::servers::{Servers, Timeouts, header, malformed};
 
 /// How many records one read fetches with their values: 32 values of the maximum size are 2 MiB.
-pub(crate) const WITH_VALUES: i64 = 32;
+pub(crate) const VALUES_PER_READ: i64 = 32;
 
 /// The largest response that we accept; gRPC's default is 4 MiB. One renewal may rewrite 128 records of 64 KiB in one
 /// revision, which a watch delivers in one response. This also fits the keys of 100,000 candidates.
-pub(crate) const MAX_ANSWER: usize = 16 * 1024 * 1024;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 
 /// The record directly ahead of a candidate's in the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ahead {
+pub(crate) struct Predecessor {
     pub(crate) key: Vec<u8>,
     pub(crate) created: i64,
     /// It is known to be the head of the queue, so its deletion makes us the leader.
@@ -35,7 +35,7 @@ pub(crate) struct Created {
     pub(crate) revision: i64,
     /// The predecessor, or `Some(None)` if there is none. `None` if unknown: an earlier attempt whose response was
     /// lost created the record, or the preceding key is not a candidate key.
-    pub(crate) view: Option<Option<Ahead>>,
+    pub(crate) view: Option<Option<Predecessor>>,
     /// The request was sent only once, so no duplicate is in flight.
     pub(crate) once: bool,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Deleted {
 /// predecessor.
 pub(crate) async fn create(
     servers: &Servers,
-    bound: Bound,
+    timeouts: Timeouts,
     (prefix, key, value, lease): (&[u8], &[u8], &[u8], i64),
 ) -> Result<Created> {
     let newest = GetOptions::new()
@@ -70,46 +70,46 @@ pub(crate) async fn create(
         ])
         // Not `keys_only`: from etcd 3.7 on, such a response omits the lease.
         .or_else([TxnOp::get(key, None)]);
-    let (answer, once) = txn_counted(servers, Operation::Campaign, bound, txn).await?;
-    let revision = header(answer.header(), Operation::Campaign)?.revision();
-    let mut ranges = ranges(&answer);
+    let (response, once) = txn_counted(servers, Operation::Campaign, timeouts, txn).await?;
+    let revision = header(response.header(), Operation::Campaign)?.revision();
+    let mut ranges = ranges(&response);
     let range = ranges.pop().ok_or_else(|| malformed(Operation::Campaign))?;
     let own = range.kvs().first().filter(|own| own.key() == key);
     let own = own.ok_or_else(|| malformed(Operation::Campaign))?;
     // `count` covers the whole range, so 2 means that the predecessor is the head of the queue.
     let first = range.count() == 2;
     let view = match range.kvs().get(1) {
-        _ if !answer.succeeded() => None,
+        _ if !response.succeeded() => None,
         None => Some(None),
         // A foreign key may hide older candidates.
         Some(kv) => record::candidate_id(prefix, kv.key()).is_some().then(|| Some(ahead(kv, first))),
     };
     // An earlier attempt, whose response was lost, may have attached it to another lease.
-    let lease = if answer.succeeded() { lease } else { own.lease() };
+    let lease = if response.succeeded() { lease } else { own.lease() };
     let version = Version { lease, modified: own.mod_revision() };
     Ok(Created { created: own.create_revision(), version, revision, view, once })
 }
 
 /// A record's position in the queue at one revision.
-pub(crate) enum Standing {
+pub(crate) enum Position {
     /// Our record exists and is the oldest.
     First,
-    Behind(Ahead),
+    Behind(Predecessor),
     /// Our record does not exist.
     Gone,
 }
 
 /// Reads whether a record exists and which record precedes it, at a single revision that is at least `not_before`.
-pub(crate) async fn standing(
+pub(crate) async fn position(
     servers: &Servers,
-    bound: Bound,
+    timeouts: Timeouts,
     prefix: &[u8],
     record: &Record,
     not_before: i64,
-) -> Result<(i64, Standing)> {
+) -> Result<(i64, Position)> {
     let mut limit = 1;
     loop {
-        let look = |serializable: bool| {
+        let read = |serializable: bool| {
             let own = GetOptions::new().with_keys_only();
             let before = GetOptions::new()
                 .with_prefix()
@@ -121,29 +121,29 @@ pub(crate) async fn standing(
                 [own, before].map(|get| if serializable { get.with_serializable() } else { get });
             let txn = Txn::new()
                 .and_then([TxnOp::get(record.key.as_slice(), Some(own)), TxnOp::get(prefix, Some(before))]);
-            self::txn(servers, Operation::Campaign, bound, txn)
+            self::txn(servers, Operation::Campaign, timeouts, txn)
         };
-        let answer =
-            at_least(not_before, bound, look, |answer: &TxnResponse| answer.header().map(revision_of))
+        let response =
+            at_least(not_before, timeouts, read, |response: &TxnResponse| response.header().map(revision_of))
                 .await?;
-        let revision = header(answer.header(), Operation::Campaign)?.revision();
-        let ranges = ranges(&answer);
+        let revision = header(response.header(), Operation::Campaign)?.revision();
+        let ranges = ranges(&response);
         let [own, before] = ranges.as_slice() else { return Err(malformed(Operation::Campaign)) };
         if !is_record(own.kvs().first(), record.created) {
-            return Ok((revision, Standing::Gone));
+            return Ok((revision, Position::Gone));
         }
         if let Some(kv) = candidates(prefix, before).next() {
-            return Ok((revision, Standing::Behind(ahead(kv, false))));
+            return Ok((revision, Position::Behind(ahead(kv, false))));
         }
         if !before.more() {
-            return Ok((revision, Standing::First));
+            return Ok((revision, Position::First));
         }
-        limit *= MORE;
+        limit *= LIMIT_GROWTH;
     }
 }
 
 /// The factor by which a read's limit grows when it returned only foreign keys.
-const MORE: i64 = 64;
+const LIMIT_GROWTH: i64 = 64;
 
 /// Keeps the candidate keys, and logs the others.
 pub(crate) fn candidates<'a>(
@@ -153,14 +153,18 @@ pub(crate) fn candidates<'a>(
     keys.kvs().iter().filter(move |kv| {
         let is_candidate = record::candidate_id(prefix, kv.key()).is_some();
         if !is_candidate {
-            record::warn_of_stranger(prefix, kv.key());
+            record::warn_foreign_key(prefix, kv.key());
         }
         is_candidate
     })
 }
 
 /// Reads the leader's record. Also returns the revision of the read.
-pub(crate) async fn first(servers: &Servers, bound: Bound, prefix: &[u8]) -> Result<(i64, Option<KeyValue>)> {
+pub(crate) async fn first(
+    servers: &Servers,
+    timeouts: Timeouts,
+    prefix: &[u8],
+) -> Result<(i64, Option<KeyValue>)> {
     let mut limit = 1;
     loop {
         let first = GetOptions::new()
@@ -169,35 +173,40 @@ pub(crate) async fn first(servers: &Servers, bound: Bound, prefix: &[u8]) -> Res
             .with_limit(limit);
         // That many values could exceed the response size limit.
         let options = if limit == 1 { first } else { first.with_keys_only() };
-        let answer = get(servers, Operation::Observe, bound, prefix, options).await?;
-        let revision = header(answer.header(), Operation::Observe)?.revision();
-        match candidates(prefix, &answer).next() {
+        let response = get(servers, Operation::Observe, timeouts, prefix, options).await?;
+        let revision = header(response.header(), Operation::Observe)?.revision();
+        match candidates(prefix, &response).next() {
             Some(kv) if limit == 1 => return Ok((revision, Some(kv.clone()))),
             Some(kv) => {
-                let answer = get(servers, Operation::Observe, bound, kv.key(), GetOptions::new()).await?;
-                if is_record(answer.kvs().first(), kv.create_revision()) {
-                    let revision = header(answer.header(), Operation::Observe)?.revision();
-                    return Ok((revision, answer.kvs().first().cloned()));
+                let response =
+                    get(servers, Operation::Observe, timeouts, kv.key(), GetOptions::new()).await?;
+                if is_record(response.kvs().first(), kv.create_revision()) {
+                    let revision = header(response.header(), Operation::Observe)?.revision();
+                    return Ok((revision, response.kvs().first().cloned()));
                 }
             }
-            None if !answer.more() => return Ok((revision, None)),
-            None => limit *= MORE,
+            None if !response.more() => return Ok((revision, None)),
+            None => limit *= LIMIT_GROWTH,
         }
     }
 }
 
 /// Reads all candidates with their values, in queue order, at one revision.
-pub(crate) async fn list(servers: &Servers, bound: Bound, prefix: &[u8]) -> Result<(i64, Vec<KeyValue>)> {
+pub(crate) async fn list(
+    servers: &Servers,
+    timeouts: Timeouts,
+    prefix: &[u8],
+) -> Result<(i64, Vec<KeyValue>)> {
     // The range end: '0' is the byte after the prefix's final '/'.
     let end = [prefix.strip_suffix(b"/").unwrap_or(prefix), b"0"].concat();
-    let (mut from, mut revision, mut limit) = (prefix.to_vec(), 0, WITH_VALUES);
+    let (mut from, mut revision, mut limit) = (prefix.to_vec(), 0, VALUES_PER_READ);
     let mut listed = Vec::new();
     loop {
         // Page in key order. For any other order the server would scan the whole range for each page.
         let options = GetOptions::new().with_range(end.clone()).with_revision(revision).with_limit(limit);
-        let part = match get(servers, Operation::Observe, bound, &from, options).await {
+        let part = match get(servers, Operation::Observe, timeouts, &from, options).await {
             // Other clients may write values larger than a megabyte.
-            Err(error) if limit > 1 && error::is_too_long(&error) => {
+            Err(error) if limit > 1 && error::is_response_too_large(&error) => {
                 limit = 1;
                 continue;
             }
@@ -220,19 +229,24 @@ pub(crate) async fn list(servers: &Servers, bound: Bound, prefix: &[u8]) -> Resu
 ///
 /// The transaction compares the mod revision, so a request that arrives after a later change, or after the record's
 /// deletion, writes nothing.
-pub(crate) async fn set_value(servers: &Servers, bound: Bound, record: &Record, value: &[u8]) -> Result<()> {
+pub(crate) async fn set_value(
+    servers: &Servers,
+    timeouts: Timeouts,
+    record: &Record,
+    value: &[u8],
+) -> Result<()> {
     let key = record.key.as_slice();
     loop {
         let change = Txn::new()
             .when([Compare::mod_revision(key, CompareOp::Equal, record.version().modified)])
             .and_then([TxnOp::put(key, value, Some(PutOptions::new().with_ignore_lease()))])
             .or_else([TxnOp::get(key, None)]);
-        let answer = txn(servers, Operation::SetValue, bound, change).await?;
-        if answer.succeeded() {
-            record.set_modified(header(answer.header(), Operation::SetValue)?.revision());
+        let response = txn(servers, Operation::SetValue, timeouts, change).await?;
+        if response.succeeded() {
+            record.set_modified(header(response.header(), Operation::SetValue)?.revision());
             return Ok(());
         }
-        let ranges = ranges(&answer);
+        let ranges = ranges(&response);
         let found = ranges.first().ok_or_else(|| malformed(Operation::SetValue))?.kvs().first();
         let Some(found) = found.filter(|found| is_record(Some(found), record.created)) else {
             record.mark_gone();
@@ -251,20 +265,21 @@ pub(crate) async fn set_value(servers: &Servers, bound: Bound, record: &Record, 
 /// Unlike [`position`], it costs the server one lookup per key regardless of the queue's length.
 pub(crate) async fn exist(
     servers: &Servers,
-    bound: Bound,
+    timeouts: Timeouts,
     keys: &[(&[u8], i64)],
     not_before: i64,
 ) -> Result<(i64, Vec<bool>)> {
-    let look = |serializable: bool| {
+    let read = |serializable: bool| {
         let options = GetOptions::new().with_keys_only();
         let options = if serializable { options.with_serializable() } else { options };
         let gets: Vec<_> = keys.iter().map(|(key, _)| TxnOp::get(*key, Some(options.clone()))).collect();
-        self::txn(servers, Operation::Campaign, bound, Txn::new().and_then(gets))
+        self::txn(servers, Operation::Campaign, timeouts, Txn::new().and_then(gets))
     };
-    let answer =
-        at_least(not_before, bound, look, |answer: &TxnResponse| answer.header().map(revision_of)).await?;
-    let revision = header(answer.header(), Operation::Campaign)?.revision();
-    let ranges = ranges(&answer);
+    let response =
+        at_least(not_before, timeouts, read, |response: &TxnResponse| response.header().map(revision_of))
+            .await?;
+    let revision = header(response.header(), Operation::Campaign)?.revision();
+    let ranges = ranges(&response);
     if ranges.len() != keys.len() {
         return Err(malformed(Operation::Campaign));
     }
@@ -280,25 +295,25 @@ pub(crate) async fn exist(
 /// #20418).
 async fn at_least<T, F>(
     not_before: i64,
-    bound: Bound,
-    look: impl Fn(bool) -> F,
+    timeouts: Timeouts,
+    read: impl Fn(bool) -> F,
     revision: impl Fn(&T) -> Option<i64>,
 ) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
-    let local = look(true).await?;
+    let local = read(true).await?;
     if revision(&local) >= Some(not_before) {
         return Ok(local);
     }
     let (start, mut backoff) = (Instant::now(), Backoff::default());
     loop {
-        let answer = look(false).await?;
-        if revision(&answer) >= Some(not_before) {
-            return Ok(answer);
+        let response = read(false).await?;
+        if revision(&response) >= Some(not_before) {
+            return Ok(response);
         }
         let delay = backoff.next_delay();
-        if start.elapsed() + delay >= bound.total {
+        if start.elapsed() + delay >= timeouts.total {
             return Err(stale(Operation::Campaign));
         }
         tokio::time::sleep(delay).await;
@@ -313,26 +328,26 @@ where
 pub(crate) async fn delete(
     servers: &Servers,
     operation: Operation,
-    bound: Bound,
+    timeouts: Timeouts,
     key: &[u8],
 ) -> Result<Deleted> {
-    let (answer, once) = servers
-        .call_counted(operation, bound, |client| {
+    let (response, once) = servers
+        .call_counted(operation, timeouts, |client| {
             let (mut kv, key) = (client.kv_client(), key.to_vec());
             async move { kv.delete(key, None).await }
         })
         .await?;
-    Ok(Deleted { existed: answer.deleted() > 0, once })
+    Ok(Deleted { existed: response.deleted() > 0, once })
 }
 
 pub(crate) async fn grant(
     servers: &Servers,
     operation: Operation,
-    bound: Bound,
+    timeouts: Timeouts,
     ttl: i64,
 ) -> Result<LeaseGrantResponse> {
     servers
-        .call(operation, bound, |client| {
+        .call(operation, timeouts, |client| {
             let mut lease = client.lease_client();
             async move { lease.grant(ttl, None).await }
         })
@@ -340,28 +355,28 @@ pub(crate) async fn grant(
 }
 
 /// Revokes a lease, which deletes its keys. Succeeds if the lease does not exist.
-pub(crate) async fn revoke(servers: &Servers, bound: Bound, id: i64) -> Result<()> {
-    let answer = servers
-        .call(Operation::Close, bound, |client| {
+pub(crate) async fn revoke(servers: &Servers, timeouts: Timeouts, id: i64) -> Result<()> {
+    let response = servers
+        .call(Operation::Close, timeouts, |client| {
             let mut lease = client.lease_client();
             async move { lease.revoke(id).await }
         })
         .await;
-    match answer {
+    match response {
         Err(error) if error.kind() == Kind::SessionLost => Ok(()),
-        answer => answer.map(drop),
+        response => response.map(drop),
     }
 }
 
 pub(crate) async fn get(
     servers: &Servers,
     operation: Operation,
-    bound: Bound,
+    timeouts: Timeouts,
     key: &[u8],
     options: GetOptions,
 ) -> Result<GetResponse> {
     servers
-        .call(operation, bound, |client| {
+        .call(operation, timeouts, |client| {
             let (mut kv, options) = (client.kv_client(), options.clone());
             async move { kv.get(key, Some(options)).await }
         })
@@ -371,22 +386,22 @@ pub(crate) async fn get(
 pub(crate) async fn txn(
     servers: &Servers,
     operation: Operation,
-    bound: Bound,
+    timeouts: Timeouts,
     txn: Txn,
 ) -> Result<TxnResponse> {
-    Ok(txn_counted(servers, operation, bound, txn).await?.0)
+    Ok(txn_counted(servers, operation, timeouts, txn).await?.0)
 }
 
 /// Like [`txn`], and also returns whether it was sent only once: see [`Servers::call_counted`].
 pub(crate) async fn txn_counted(
     servers: &Servers,
     operation: Operation,
-    bound: Bound,
+    timeouts: Timeouts,
     txn: Txn,
 ) -> Result<(TxnResponse, bool)> {
     servers
-        .call_counted(operation, bound, |client| {
-            let mut kv = client.kv_client().max_decoding_message_size(MAX_ANSWER);
+        .call_counted(operation, timeouts, |client| {
+            let mut kv = client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
             let txn = txn.clone();
             async move { kv.txn(txn).await }
         })
@@ -394,12 +409,12 @@ pub(crate) async fn txn_counted(
 }
 
 /// The responses to a transaction's range reads, in order.
-pub(crate) fn ranges(answer: &TxnResponse) -> Vec<GetResponse> {
-    let range = |answer| match answer {
+pub(crate) fn ranges(response: &TxnResponse) -> Vec<GetResponse> {
+    let range = |response| match response {
         TxnOpResponse::Get(range) => Some(range),
         TxnOpResponse::Put(_) | TxnOpResponse::Delete(_) | TxnOpResponse::Txn(_) => None,
     };
-    answer.op_responses().into_iter().filter_map(range).collect()
+    response.op_responses().into_iter().filter_map(range).collect()
 }
 
 pub(crate) fn stale(operation: Operation) -> election_core::Error {
@@ -416,6 +431,6 @@ fn revision_of(header: &ResponseHeader) -> i64 {
     header.revision()
 }
 
-fn ahead(kv: &KeyValue, first: bool) -> Ahead {
-    Ahead { key: kv.key().to_vec(), created: kv.create_revision(), first }
+fn ahead(kv: &KeyValue, first: bool) -> Predecessor {
+    Predecessor { key: kv.key().to_vec(), created: kv.create_revision(), first }
 }

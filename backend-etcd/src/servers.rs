@@ -22,22 +22,22 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
-use crate::config::{Address, Tls};
+use crate::config::{ParsedUrl, Tls};
 use crate::error::{self, BACKEND};
 
 /// The timeout for connecting and logging in. After it, a new connection is attempted.
-const CONNECTING: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timeouts of a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Bound {
+pub(crate) struct Timeouts {
     /// For one attempt on one server.
     pub(crate) attempt: Duration,
     /// For all attempts together.
     pub(crate) total: Duration,
 }
 
-impl Bound {
+impl Timeouts {
     /// A single attempt.
     pub(crate) const fn once(attempt: Duration) -> Self {
         Self { attempt, total: attempt }
@@ -83,7 +83,7 @@ impl Servers {
     ///
     /// # Errors
     /// `InvalidConfig` if a TLS file cannot be read or used.
-    pub(crate) async fn at(address: &Address) -> Result<Self> {
+    pub(crate) async fn from_url(address: &ParsedUrl) -> Result<Self> {
         let timeout = address.config.timeout;
         let mut options = ConnectOptions::new()
             // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. etcd answers pings
@@ -155,9 +155,14 @@ impl Servers {
     /// # Errors
     /// `Unavailable` or `Timeout`, naming the servers, after the total timeout. Fails at once if the request itself
     /// caused the error, or if every server in turn has rejected it.
-    pub(crate) async fn call<T, F, Fut>(&self, operation: Operation, bound: Bound, request: F) -> Result<T>
+    pub(crate) async fn call<T, F, Fut>(
+        &self,
+        operation: Operation,
+        timeouts: Timeouts,
+        request: F,
+    ) -> Result<T>
     where
-        T: Answer,
+        T: HasHeader,
         F: Fn(&Client) -> Fut,
         Fut: Future<Output = Result<T, EtcdError>>,
     {
@@ -168,37 +173,37 @@ impl Servers {
         loop {
             let index = self.preferred.load(Ordering::Relaxed);
             let sent = Instant::now();
-            let left = bound.total.saturating_sub(sent - start);
+            let left = timeouts.total.saturating_sub(sent - start);
             let attempt = self.attempt(index, &request);
-            let error = match timeout(bound.attempt.min(left), attempt).await {
-                Ok(Ok(answer)) => match self.recognise(index, answer.header(), operation) {
-                    Ok(()) => return Ok(answer),
+            let error = match timeout(timeouts.attempt.min(left), attempt).await {
+                Ok(Ok(response)) => match self.check_cluster_id(index, response.header(), operation) {
+                    Ok(()) => return Ok(response),
                     Err(error) => error,
                 },
                 Ok(Err(error)) => {
-                    if error::wants_a_new_token(&error) {
-                        self.refresh_tokens(bound.attempt, sent).await;
+                    if error::is_stale_token(&error) {
+                        self.refresh_tokens(timeouts.attempt, sent).await;
                     }
                     error::from_server(self.name(index), error, operation)
                 }
                 Err(_) => error::new(Kind::Timeout, operation)
                     .source(format!("{} did not answer", self.endpoints[index].name)),
             };
-            let passes = matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
+            let retryable = matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
             // Count consecutive rejections only: one server may reject what the others accept.
-            refusals = if passes { 0 } else { refusals + 1 };
-            if refusals == self.len() || error::is_of_the_cluster(&error) {
+            refusals = if retryable { 0 } else { refusals + 1 };
+            if refusals == self.len() || error::is_request_error(&error) {
                 return Err(error);
             }
-            self.avoid(index);
+            self.fail_over(index);
             failures += 1;
-            let error = error::more_telling(last, error);
+            let error = error::most_relevant(last, error);
             // Back off only after every server has failed.
             let pause = if failures % self.len() == 0 { backoff.next_delay() } else { Duration::ZERO };
-            if start.elapsed() + pause >= bound.total {
+            if start.elapsed() + pause >= timeouts.total {
                 // Do not blame servers that were not tried.
                 let all_failed = failures >= self.len();
-                return Err(if all_failed { self.gave_up(error, bound.total) } else { error });
+                return Err(if all_failed { self.retries_exhausted(error, timeouts.total) } else { error });
             }
             last = Some(error);
             tokio::time::sleep(pause).await;
@@ -206,8 +211,8 @@ impl Servers {
     }
 
     /// Waits for a permit to join an election.
-    pub(crate) async fn turn_to_join(&self, patience: Duration) -> Result<RequestPermit<'_>> {
-        let permit = self.turn(&self.joins, patience).await?;
+    pub(crate) async fn join_permit(&self, patience: Duration) -> Result<RequestPermit<'_>> {
+        let permit = self.acquire(&self.joins, patience).await?;
         self.yield_to_renewal(patience).await;
         Ok(permit)
     }
@@ -220,26 +225,29 @@ impl Servers {
     }
 
     /// Waits for a permit from `limiter`.
-    pub(crate) async fn turn<'a>(
+    pub(crate) async fn acquire<'a>(
         &self,
         limiter: &'a RequestLimiter,
         patience: Duration,
     ) -> Result<RequestPermit<'a>> {
-        limiter.acquire(patience).await.map_err(|error| self.gave_up(error.backend(BACKEND), patience))
+        limiter
+            .acquire(patience)
+            .await
+            .map_err(|error| self.retries_exhausted(error.backend(BACKEND), patience))
     }
 
     /// Runs a read under the read limiter: after an outage, thousands of candidates and observers read at once.
-    pub(crate) async fn read_in_turn<T>(
+    pub(crate) async fn limited_read<T>(
         &self,
-        bound: Bound,
+        timeouts: Timeouts,
         read: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let permit = self.turn(&self.reads, bound.total).await?;
-        let answer = read.await;
-        if answer.is_ok() {
+        let permit = self.acquire(&self.reads, timeouts.total).await?;
+        let response = read.await;
+        if response.is_ok() {
             permit.answered();
         }
-        answer
+        response
     }
 
     /// Like [`call`](Self::call), and also returns whether the request was sent only once. If not, an unanswered
@@ -247,11 +255,11 @@ impl Servers {
     pub(crate) async fn call_counted<T, F, Fut>(
         &self,
         operation: Operation,
-        bound: Bound,
+        timeouts: Timeouts,
         request: F,
     ) -> Result<(T, bool)>
     where
-        T: Answer,
+        T: HasHeader,
         F: Fn(&Client) -> Fut,
         Fut: Future<Output = Result<T, EtcdError>>,
     {
@@ -260,8 +268,8 @@ impl Servers {
             sent.fetch_add(1, Ordering::Relaxed);
             request(client)
         };
-        let answer = self.call(operation, bound, count).await?;
-        Ok((answer, sent.into_inner() == 1))
+        let response = self.call(operation, timeouts, count).await?;
+        Ok((response, sent.into_inner() == 1))
     }
 
     /// Sends a request to one server, once.
@@ -269,15 +277,15 @@ impl Servers {
         &self,
         index: usize,
         operation: Operation,
-        bound: Duration,
+        timeouts: Duration,
         request: F,
     ) -> Result<T>
     where
         F: Fn(&Client) -> Fut,
         Fut: Future<Output = Result<T, EtcdError>>,
     {
-        match timeout(bound, self.attempt(index, &request)).await {
-            Ok(answer) => answer.map_err(|error| error::from_server(self.name(index), error, operation)),
+        match timeout(timeouts, self.attempt(index, &request)).await {
+            Ok(response) => response.map_err(|error| error::from_server(self.name(index), error, operation)),
             Err(_) => {
                 Err(error::new(Kind::Timeout, operation)
                     .source(format!("{} did not answer", self.name(index))))
@@ -291,7 +299,7 @@ impl Servers {
     }
 
     /// Switches from this server to the next, unless another request already has.
-    pub(crate) fn avoid(&self, index: usize) {
+    pub(crate) fn fail_over(&self, index: usize) {
         let next = (index + 1) % self.len();
         let _ = self.preferred.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
@@ -299,8 +307,8 @@ impl Servers {
     /// Refreshes the auth tokens, unless that has happened since the rejected request was `sent`: a change of users
     /// rejects all requests in flight, and logins are deliberately slow. Returns `false` if the credentials are no
     /// longer valid.
-    pub(crate) async fn refresh_tokens(&self, bound: Duration, sent: Instant) -> bool {
-        let Ok(mut refreshed) = timeout(bound, self.refreshed.lock()).await else { return true };
+    pub(crate) async fn refresh_tokens(&self, timeouts: Duration, sent: Instant) -> bool {
+        let Ok(mut refreshed) = timeout(timeouts, self.refreshed.lock()).await else { return true };
         if let Some((at, known)) = *refreshed
             && at > sent
         {
@@ -308,7 +316,7 @@ impl Servers {
         }
         // Concurrently, so that a hung server does not delay the others.
         let clients = self.endpoints.iter().filter_map(|endpoint| endpoint.client.get());
-        let logins = join_all(clients.map(|client| timeout(bound, client.refresh_token()))).await;
+        let logins = join_all(clients.map(|client| timeout(timeouts, client.refresh_token()))).await;
         let refuses = |error| error::from_etcd(error, Operation::Connect).kind() == Kind::PermissionDenied;
         let refused = logins.into_iter().filter_map(Result::ok).any(|login| login.is_err_and(refuses));
         *refreshed = Some((Instant::now(), !refused));
@@ -334,7 +342,7 @@ impl Servers {
             let connected = connecting.get_or_insert_with(|| {
                 let (url, options) = (endpoint.url.clone(), endpoint.options.clone());
                 runtime().spawn(async move {
-                    let connected = timeout(CONNECTING, Client::connect([url], Some(options))).await;
+                    let connected = timeout(CONNECT_TIMEOUT, Client::connect([url], Some(options))).await;
                     connected.unwrap_or_else(|late| Err(EtcdError::IoError(late.into())))
                 })
             });
@@ -348,7 +356,7 @@ impl Servers {
     }
 
     /// Adds the servers and the timeout to the message, unless it already has more specific advice.
-    pub(crate) fn gave_up(&self, error: Error, total: Duration) -> Error {
+    pub(crate) fn retries_exhausted(&self, error: Error, total: Duration) -> Error {
         if error::has_advice(&error) {
             return error;
         }
@@ -420,38 +428,38 @@ async fn tls_options(tls: &Tls, hosts: &[String]) -> Result<TlsOptions> {
 pub(crate) const MAX_TXN_OPS: usize = 128;
 
 /// A response with a header, which carries the cluster id.
-pub(crate) trait Answer {
+pub(crate) trait HasHeader {
     fn header(&self) -> Option<&ResponseHeader>;
 }
 
-macro_rules! answers {
-    ($($answer:ident),*) => {
-        $(impl Answer for $answer {
+macro_rules! responses {
+    ($($response:ident),*) => {
+        $(impl HasHeader for $response {
             fn header(&self) -> Option<&ResponseHeader> {
-                $answer::header(self)
+                $response::header(self)
             }
         })*
     };
 }
 
-answers!(DeleteResponse, GetResponse, LeaseGrantResponse, LeaseRevokeResponse, TxnResponse);
+responses!(DeleteResponse, GetResponse, LeaseGrantResponse, LeaseRevokeResponse, TxnResponse);
 
 pub(crate) fn header(header: Option<&ResponseHeader>, operation: Operation) -> Result<&ResponseHeader> {
     header.ok_or_else(|| malformed(operation))
 }
 
 pub(crate) fn malformed(operation: Operation) -> election_core::Error {
-    error::new(Kind::Unexpected, operation).message("the server's answer lacks a part: is it an etcd v3?")
+    error::new(Kind::Unexpected, operation).message("the response is incomplete: is the server etcd v3?")
 }
 
 /// The timeout for comparing servers. It is long, so that a paused server is compared as soon as it resumes.
-const PATIENCE: Duration = Duration::from_secs(10);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay between attempts to compare two servers.
-const AGAIN: Duration = Duration::from_millis(100);
+const COMPARE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The TTL of the leases that are used to compare servers, in seconds.
-const TTL: i64 = 60;
+const PROBE_TTL: i64 = 60;
 
 /// The identity of the cluster, as far as its servers have responded.
 #[derive(Default)]
@@ -462,7 +470,7 @@ pub(crate) struct ClusterId {
     /// Set once new sessions no longer have to wait for the first comparison.
     waited: OnceCell<()>,
     /// Notified when a response carries another cluster id. All servers are then compared again.
-    doubt: Notify,
+    mismatch: Notify,
 }
 
 #[derive(Default)]
@@ -519,7 +527,7 @@ impl ClusterId {
 /// individually. Its responses are still checked, so a replaced cluster is detected.
 impl Servers {
     /// Rejects a response whose cluster id differs from that of the first response.
-    pub(crate) fn recognise(
+    pub(crate) fn check_cluster_id(
         &self,
         index: usize,
         header: Option<&ResponseHeader>,
@@ -540,7 +548,7 @@ impl Servers {
         if known == id {
             return Ok(());
         }
-        self.cluster.doubt.notify_one();
+        self.cluster.mismatch.notify_one();
         Err(error::new(Kind::Unavailable, operation).message(format!(
             "{} belongs to cluster {id:x}, and others of {self} to cluster {known:x}: give the servers of one cluster",
             self.name(index)
@@ -560,14 +568,14 @@ impl Servers {
 
     /// Compares the servers until all have responded, and again after each cluster id mismatch.
     pub(crate) async fn keep_comparing(&self) {
-        let mut backoff = Backoff::new(Duration::from_millis(500), PATIENCE);
+        let mut backoff = Backoff::new(Duration::from_millis(500), COMPARE_TIMEOUT);
         loop {
             if self.compare().await {
                 backoff.reset();
-                self.cluster.doubt.notified().await;
+                self.cluster.mismatch.notified().await;
             } else {
                 sleep(backoff.next_delay()).await;
-                if self.cluster.doubt.notified().now_or_never().is_none() {
+                if self.cluster.mismatch.notified().now_or_never().is_none() {
                     continue;
                 }
             }
@@ -579,26 +587,26 @@ impl Servers {
     /// cluster.
     async fn compare(&self) -> bool {
         let mut compared = self.cluster.compared.lock().await;
-        let is_left = |index: &usize| compared.iter().all(|member| member.index != *index);
-        let mut asked: FuturesUnordered<_> =
-            (0..self.len()).filter(is_left).map(|index| self.grant_at(index)).collect();
-        while let Some(granted) = asked.next().await {
+        let is_unchecked = |index: &usize| compared.iter().all(|member| member.index != *index);
+        let mut grants: FuturesUnordered<_> =
+            (0..self.len()).filter(is_unchecked).map(|index| self.grant_at(index)).collect();
+        while let Some(granted) = grants.next().await {
             let Ok((member, lease)) = granted else { continue };
             let other = compared.first().copied().unwrap_or(member);
             // Both have responded before, so a failure may just be a leader election in etcd. Retry.
-            let until = Instant::now() + PATIENCE;
+            let until = Instant::now() + COMPARE_TIMEOUT;
             let conflict = loop {
                 let conflict = self.conflict(other, member, lease).await;
                 if conflict.is_ok() || Instant::now() >= until {
                     break conflict;
                 }
-                sleep(AGAIN).await;
+                sleep(COMPARE_RETRY_DELAY).await;
             };
             match conflict {
                 Ok(None) => compared.push(member),
                 Ok(Some(conflict)) => {
                     if log_due(&conflict) {
-                        tracing::error!("etcd: no elections, as they would have two leaders: {conflict}");
+                        tracing::error!("etcd: elections are suspended to avoid two leaders: {conflict}");
                     }
                     self.cluster.known.send_modify(|known| known.conflict = Some(conflict.into()));
                     compared.clear();
@@ -615,9 +623,9 @@ impl Servers {
                 if known.id != id && known.id != 0 {
                     tracing::warn!("etcd: cluster {:x} was replaced by cluster {id:x}", known.id);
                 }
-                let news = known.conflict.take().is_some() || known.id != id;
+                let changed = known.conflict.take().is_some() || known.id != id;
                 known.id = id;
-                news
+                changed
             });
         }
         all
@@ -650,9 +658,9 @@ impl Servers {
     }
 
     async fn grant_at(&self, index: usize) -> Result<(Member, i64)> {
-        let granted = self.call_at(index, Operation::Connect, PATIENCE, |client| {
+        let granted = self.call_at(index, Operation::Connect, COMPARE_TIMEOUT, |client| {
             let mut client = client.lease_client();
-            async move { client.grant(TTL, None).await }
+            async move { client.grant(PROBE_TTL, None).await }
         });
         let granted = granted.await?;
         let cluster = header(granted.header(), Operation::Connect)?.cluster_id();
@@ -661,7 +669,7 @@ impl Servers {
 
     /// Returns `false` if the lease does not exist.
     async fn revoke_at(&self, index: usize, lease: i64) -> Result<bool> {
-        let revoked = self.call_at(index, Operation::Connect, PATIENCE, |client| {
+        let revoked = self.call_at(index, Operation::Connect, COMPARE_TIMEOUT, |client| {
             let mut client = client.lease_client();
             async move { client.revoke(lease).await }
         });
@@ -679,7 +687,7 @@ mod tests {
     use testkit::proxy::{Direction, Proxy};
 
     use super::*;
-    use crate::config::Address;
+    use crate::config::ParsedUrl;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_slow_server_with_two_addresses_is_one_cluster() {
@@ -693,7 +701,7 @@ mod tests {
             proxy.delay(Direction::ToServer, Duration::from_secs(3));
         }
         let names = format!("etcd://{},{}", proxies[0].endpoint(), proxies[1].endpoint());
-        let servers = Servers::at(&Address::parse(&names).unwrap()).await.unwrap();
+        let servers = Servers::from_url(&ParsedUrl::parse(&names).unwrap()).await.unwrap();
         assert!(servers.compare().await);
         assert!(servers.cluster.conflict(Operation::Connect).is_none());
     }

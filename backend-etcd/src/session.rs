@@ -35,7 +35,7 @@ use crate::error::{self, BACKEND};
 use crate::keep_alive::KeepAlive;
 use crate::record::{Record, Version};
 use crate::requests;
-use crate::servers::{self, Bound, Servers};
+use crate::servers::{self, Servers, Timeouts};
 
 /// Opens, renews and closes the sessions of a coordinator.
 pub(crate) struct EtcdSessions {
@@ -53,14 +53,14 @@ pub(crate) struct EtcdSessions {
 impl EtcdSessions {
     /// The timeout of one attempt to open a session. It is short enough that most of the TTL is left afterwards, and
     /// that three attempts on different servers fit in the configured timeout.
-    pub(crate) fn opening_attempt(config: &Config) -> Duration {
+    pub(crate) fn open_attempt_timeout(config: &Config) -> Duration {
         (config.ttl / 4).max(Duration::from_millis(50)).min(config.timeout / 3)
     }
 
     async fn grant(&self) -> Result<Granted> {
         let Self { servers, config, clock, .. } = self;
         let start = tokio::time::Instant::now();
-        let attempt = Self::opening_attempt(config);
+        let attempt = Self::open_attempt_timeout(config);
         let mut backoff = Backoff::default();
         let mut last = None;
         loop {
@@ -69,12 +69,12 @@ impl EtcdSessions {
             }
             let error =
                 match grant(servers, Operation::Connect, attempt, config.ttl_seconds(), &**clock).await {
-                    Err(error) if error.is_retryable() => error::more_telling(last, error),
+                    Err(error) if error.is_retryable() => error::most_relevant(last, error),
                     granted => return granted,
                 };
             let delay = backoff.next_delay();
             if start.elapsed() + delay >= config.timeout {
-                return Err(servers.gave_up(error, config.timeout));
+                return Err(servers.retries_exhausted(error, config.timeout));
             }
             last = Some(error);
             sleep(delay).await;
@@ -140,8 +140,8 @@ impl SessionService for EtcdSessions {
             Err(Loss::Closed) => self.config.timeout,
             _ => timing.ttl.max(self.config.timeout),
         };
-        let bound = Bound { attempt: timing.attempt_timeout.min(total / 3), total };
-        revoke(self.servers.clone(), bound, session.close()).await
+        let timeouts = Timeouts { attempt: timing.attempt_timeout.min(total / 3), total };
+        revoke(self.servers.clone(), timeouts, session.close()).await
     }
 }
 
@@ -191,17 +191,17 @@ impl Session {
 
     /// Registers a record for renewal, if it is on the current lease. Otherwise returns `false`, and the caller must
     /// move it and try again: the deadline covers every registered record, so none may be left on a retired lease.
-    pub(crate) fn settle(&self, record: &Arc<Record>) -> bool {
+    pub(crate) fn register(&self, record: &Arc<Record>) -> bool {
         let mut inner = self.inner();
-        let settled = record.version().lease == inner.lease.0;
-        if settled {
+        let on_current_lease = record.version().lease == inner.lease.0;
+        if on_current_lease {
             inner.records.insert(record.created, record.clone());
         }
-        settled
+        on_current_lease
     }
 
     /// Stops renewing a record that was deleted or is being deleted.
-    pub(crate) fn leave(&self, record: &Record) {
+    pub(crate) fn unregister(&self, record: &Record) {
         self.inner().records.remove(&record.created);
     }
 
@@ -222,7 +222,7 @@ impl Session {
     }
 
     /// Makes `lease` the current lease. New records use it, and the caller must move the registered ones.
-    fn switch(&self, lease: i64) {
+    fn switch_lease(&self, lease: i64) {
         let mut inner = self.inner();
         let old = std::mem::replace(&mut inner.lease, Arc::new(Lease(lease)));
         inner.retired.push(old);
@@ -236,7 +236,7 @@ impl Session {
     }
 
     /// Takes the retired leases that no request in flight uses. Once all records are moved, they are safe to revoke.
-    fn disused(&self) -> Vec<i64> {
+    fn take_revocable(&self) -> Vec<i64> {
         let mut inner = self.inner();
         // A retired lease is never handed out again, so a count of one cannot grow.
         let (unused, used) = inner.retired.drain(..).partition(|lease| Arc::strong_count(lease) == 1);
@@ -278,17 +278,17 @@ async fn grant(
     clock: &dyn Clock,
 ) -> Result<Granted> {
     let sent = clock.now();
-    let answer = requests::grant(servers, operation, Bound::once(attempt), ttl_seconds).await?;
-    let cluster = servers::header(answer.header(), operation)?.cluster_id();
-    let ttl = Duration::from_secs(answer.ttl().unsigned_abs());
-    Ok(Granted { lease: answer.id(), cluster, sent, ttl })
+    let response = requests::grant(servers, operation, Timeouts::once(attempt), ttl_seconds).await?;
+    let cluster = servers::header(response.header(), operation)?.cluster_id();
+    let ttl = Duration::from_secs(response.ttl().unsigned_abs());
+    Ok(Granted { lease: response.id(), cluster, sent, ttl })
 }
 
 /// Renews the session by moving its records to a new lease.
 async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i64) -> Result<()> {
     let (state, attempt) = (&session.state, session.attempt());
     let granted = grant(servers, Operation::Renew, attempt, ttl_seconds, &**state.clock()).await?;
-    session.switch(granted.lease);
+    session.switch_lease(granted.lease);
     loop {
         let unmoved = session.unmoved();
         if unmoved.is_empty() {
@@ -307,15 +307,15 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
             sleep(attempt / 16).await;
         }
         for record in unmoved.iter().filter(|record| record.is_gone()) {
-            session.leave(record);
+            session.unregister(record);
         }
     }
     // After a configuration change, the server may grant a shorter TTL than it did at first.
     let timing = state.timing();
     let less = timing.validity().saturating_sub(Timing { ttl: granted.ttl, ..*timing }.validity());
     state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;
-    let bound = Bound { attempt, total: attempt * 4 };
-    tokio::spawn(revoke(servers.clone(), bound, session.disused()));
+    let timeouts = Timeouts { attempt, total: attempt * 4 };
+    tokio::spawn(revoke(servers.clone(), timeouts, session.take_revocable()));
     Ok(())
 }
 
@@ -345,10 +345,10 @@ pub(crate) async fn move_all(
                 batches.extend(batch.chunks(half));
             }
             // Permission for one election was revoked, which fails the whole batch. Bisect it to find the record.
-            Some((batch, Err(error))) if error::forbids_a_key(&error) => match batch {
+            Some((batch, Err(error))) if error::is_key_forbidden(&error) => match batch {
                 // The record expires with its old lease.
                 [record] => {
-                    tracing::warn!(%error, election = %record.election, "a record may not be renewed any more");
+                    tracing::warn!(%error, election = %record.election, "no permission to renew a record");
                     record.mark_gone();
                 }
                 _ => batches.extend(batch.chunks(batch.len() / 2)),
@@ -369,10 +369,10 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
     if election_core::zoo::planted("etcd-unguarded-renewal") {
         let put = PutOptions::new().with_lease(lease);
         let puts = batch.iter().map(|record| TxnOp::put(record.key.as_slice(), "", Some(put.clone())));
-        let bound = Bound { attempt, total: attempt * 2 };
+        let timeouts = Timeouts { attempt, total: attempt * 2 };
         let txn = Txn::new().and_then(puts.collect::<Vec<_>>());
-        let answer = requests::txn(servers, Operation::Renew, bound, txn).await?;
-        let modified = servers::header(answer.header(), Operation::Renew)?.revision();
+        let response = requests::txn(servers, Operation::Renew, timeouts, txn).await?;
+        let modified = servers::header(response.header(), Operation::Renew)?.revision();
         batch.iter().for_each(|record| record.set_version(Version { lease, modified }));
         return Ok(());
     }
@@ -390,15 +390,16 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
                 .map(|record| TxnOp::get(record.key.as_slice(), Some(GetOptions::new().with_keys_only())))
                 .collect::<Vec<_>>(),
         );
-    let answer = requests::txn(servers, Operation::Renew, Bound { attempt, total: attempt * 2 }, txn).await?;
-    if answer.succeeded() {
-        let modified = servers::header(answer.header(), Operation::Renew)?.revision();
+    let response =
+        requests::txn(servers, Operation::Renew, Timeouts { attempt, total: attempt * 2 }, txn).await?;
+    if response.succeeded() {
+        let modified = servers::header(response.header(), Operation::Renew)?.revision();
         for record in batch {
             record.set_version(Version { lease, modified });
         }
         return Ok(());
     }
-    let ranges = requests::ranges(&answer);
+    let ranges = requests::ranges(&response);
     if ranges.len() != batch.len() {
         return Err(servers::malformed(Operation::Renew));
     }
@@ -416,11 +417,11 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
 }
 
 /// Revokes leases. If that fails, they expire with their TTL.
-async fn revoke(servers: Arc<Servers>, bound: Bound, leases: Vec<i64>) -> Result<()> {
-    let revoked = join_all(leases.into_iter().map(|lease| requests::revoke(&servers, bound, lease))).await;
+async fn revoke(servers: Arc<Servers>, timeouts: Timeouts, leases: Vec<i64>) -> Result<()> {
+    let revoked = join_all(leases.into_iter().map(|lease| requests::revoke(&servers, timeouts, lease))).await;
     let outcome = revoked.into_iter().collect();
     if let Err(error) = &outcome {
-        tracing::debug!(%error, "a lease is left to its TTL");
+        tracing::debug!(%error, "cannot revoke a lease: it will expire with its TTL");
     }
     outcome
 }

@@ -15,14 +15,14 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::error;
-use crate::requests::MAX_ANSWER;
+use crate::requests::MAX_RESPONSE_BYTES;
 use crate::servers::Servers;
 
 /// What to watch.
 #[derive(Debug, Clone)]
-pub(crate) struct Spec {
+pub(crate) struct WatchSpec {
     pub(crate) key: Vec<u8>,
-    pub(crate) extent: Extent,
+    pub(crate) range: KeyRange,
     /// The start revision; 0 means "from now on".
     ///
     /// etcd serves a past revision from a catch-up loop that runs only every 100 ms. Starting now avoids that delay,
@@ -33,7 +33,7 @@ pub(crate) struct Spec {
 
 /// The keys that a watch covers, starting at its key.
 #[derive(Debug, Clone)]
-pub(crate) enum Extent {
+pub(crate) enum KeyRange {
     /// Only the key itself.
     Key,
     /// All keys with that prefix.
@@ -42,14 +42,14 @@ pub(crate) enum Extent {
     Through(Vec<u8>),
 }
 
-impl Spec {
+impl WatchSpec {
     fn options(&self, id: i64, from: i64) -> WatchOptions {
         let mut options = WatchOptions::new().with_watch_id(id).with_start_revision(from);
-        options = match &self.extent {
-            Extent::Key => options,
-            Extent::Prefix => options.with_prefix(),
+        options = match &self.range {
+            KeyRange::Key => options,
+            KeyRange::Prefix => options.with_prefix(),
             // The range end is exclusive, so use the next possible key.
-            Extent::Through(last) => options.with_range([last.as_slice(), &[0]].concat()),
+            KeyRange::Through(last) => options.with_range([last.as_slice(), &[0]].concat()),
         };
         if self.deletes_only {
             options = options.with_filters([WatchFilterType::NoPut]);
@@ -60,7 +60,7 @@ impl Spec {
 
 /// What a watcher receives.
 #[derive(Debug, Clone)]
-pub(crate) enum Notice {
+pub(crate) enum WatchEvent {
     /// The watch is established, and reports every change after this revision. Sent again after an interruption;
     /// changes during the interruption are not reported.
     Watching(i64),
@@ -90,7 +90,7 @@ pub(crate) struct Put {
     pub(crate) value: Bytes,
 }
 
-fn changes(answer: &WatchResponse) -> Vec<Change> {
+fn changes(response: &WatchResponse) -> Vec<Change> {
     let change = |event: &etcd_client::Event| {
         let kv = event.kv()?;
         let put = match event.event_type() {
@@ -101,21 +101,21 @@ fn changes(answer: &WatchResponse) -> Vec<Change> {
         };
         Some(Change { key: kv.key().to_vec(), revision: kv.mod_revision(), put })
     };
-    answer.events().iter().filter_map(change).collect()
+    response.events().iter().filter_map(change).collect()
 }
 
 /// A watch ends after this many consecutive denials. One is not conclusive: older servers also answer a stale token
 /// with "permission denied", and users may change again during a token refresh.
-const REFUSALS: u8 = 5;
+const MAX_REFUSALS: u8 = 5;
 
 /// The message of a server that requires authentication to a client without credentials.
 const NO_USER: &str = "user name is empty";
 
 /// Receives a watcher's events. It runs on the stream's task, so it must not block.
-type Sink = Box<dyn FnMut(Notice) + Send + Sync>;
+type Sink = Box<dyn FnMut(WatchEvent) + Send + Sync>;
 
 enum Command {
-    Watch(i64, Spec, Sink),
+    Watch(i64, WatchSpec, Sink),
     Cancel(i64),
 }
 
@@ -140,16 +140,20 @@ impl Drop for WatchGuard {
 
 impl Watches {
     /// Starts the task. `heartbeat` is the interval between progress requests, and also the request timeout.
-    pub(crate) fn start(servers: Arc<Servers>, beat: Duration) -> Self {
+    pub(crate) fn start(servers: Arc<Servers>, heartbeat: Duration) -> Self {
         let (commands, received) = mpsc::unbounded_channel();
-        let (watches, asked, refused) = (BTreeMap::new(), VecDeque::new(), Vec::new());
-        let task = Task { servers, beat, received, watches, asked, refused, stream: None };
+        let (watches, unacknowledged, refused) = (BTreeMap::new(), VecDeque::new(), Vec::new());
+        let task = Task { servers, heartbeat, received, watches, unacknowledged, refused, stream: None };
         tokio::spawn(task.run());
         // We choose the watch ids, which etcd supports from 3.4 on. An id of 0 would let the server choose.
         Self { commands, ids: Arc::new(AtomicI64::new(1)) }
     }
 
-    pub(crate) fn watch(&self, spec: Spec, sink: impl FnMut(Notice) + Send + Sync + 'static) -> WatchGuard {
+    pub(crate) fn watch(
+        &self,
+        spec: WatchSpec,
+        sink: impl FnMut(WatchEvent) + Send + Sync + 'static,
+    ) -> WatchGuard {
         let id = self.ids.fetch_add(1, Ordering::Relaxed);
         let _ = self.commands.send(Command::Watch(id, spec, Box::new(sink)));
         WatchGuard { id, commands: self.commands.clone() }
@@ -157,7 +161,7 @@ impl Watches {
 }
 
 struct Watch {
-    spec: Spec,
+    spec: WatchSpec,
     sink: Sink,
     /// The first revision that has not been delivered yet; 0 if unknown.
     next: i64,
@@ -167,13 +171,13 @@ struct Watch {
 
 struct Task {
     servers: Arc<Servers>,
-    beat: Duration,
+    heartbeat: Duration,
     received: mpsc::UnboundedReceiver<Command>,
     /// Not a hash map, which would keep its peak capacity. Boxed, because a B-tree node reserves room for eleven
     /// values.
     watches: BTreeMap<i64, Box<Watch>>,
     /// Watches requested on the current stream and not acknowledged yet, in request order.
-    asked: VecDeque<i64>,
+    unacknowledged: VecDeque<i64>,
     /// Watches denied on the current stream, with the reasons.
     refused: Vec<(i64, String)>,
     stream: Option<Stream>,
@@ -188,13 +192,13 @@ impl Task {
             // Open the stream when the first watch needs it. It stays open when there are no watches.
             if self.stream.is_none() && self.watches.is_empty() {
                 let Some(command) = self.received.recv().await else { return };
-                self.accept(command);
+                self.apply(command);
                 continue;
             }
             let outcome = if self.stream.is_none() {
                 let opened = self.open().await;
                 refusals = match &opened {
-                    Err(error) if error.kind() == Kind::PermissionDenied || error::fails_tls(error) => {
+                    Err(error) if error.kind() == Kind::PermissionDenied || error::is_tls_failure(error) => {
                         refusals + 1
                     }
                     _ => 0,
@@ -204,14 +208,14 @@ impl Task {
                 self.serve(&mut backoff).await
             };
             match outcome {
-                Ok(Served::Opened) => {}
+                Ok(Step::Opened) => {}
                 // Every server has failed twice.
-                Err(error) if refusals >= self.servers.len() * 2 => self.refuse(&error),
-                Ok(Served::Finished) => return,
+                Err(error) if refusals >= self.servers.len() * 2 => self.refuse_all(&error),
+                Ok(Step::Finished) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "the stream of watches broke");
+                    tracing::debug!(%error, "the watch stream broke");
                     self.interrupt();
-                    if !self.rest(backoff.next_delay()).await {
+                    if !self.pause(backoff.next_delay()).await {
                         return;
                     }
                 }
@@ -220,21 +224,21 @@ impl Task {
     }
 
     /// Sleeps while accepting commands. Returns `false` if the task should end.
-    async fn rest(&mut self, delay: Duration) -> bool {
+    async fn pause(&mut self, delay: Duration) -> bool {
         let delay = tokio::time::sleep(delay);
         tokio::pin!(delay);
         loop {
             tokio::select! {
                 () = &mut delay => return true,
                 command = self.received.recv() => match command {
-                    Some(command) => self.accept(command),
+                    Some(command) => self.apply(command),
                     None => return false,
                 },
             }
         }
     }
 
-    fn accept(&mut self, command: Command) {
+    fn apply(&mut self, command: Command) {
         match command {
             Command::Watch(id, spec, sink) => {
                 let next = spec.from;
@@ -247,50 +251,50 @@ impl Task {
     }
 
     fn interrupt(&mut self) {
-        self.asked.clear();
+        self.unacknowledged.clear();
         self.refused.clear();
         for watch in self.watches.values_mut() {
             // Resume from the current revision, and let the watcher read what it missed. That is one request, whereas
             // replaying the history could mean hours of renewals.
             watch.next = 0;
-            (watch.sink)(Notice::Interrupted);
+            (watch.sink)(WatchEvent::Interrupted);
         }
     }
 
     /// Opens a stream and requests every watch on it.
-    async fn open(&mut self) -> Result<Served> {
+    async fn open(&mut self) -> Result<Step> {
         let mut watches = self.watches.iter();
-        let Some((&id, first)) = watches.next() else { return Ok(Served::Opened) };
+        let Some((&id, first)) = watches.next() else { return Ok(Step::Opened) };
         let options = first.spec.options(id, first.next);
-        self.asked.clear();
-        let stream = Stream::open(&self.servers, self.beat, &first.spec.key, options).await?;
-        self.asked.push_back(id);
+        self.unacknowledged.clear();
+        let stream = Stream::open(&self.servers, self.heartbeat, &first.spec.key, options).await?;
+        self.unacknowledged.push_back(id);
         for (&id, watch) in watches {
-            self.asked.push_back(id);
+            self.unacknowledged.push_back(id);
             stream.watch(watch.spec.key.clone(), watch.spec.options(id, watch.next));
         }
         self.stream = Some(stream);
-        Ok(Served::Opened)
+        Ok(Step::Opened)
     }
 
     /// Serves the open stream until it breaks.
-    async fn serve(&mut self, backoff: &mut Backoff) -> Result<Served> {
-        let Some(mut stream) = self.stream.take() else { return Ok(Served::Opened) };
-        let mut beats = interval(self.beat);
-        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn serve(&mut self, backoff: &mut Backoff) -> Result<Step> {
+        let Some(mut stream) = self.stream.take() else { return Ok(Step::Opened) };
+        let mut ticks = interval(self.heartbeat);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let server = stream.server;
         let opened = Instant::now();
         let result = loop {
             tokio::select! {
-                answer = stream.next() => match answer {
-                    Ok(answer) => {
-                        if let Err(error) = self.tell(&stream, &answer) {
+                response = stream.next() => match response {
+                    Ok(response) => {
+                        if let Err(error) = self.dispatch(&stream, &response) {
                             break Err(error);
                         }
                         // Wait until all other watches are acknowledged, so that a denied one does not starve them.
-                        if self.asked.is_empty()
+                        if self.unacknowledged.is_empty()
                             && !self.refused.is_empty()
-                            && let Err(error) = self.judge().await
+                            && let Err(error) = self.retry_denied().await
                         {
                             break Err(error);
                         }
@@ -298,25 +302,25 @@ impl Task {
                     Err(error) => break Err(error),
                 },
                 command = self.received.recv() => {
-                    let Some(command) = command else { break Ok(Served::Finished) };
+                    let Some(command) = command else { break Ok(Step::Finished) };
                     self.forward(&mut stream, command);
                 }
-                _ = beats.tick() => {
+                _ = ticks.tick() => {
                     // Without watches, no heartbeat is needed.
                     if self.watches.is_empty() {
-                        stream.rested();
-                    } else if let Err(error) = stream.beat(self.beat) {
+                        stream.reset_heartbeat();
+                    } else if let Err(error) = stream.heartbeat(self.heartbeat) {
                         break Err(error);
                     }
                 }
             }
         };
         if result.is_err() {
-            self.servers.avoid(server);
+            self.servers.fail_over(server);
         }
         // Reset the backoff only if the stream has lasted: one that keeps failing still delivers its first
         // acknowledgements.
-        if opened.elapsed() >= self.beat {
+        if opened.elapsed() >= self.heartbeat {
             backoff.reset();
         }
         result
@@ -326,12 +330,12 @@ impl Task {
         match &command {
             Command::Watch(id, spec, _) => {
                 let (key, options) = (spec.key.clone(), spec.options(*id, spec.from));
-                self.asked.push_back(*id);
+                self.unacknowledged.push_back(*id);
                 // No heartbeats were sent while there were no watches.
                 if self.watches.is_empty() {
-                    stream.rested();
+                    stream.reset_heartbeat();
                 }
-                self.accept(command);
+                self.apply(command);
                 stream.watch(key, options);
             }
             Command::Cancel(id) => {
@@ -343,63 +347,63 @@ impl Task {
     }
 
     /// Delivers a response to its watcher.
-    fn tell(&mut self, stream: &Stream, answer: &WatchResponse) -> Result<()> {
-        self.servers.recognise(stream.server, answer.header(), Operation::Observe)?;
-        let id = answer.watch_id();
-        if answer.canceled() {
-            return self.cancelled(stream, id, answer);
+    fn dispatch(&mut self, stream: &Stream, response: &WatchResponse) -> Result<()> {
+        self.servers.check_cluster_id(stream.server, response.header(), Operation::Observe)?;
+        let id = response.watch_id();
+        if response.canceled() {
+            return self.cancelled(stream, id, response);
         }
-        if answer.created() {
+        if response.created() {
             self.answered(id);
         }
-        if id == 0 && answer.created() {
-            return Err(self.chooses_ids());
+        if id == 0 && response.created() {
+            return Err(self.reject_server_ids());
         }
         // A progress notification, or a response for a watch that has been cancelled.
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
-        if answer.created() {
-            let revision = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
+        if response.created() {
+            let revision = response.header().map_or(0, etcd_client::ResponseHeader::revision);
             if watch.next == 0 {
                 watch.next = revision + 1;
             }
             watch.refusals = 0;
-            (watch.sink)(Notice::Watching(revision));
+            (watch.sink)(WatchEvent::Watching(revision));
             return Ok(());
         }
-        let mut changes = changes(answer);
+        let mut changes = changes(response);
         // On a new stream the server may repeat part of a revision.
         changes.retain(|change| change.revision >= watch.next);
         if let Some(last) = changes.last() {
             watch.next = last.revision + 1;
-            (watch.sink)(Notice::Changes(changes));
+            (watch.sink)(WatchEvent::Changes(changes));
         }
         Ok(())
     }
 
     /// Notes that a watch request was answered. There may be thousands, and they are usually answered in order.
     fn answered(&mut self, id: i64) {
-        if self.asked.front() == Some(&id) {
-            self.asked.pop_front();
+        if self.unacknowledged.front() == Some(&id) {
+            self.unacknowledged.pop_front();
         } else {
-            self.asked.retain(|asked| *asked != id);
+            self.unacknowledged.retain(|unacknowledged| *unacknowledged != id);
         }
     }
 
-    fn cancelled(&mut self, stream: &Stream, id: i64, answer: &WatchResponse) -> Result<()> {
+    fn cancelled(&mut self, stream: &Stream, id: i64, response: &WatchResponse) -> Result<()> {
         // Some versions deny a watch with the id -1. They respond in request order.
-        let id = if id < 0 { self.asked.front().copied().unwrap_or(id) } else { id };
+        let id = if id < 0 { self.unacknowledged.front().copied().unwrap_or(id) } else { id };
         self.answered(id);
         // An unknown id confirms our own cancellation.
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
-        if answer.compact_revision() > 0 {
-            (watch.sink)(Notice::Compacted);
+        if response.compact_revision() > 0 {
+            (watch.sink)(WatchEvent::Compacted);
             self.watches.remove(&id);
             // Cancel it explicitly: newer servers keep it among the unsynced watchers, and ignore progress requests
             // while there are any.
             stream.cancel(id);
             return Ok(());
         }
-        let reason = answer.cancel_reason();
+        let reason = response.cancel_reason();
         if ["permission denied", "auth", NO_USER].iter().any(|words| reason.contains(words)) {
             self.refused.push((id, reason.to_owned()));
             return Ok(());
@@ -409,18 +413,18 @@ impl Task {
 
     /// Handles denied watches. Refreshes the auth tokens, which may be stale, and ends the watches that were denied
     /// too often. If any others remain, returns an error so that they are retried on a new stream.
-    async fn judge(&mut self) -> Result<()> {
-        let is_known = self.servers.refresh_tokens(self.beat, Instant::now()).await;
+    async fn retry_denied(&mut self) -> Result<()> {
+        let credentials_valid = self.servers.refresh_tokens(self.heartbeat, Instant::now()).await;
         let mut again = None;
         for (id, reason) in std::mem::take(&mut self.refused) {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
             // A complaint about the token ("invalid auth token", "revision of auth store is old") counts as a denial
             // only if the refresh was rejected.
             let refused = ["permission denied", NO_USER].iter().any(|words| reason.contains(words));
-            watch.refusals += u8::from(refused || !is_known);
-            if watch.refusals == REFUSALS {
+            watch.refusals += u8::from(refused || !credentials_valid);
+            if watch.refusals == MAX_REFUSALS {
                 let error = error::new(Kind::PermissionDenied, Operation::Observe).source(reason);
-                (watch.sink)(Notice::Refused(error));
+                (watch.sink)(WatchEvent::Refused(error));
                 self.watches.remove(&id);
             } else {
                 again = Some(reason);
@@ -431,25 +435,25 @@ impl Task {
     }
 
     /// Ends all watches with this error.
-    fn refuse(&mut self, error: &Error) {
+    fn refuse_all(&mut self, error: &Error) {
         for (_, mut watch) in std::mem::take(&mut self.watches) {
-            (watch.sink)(Notice::Refused(error.clone()));
+            (watch.sink)(WatchEvent::Refused(error.clone()));
         }
     }
 
     /// Ends all watches because the server ignores our watch ids. Responses could not be routed: waiters would miss
     /// events, and observers would get those of other elections.
-    fn chooses_ids(&mut self) -> Error {
-        let reason = "it numbers watches by itself, as `etcd grpc-proxy` and servers before 3.4 do: give the addresses of the servers \
-                      themselves";
+    fn reject_server_ids(&mut self) -> Error {
+        let reason = "the server assigns its own watch ids, as `etcd grpc-proxy` and etcd before 3.4 do: \
+                      connect directly to etcd 3.4 or later";
         let error = error::new(Kind::InvalidConfig, Operation::Observe).message(reason);
-        self.refuse(&error);
+        self.refuse_all(&error);
         error
     }
 }
 
 /// The outcome of a successful step of the task.
-enum Served {
+enum Step {
     Opened,
     Finished,
 }
@@ -466,30 +470,30 @@ struct Stream {
     /// Feeds a separate sending task. Under flow control, a send can block until we read responses, so reading must
     /// never wait for writing.
     requests: mpsc::UnboundedSender<Request>,
-    answers: WatchResponseStream,
-    heard: Instant,
+    responses: WatchResponseStream,
+    last_response: Instant,
 }
 
 impl Stream {
     /// Opens a stream on the preferred server, with a first watch.
-    async fn open(servers: &Servers, bound: Duration, key: &[u8], options: WatchOptions) -> Result<Self> {
+    async fn open(servers: &Servers, timeouts: Duration, key: &[u8], options: WatchOptions) -> Result<Self> {
         let server = servers.preferred();
         let opened = servers
-            .call_at(server, Operation::Observe, bound, |client| {
-                let mut client = client.watch_client().max_decoding_message_size(MAX_ANSWER);
+            .call_at(server, Operation::Observe, timeouts, |client| {
+                let mut client = client.watch_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
                 let (key, options) = (key.to_vec(), options.clone());
                 async move { client.watch(key, Some(options)).await }
             })
             .await;
         match opened {
             Ok(stream) => {
-                let (sender, answers) = stream.split();
+                let (sender, responses) = stream.split();
                 let (requests, queue) = mpsc::unbounded_channel();
                 tokio::spawn(send(sender, queue));
-                Ok(Self { server, requests, answers, heard: Instant::now() })
+                Ok(Self { server, requests, responses, last_response: Instant::now() })
             }
             Err(error) => {
-                servers.avoid(server);
+                servers.fail_over(server);
                 Err(error)
             }
         }
@@ -504,27 +508,27 @@ impl Stream {
     }
 
     /// Sends a progress request as a heartbeat. Fails if the last two were not answered.
-    fn beat(&self, every: Duration) -> Result<()> {
+    fn heartbeat(&self, every: Duration) -> Result<()> {
         // Allow two, because from 3.4.25 and 3.5.8 on, servers do not answer while a watcher is catching up.
-        if self.heard.elapsed() > every * 2 + every / 2 {
+        if self.last_response.elapsed() > every * 2 + every / 2 {
             return Err(error::new(Kind::Timeout, Operation::Observe));
         }
         self.request(Request::Progress);
         Ok(())
     }
 
-    /// Restarts the heartbeat timeout after a period without heartbeats.
-    fn rested(&mut self) {
-        self.heard = Instant::now();
+    /// Restarts the heartbeat timeout after a period without heartticks.
+    fn reset_heartbeat(&mut self) {
+        self.last_response = Instant::now();
     }
 
     /// Receives the next response. Cancel safe.
     async fn next(&mut self) -> Result<WatchResponse> {
-        let answer = self.answers.message().await;
-        self.heard = Instant::now();
+        let response = self.responses.message().await;
+        self.last_response = Instant::now();
         let ended = || EtcdError::WatchError("the server ended the stream".to_owned());
-        answer
-            .and_then(|answer| answer.ok_or_else(ended))
+        response
+            .and_then(|response| response.ok_or_else(ended))
             .map_err(|e| error::from_etcd(e, Operation::Observe))
     }
 
@@ -557,7 +561,7 @@ mod tests {
     use testkit::need::{self, Tool};
     use testkit::proxy::Proxy;
 
-    use crate::config::Address;
+    use crate::config::ParsedUrl;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_stream_that_keeps_breaking_is_reopened_with_backoff() {
@@ -565,18 +569,19 @@ mod tests {
             return;
         }
         let etcd = Etcd::single().await.unwrap();
-        let address = Address::parse(&format!("etcd://{}", etcd.endpoints()[0])).unwrap();
-        let watches = Watches::start(Arc::new(Servers::at(&address).await.unwrap()), Duration::from_secs(1));
-        let spec = |key: &str, extent| Spec { key: key.into(), extent, from: 0, deletes_only: false };
+        let address = ParsedUrl::parse(&format!("etcd://{}", etcd.endpoints()[0])).unwrap();
+        let watches =
+            Watches::start(Arc::new(Servers::from_url(&address).await.unwrap()), Duration::from_secs(1));
+        let spec = |key: &str, range| WatchSpec { key: key.into(), range, from: 0, deletes_only: false };
         let interrupted = Arc::new(AtomicUsize::new(0));
         let count = interrupted.clone();
-        let _accepted = watches.watch(spec("a", Extent::Key), move |notice| {
-            if matches!(notice, Notice::Interrupted) {
+        let _accepted = watches.watch(spec("a", KeyRange::Key), move |event| {
+            if matches!(event, WatchEvent::Interrupted) {
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
         // An invalid range, which breaks the stream each time.
-        let _refused = watches.watch(spec("b", Extent::Through(b"a".to_vec())), drop);
+        let _refused = watches.watch(spec("b", KeyRange::Through(b"a".to_vec())), drop);
         tokio::time::sleep(Duration::from_secs(2)).await;
         let times = interrupted.load(Ordering::Relaxed);
         assert!((2..=20).contains(&times), "interrupted {times} times in 2 s");
@@ -596,19 +601,20 @@ mod tests {
         let host = &etcd.endpoints()[0];
         let options = ConnectOptions::new().with_user("root", "root");
         let root = Client::connect([format!("http://{host}")], Some(options)).await.unwrap();
-        let address = Address::parse(&format!("etcd://worker:s3cret@{host}")).unwrap();
-        let watches = Watches::start(Arc::new(Servers::at(&address).await.unwrap()), Duration::from_secs(1));
-        let (sender, mut notices) = mpsc::unbounded_channel();
-        let spec = Spec { key: "a".into(), extent: Extent::Key, from: 0, deletes_only: true };
-        let _watcher = watches.watch(spec, move |notice| drop(sender.send(notice)));
+        let address = ParsedUrl::parse(&format!("etcd://worker:s3cret@{host}")).unwrap();
+        let watches =
+            Watches::start(Arc::new(Servers::from_url(&address).await.unwrap()), Duration::from_secs(1));
+        let (sender, mut events) = mpsc::unbounded_channel();
+        let spec = WatchSpec { key: "a".into(), range: KeyRange::Key, from: 0, deletes_only: true };
+        let _watcher = watches.watch(spec, move |event| drop(sender.send(event)));
         for _ in 0..2 {
-            assert!(matches!(notices.recv().await, Some(Notice::Interrupted)));
+            assert!(matches!(events.recv().await, Some(WatchEvent::Interrupted)));
         }
         root.auth_client().role_grant_permission("worker", Permission::read("a")).await.unwrap();
         loop {
-            match notices.recv().await {
-                Some(Notice::Watching(_)) => return,
-                Some(Notice::Interrupted) => {}
+            match events.recv().await {
+                Some(WatchEvent::Watching(_)) => return,
+                Some(WatchEvent::Interrupted) => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -624,28 +630,29 @@ mod tests {
         let etcd = Etcd::single().await.unwrap();
         let admin = etcd.admin().await.unwrap();
         let proxy = Proxy::to(&etcd.endpoints()[0]).await.unwrap();
-        let address = Address::parse(&format!("etcd://{}", proxy.endpoint())).unwrap();
-        let watches = Watches::start(Arc::new(Servers::at(&address).await.unwrap()), Duration::from_secs(1));
-        let (sender, mut notices) = mpsc::unbounded_channel();
-        let spec = Spec { key: "a".into(), extent: Extent::Key, from: 1, deletes_only: true };
-        let _watcher = watches.watch(spec, move |notice| drop(sender.send(notice)));
-        assert!(matches!(notices.recv().await, Some(Notice::Watching(_))));
+        let address = ParsedUrl::parse(&format!("etcd://{}", proxy.endpoint())).unwrap();
+        let watches =
+            Watches::start(Arc::new(Servers::from_url(&address).await.unwrap()), Duration::from_secs(1));
+        let (sender, mut events) = mpsc::unbounded_channel();
+        let spec = WatchSpec { key: "a".into(), range: KeyRange::Key, from: 1, deletes_only: true };
+        let _watcher = watches.watch(spec, move |event| drop(sender.send(event)));
+        assert!(matches!(events.recv().await, Some(WatchEvent::Watching(_))));
 
         proxy.cut().await.unwrap();
-        assert!(matches!(notices.recv().await, Some(Notice::Interrupted)));
+        assert!(matches!(events.recv().await, Some(WatchEvent::Interrupted)));
         admin.put("a", b"").await.unwrap();
         assert!(admin.delete("a").await.unwrap());
         proxy.heal().await.unwrap();
         let since = loop {
-            match notices.recv().await {
-                Some(Notice::Watching(revision)) => break revision,
-                Some(Notice::Interrupted) => {}
+            match events.recv().await {
+                Some(WatchEvent::Watching(revision)) => break revision,
+                Some(WatchEvent::Interrupted) => {}
                 other => panic!("{other:?}"),
             }
         };
         admin.put("a", b"").await.unwrap();
         assert!(admin.delete("a").await.unwrap());
-        let Some(Notice::Changes(changes)) = notices.recv().await else { panic!("no changes") };
+        let Some(WatchEvent::Changes(changes)) = events.recv().await else { panic!("no changes") };
         assert!(changes.iter().all(|change| change.revision > since), "{changes:?} after {since}");
     }
 }

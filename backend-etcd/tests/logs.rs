@@ -35,7 +35,7 @@ async fn a_foreign_key_is_logged() -> Result<()> {
     etcd.admin().await?.put("/election/configured/config", b"x").await?;
     let coordinator = election_etcd::connect(&format!("etcd://{}?ttl=60s", etcd.authority())).await?;
     let _leadership = coordinator.elector("configured")?.campaign(Candidate::new("w-1")?).await?;
-    log::line(&["WARN", "/election/configured/config", "no candidate"]).await?;
+    log::line(&["WARN", "/election/configured/config", "not a candidate key"]).await?;
     Ok(())
 }
 

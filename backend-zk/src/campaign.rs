@@ -19,16 +19,16 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use zookeeper_client as zk;
 
-use crate::coordinator::{Shared, on_a_task};
-use crate::error::{BACKEND, Failure, is_passing, kind};
-use crate::own_records::Hold;
-use crate::record::{self, Standing};
-use crate::session::{Session, pauses};
+use crate::coordinator::{Shared, run_on_task};
+use crate::error::{BACKEND, ClientError, is_transient, kind};
+use crate::own_records::Registration;
+use crate::record::{self, Position};
+use crate::session::{Session, request_backoff};
 use crate::watch_budget::{Watch, depose};
 
 /// An uncontested leader sets the watch on its record only after this delay, so that a short leadership costs just
 /// two requests. A deletion during the delay is noticed at its end, by the read that sets the watch.
-const SETTLED: Duration = Duration::from_millis(5);
+const WATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// The [`Elector`] of one election.
 pub(crate) struct ZkElector {
@@ -46,7 +46,7 @@ impl Elector for ZkElector {
         let (shared, election) = (self.shared.clone(), self.election.clone());
         // If the caller is gone when the campaign wins, the leadership is dropped, which resigns it.
         let won = async move { campaign(&shared, &election, candidate).await };
-        let won = on_a_task(Operation::Campaign, won).await;
+        let won = run_on_task(Operation::Campaign, won).await;
         won.map_err(|error| error.backend(BACKEND).election(&self.election))
     }
 
@@ -77,12 +77,12 @@ async fn elect(shared: &Shared, session: &Arc<Session>, record: &Record) -> Resu
     let patience = shared.config.timeout;
     let permit = session.joining.acquire(patience).await;
     let permit = permit.map_err(|_| shared.unavailable(Operation::Campaign))?;
-    let joined = timeout(patience, session.renewed().then(|()| record.join(session))).await;
+    let joined = timeout(patience, session.yield_to_renewal().then(|()| record.join(session))).await;
     let joined = joined.map_err(|_| shared.unavailable(Operation::Campaign))?;
     permit.answered();
     let (own, children) = joined?;
-    if record::is_uncounted(own.name()) {
-        return Err(used_up(&record.election));
+    if record::has_overflowed(own.name()) {
+        return Err(sequence_exhausted(&record.election));
     }
     let watch = wait(session, &own, children).await?;
     Ok((own, watch))
@@ -101,7 +101,7 @@ struct Record {
     value: Bytes,
     node: Mutex<Node>,
     limiter: Arc<RequestLimiter>,
-    _hold: Hold,
+    _registration: Registration,
 }
 
 /// What we know about the record's znode.
@@ -116,13 +116,13 @@ enum Node {
 
 impl Node {
     /// Waits for the create response, if the request is in flight.
-    async fn answered(&mut self) -> Result<(), zk::Error> {
+    async fn await_create(&mut self) -> Result<(), zk::Error> {
         let Self::Creating(create) = self else { return Ok(()) };
         let created = create.await;
         *self = match &created {
             Ok(node) => Self::Created(node.clone()),
             Err(error) => {
-                let absent = changed_nothing(error);
+                let absent = had_no_effect(error);
                 #[cfg(zoo)]
                 let absent = absent || election_core::zoo::planted("zk-second-record-after-a-lost-reply");
                 if absent { Self::Absent } else { Self::Unknown }
@@ -145,7 +145,7 @@ impl Record {
             session: Arc::downgrade(session),
             _shared: shared.clone(),
             election: election.into(),
-            _hold: session.own_records.hold(prefix.clone())?,
+            _registration: session.own_records.register(prefix.clone())?,
             prefix,
             value: candidate.value().clone(),
             node: Mutex::new(Node::Absent),
@@ -156,7 +156,7 @@ impl Record {
     /// Creates the record, and lists the queue if there are other children. Retries after a connection loss.
     async fn join(&self, session: &Arc<Session>) -> Result<(OwnNode, Vec<String>)> {
         let mut node = self.node.lock().await;
-        let mut backoff = pauses();
+        let mut backoff = request_backoff();
         loop {
             let error = match self.try_join(session, &mut node).await {
                 Ok(joined) => return Ok(joined),
@@ -166,8 +166,8 @@ impl Record {
                 },
                 Err(error) => error,
             };
-            if !is_passing(&error) && error != zk::Error::NoNode {
-                return Err(Failure(Operation::Campaign, error).into());
+            if !is_transient(&error) && error != zk::Error::NoNode {
+                return Err(ClientError(Operation::Campaign, error).into());
             }
             sleep(backoff.next_delay()).await;
         }
@@ -185,8 +185,8 @@ impl Record {
             let create = async move { OwnNode::create(&session, &election, &prefix, &value).await };
             *node = Node::Creating(create.boxed());
         }
-        node.answered().await?;
-        let Node::Created(own) = node else { unreachable!("it was answered without an error") };
+        node.await_create().await?;
+        let Node::Created(own) = node else { unreachable!("the create succeeded") };
         let queue = if own.alone {
             vec![own.name().to_owned()]
         } else {
@@ -206,7 +206,7 @@ impl Record {
     async fn try_remove(&self, session: &Session) -> Result<(), zk::Error> {
         let mut node = self.node.lock().await;
         // Ignore the error: `node` now holds all that it tells us.
-        let _ = node.answered().await;
+        let _ = node.await_create().await;
         self.find_if_unknown(session, &mut node).await?;
         let Node::Created(own) = &*node else { return Ok(()) };
         // No version check is needed: the path has 122 random bits and a sequence, so it never names another record.
@@ -232,7 +232,7 @@ impl CandidateRecord for Record {
         match written {
             Ok(_) => Ok(()),
             Err(zk::Error::NoNode) => Err(Error::new(Kind::NotLeader, Operation::SetValue).backend(BACKEND)),
-            Err(error) => Err(Failure(Operation::SetValue, error).into()),
+            Err(error) => Err(ClientError(Operation::SetValue, error).into()),
         }
     }
 
@@ -243,13 +243,13 @@ impl CandidateRecord for Record {
         }
         // Closing the session has deleted its records.
         let Some(session) = self.session.upgrade() else { return ControlFlow::Break(Ok(())) };
-        session.renewed().await;
+        session.yield_to_renewal().await;
         let error = match self.try_remove(&session).await {
             Err(error) if kind(&error) != Kind::SessionLost => error,
             _ => return ControlFlow::Break(Ok(())),
         };
-        if is_passing(&error) {
-            return ControlFlow::Continue(Failure(Operation::Resign, error).into());
+        if is_transient(&error) {
+            return ControlFlow::Continue(ClientError(Operation::Resign, error).into());
         }
         // The election's znode may have been recreated with an ACL that denies us, and then our record is already
         // gone. Listing the session's own ephemerals needs no permission (ZooKeeper 3.6 and later).
@@ -258,9 +258,9 @@ impl CandidateRecord for Record {
             return ControlFlow::Break(Ok(()));
         }
         // The record would block the election for as long as the session is renewed.
-        tracing::error!(%error, "a record cannot be removed: the session ends, and its leaderships with it");
+        tracing::error!(%error, "cannot delete a record: ending the session and its leaderships");
         session.state.end(Loss::SessionExpired);
-        ControlFlow::Break(Err(Failure(Operation::Resign, error).into()))
+        ControlFlow::Break(Err(ClientError(Operation::Resign, error).into()))
     }
 
     fn limiter(&self) -> Option<&RequestLimiter> {
@@ -269,7 +269,7 @@ impl CandidateRecord for Record {
 }
 
 /// Whether this error guarantees that the create had no effect.
-fn changed_nothing(error: &zk::Error) -> bool {
+fn had_no_effect(error: &zk::Error) -> bool {
     match kind(error) {
         Kind::SessionLost | Kind::PermissionDenied | Kind::InvalidConfig => true,
         _ => matches!(
@@ -311,7 +311,7 @@ impl OwnNode {
         let [zk::MultiWriteResult::Create { path, .. }, zk::MultiWriteResult::SetData { stat }] =
             &written[..]
         else {
-            return Err(zk::Error::UnexpectedError(format!("an odd answer to the create of {prefix}")));
+            return Err(zk::Error::UnexpectedError(format!("unexpected response to the create of {prefix}")));
         };
         let alone = stat.num_children == 1;
         #[cfg(zoo)]
@@ -359,33 +359,33 @@ async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Re
     let mut watch = None;
     let parent = own.path.strip_suffix(own.name()).unwrap_or_default();
     let election = parent.strip_suffix('/').unwrap_or_default();
-    let mut no_candidates = HashSet::new();
+    let mut non_candidates = HashSet::new();
     loop {
-        record::warn_of_foreign(election, &children);
-        children.retain(|child| !no_candidates.contains(child));
-        match record::standing(&children, own.name()) {
-            Standing::First => return Ok(watch),
-            Standing::Absent => return Err(vanished()),
-            Standing::Behind { ahead, next } => {
+        record::warn_foreign_children(election, &children);
+        children.retain(|child| !non_candidates.contains(child));
+        match record::position(&children, own.name()) {
+            Position::First => return Ok(watch),
+            Position::Absent => return Err(record_lost()),
+            Position::Behind { ahead, next } => {
                 record::check_format(ahead)?;
                 let name = ahead.to_owned();
                 let ahead = format!("{parent}{ahead}");
                 if record::is_foreign(&name) && !is_ephemeral(session, &ahead).await? {
-                    no_candidates.insert(name);
+                    non_candidates.insert(name);
                     continue;
                 }
                 // Free the list, which may be long. It is read again after the wait.
                 drop(std::mem::take(&mut children));
                 #[cfg(zoo)]
                 if election_core::zoo::planted("zk-no-ownership-check") {
-                    let _ = outwait(session, own, &ahead, &mut watch).await;
+                    let _ = wait_for_deletion(session, own, &ahead, &mut watch).await;
                     return Ok(watch);
                 }
                 let mut connection = session.connection();
-                outwait(session, own, &ahead, &mut watch).await?;
+                wait_for_deletion(session, own, &ahead, &mut watch).await?;
                 #[cfg(zoo)]
                 let next = next || election_core::zoo::planted("zk-next-behind-anyone");
-                let lasts = connection.lasts();
+                let lasts = connection.is_unbroken();
                 #[cfg(zoo)]
                 let lasts = lasts || election_core::zoo::planted("zk-events-in-any-order");
                 if next && lasts && has_not_fired(&mut watch) {
@@ -394,26 +394,31 @@ async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Re
             }
         }
         let listed = session.candidates(election).await;
-        children = listed.map_err(|error| Failure(Operation::Campaign, error))?;
+        children = listed.map_err(|error| ClientError(Operation::Campaign, error))?;
     }
 }
 
 /// Whether a znode is ephemeral. Also true if it no longer exists.
 async fn is_ephemeral(session: &Session, path: &str) -> Result<bool> {
-    let mut backoff = pauses();
+    let mut backoff = request_backoff();
     loop {
         match session.client.check_stat(path).await {
             Ok(stat) => return Ok(stat.is_none_or(|stat| stat.ephemeral_owner != 0)),
-            Err(error) if is_passing(&error) => sleep(backoff.next_delay()).await,
-            Err(error) => return Err(Failure(Operation::Campaign, error).into()),
+            Err(error) if is_transient(&error) => sleep(backoff.next_delay()).await,
+            Err(error) => return Err(ClientError(Operation::Campaign, error).into()),
         }
     }
 }
 
 /// Waits until the record `ahead` is deleted, and fails if ours is deleted first. If the watch budget is exhausted,
 /// it instead drops the watch on our record and sleeps for one renewal interval; the caller must then read the queue.
-async fn outwait(session: &Session, own: &OwnNode, ahead: &str, watch: &mut Option<Watch>) -> Result<()> {
-    let mut backoff = pauses();
+async fn wait_for_deletion(
+    session: &Session,
+    own: &OwnNode,
+    ahead: &str,
+    watch: &mut Option<Watch>,
+) -> Result<()> {
+    let mut backoff = request_backoff();
     let ahead_permit = session.watch_budget.for_waiter(ahead);
     loop {
         let client = &session.client;
@@ -434,18 +439,18 @@ async fn outwait(session: &Session, own: &OwnNode, ahead: &str, watch: &mut Opti
             Some((Ok((Some(stat), watcher)), permit)) if stat.czxid.unsigned_abs() == own.token.get() => {
                 *watch = Some(Watch::new(watcher, permit));
             }
-            Some((Ok(_), _)) => return Err(vanished()),
-            Some((Err(error), _)) if !is_passing(&error) => {
-                return Err(Failure(Operation::Campaign, error).into());
+            Some((Ok(_), _)) => return Err(record_lost()),
+            Some((Err(error), _)) if !is_transient(&error) => {
+                return Err(ClientError(Operation::Campaign, error).into());
             }
             Some((Err(_), _)) | None => {}
         }
         let watcher = match theirs {
             Ok((_, stat, watcher)) => Some((stat.czxid, watcher)),
-            Err(error) if is_passing(&error) => None,
+            Err(error) if is_transient(&error) => None,
             Err(zk::Error::NoNode) if watch.is_some() => return Ok(()),
             Err(zk::Error::NoNode) => None,
-            Err(error) => return Err(Failure(Operation::Campaign, error).into()),
+            Err(error) => return Err(ClientError(Operation::Campaign, error).into()),
         };
         let (Some(mine), Some((token, watcher))) = (watch.as_mut(), watcher) else {
             // The connection was lost. The client queues the next request until it has reconnected.
@@ -465,7 +470,7 @@ async fn outwait(session: &Session, own: &OwnNode, ahead: &str, watch: &mut Opti
             *watch = None;
         }
         match event.event_type {
-            zk::EventType::NodeDeleted if is_own => return Err(vanished()),
+            zk::EventType::NodeDeleted if is_own => return Err(record_lost()),
             zk::EventType::NodeDeleted => return Ok(()),
             zk::EventType::Session => return Err(Loss::SessionExpired.during(Operation::Campaign)),
             // The data changed. Set the watch again.
@@ -480,15 +485,15 @@ fn has_not_fired(watch: &mut Option<Watch>) -> bool {
     watch.is_some()
 }
 
-fn vanished() -> Error {
+fn record_lost() -> Error {
     Error::new(Kind::SessionLost, Operation::Campaign)
         .message("the record of this candidacy was deleted while it waited: campaign again")
 }
 
-fn used_up(election: &str) -> Error {
+fn sequence_exhausted(election: &str) -> Error {
     Error::new(Kind::InvalidConfig, Operation::Campaign).message(format!(
-        "2³¹ candidates have joined this election, and ZooKeeper counts no further: delete the election's znode {election} \
-         when nobody is in it, and campaign again"
+        "2³¹ candidates have joined this election, and its sequence counter is exhausted: delete the znode \
+         {election} while it has no candidates, and campaign again"
     ))
 }
 
@@ -500,8 +505,8 @@ async fn watch_leader(
     mut watch: Option<Watch>,
 ) {
     if watch.is_none() {
-        sleep(SETTLED).await;
-    } else if session.upgrade().is_some_and(|session| session.watch_budget.is_crowded()) {
+        sleep(WATCH_DELAY).await;
+    } else if session.upgrade().is_some_and(|session| session.watch_budget.exceeds_leader_limit()) {
         // Leave the watch budget to waiting candidates. This record is polled from now on.
         watch = None;
     }
@@ -536,7 +541,7 @@ async fn watch_own(
         leadership.check()?;
         let session = session.upgrade().ok_or(Loss::SessionExpired)?;
         let Some(permit) = session.watch_budget.for_leader(&own.path) else {
-            session.watch_budget.check_with_renewals(own.path.clone(), leadership.clone());
+            session.watch_budget.poll_record(own.path.clone(), leadership.clone());
             return Ok(None);
         };
         let stat = tokio::select! {

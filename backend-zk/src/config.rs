@@ -100,7 +100,7 @@ impl fmt::Debug for Config {
 impl Config {
     /// The number of renewals by which the proof lags: a write shows that the *previous* one reached the ensemble's
     /// leader.
-    pub(crate) const BEHIND: u32 = 1;
+    pub(crate) const PROOF_LAG: u32 = 1;
 
     /// The largest drift bound that leaves renewals far enough apart to be proofs: see [`timing`](Self::timing).
     const MAX_DRIFT: f64 = 0.25;
@@ -121,7 +121,7 @@ impl Config {
 
     /// The server list, for error messages.
     pub(crate) fn servers(&self) -> String {
-        if self.endpoints.is_empty() { "the client handed in".to_owned() } else { self.endpoints.join(", ") }
+        if self.endpoints.is_empty() { "the provided client".to_owned() } else { self.endpoints.join(", ") }
     }
 
     /// Checks that the settings are in range and consistent with each other.
@@ -138,7 +138,7 @@ impl Config {
         {
             return Err(invalid("the user of the credentials must not be empty nor contain ':'"));
         }
-        self.timing(self.ttl).validate(Self::BEHIND).map_err(|error| error.backend(BACKEND))
+        self.timing(self.ttl).validate(Self::PROOF_LAG).map_err(|error| error.backend(BACKEND))
     }
 
     /// The session timing for the timeout that the servers granted.
@@ -163,18 +163,18 @@ impl Config {
 }
 
 fn validate_root(root: &str) -> Result<()> {
-    let sound = |step: &str| {
+    let is_valid = |step: &str| {
         !step.is_empty()
             && step != "."
             && step != ".."
             && !step.chars().any(|c| c.is_control() || c == '\u{fffd}')
     };
     let free = root != "/zookeeper" && !root.starts_with("/zookeeper/");
-    if free && root.strip_prefix('/').is_some_and(|steps| steps.split('/').all(sound)) {
+    if free && root.strip_prefix('/').is_some_and(|steps| steps.split('/').all(is_valid)) {
         return Ok(());
     }
     Err(invalid(format!(
-        "root is {root:?}: give an absolute path without a slash at its end, outside /zookeeper"
+        "root is {root:?}: give an absolute path without a trailing slash, outside /zookeeper"
     )))
 }
 
@@ -184,7 +184,7 @@ fn parse_url(text: &str) -> Result<Config> {
         Some(("zk", rest)) => rest,
         Some(("zks", _)) => {
             return Err(invalid(
-                "zks:// is not offered: configure a client with TLS and hand it to ZkCoordinator::with_clients",
+                "zks:// is not supported: configure clients with TLS and pass them to ZkCoordinator::with_clients",
             ));
         }
         _ => return Err(invalid("the URL does not begin with zk://")),
@@ -217,7 +217,7 @@ fn set(config: &mut Config, name: &str, value: String) -> Result<()> {
         "drift" => config.drift = url::fraction(name, &value)?,
         _ => {
             return Err(invalid(format!(
-                "unknown parameter {name:?} in the URL: known are ttl, root, timeout, drift, margin"
+                "unknown parameter {name:?} in the URL: valid parameters are ttl, root, timeout, drift, margin"
             )));
         }
     }
@@ -228,16 +228,17 @@ fn set(config: &mut Config, name: &str, value: String) -> Result<()> {
 fn endpoint(text: &str) -> Result<String> {
     if let Some((server, chroot)) = text.split_once('/') {
         return Err(invalid(format!(
-            "{server:?} is followed by the path /{chroot}: a chroot has no place in this URL, give ?root=/{chroot}/election"
+            "{server:?} is followed by the path /{chroot}: a chroot is not supported in the URL, give ?root=/{chroot}/election"
         )));
     }
-    let wrong = || invalid(format!("{text:?} is no server: give host:port, with commas between several"));
+    let wrong =
+        || invalid(format!("{text:?} is not a server address: give host:port, with commas between several"));
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, port),
         _ => (text, "2181"),
     };
     let address = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    let sound = match address {
+    let is_valid = match address {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => {
             !host.is_empty()
@@ -245,7 +246,7 @@ fn endpoint(text: &str) -> Result<String> {
         }
     };
     match port.parse::<u16>() {
-        Ok(port) if port > 0 && sound => Ok(format!("{host}:{port}")),
+        Ok(port) if port > 0 && is_valid => Ok(format!("{host}:{port}")),
         _ => Err(wrong()),
     }
 }
@@ -266,16 +267,16 @@ mod tests {
     fn a_drift_bound_of_a_quarter_is_possible_and_a_larger_one_is_refused() {
         let config = |drift| Config { drift, ..Config::default() };
         let timing = config(0.25).timing(Duration::from_millis(200));
-        timing.validate(Config::BEHIND).unwrap();
+        timing.validate(Config::PROOF_LAG).unwrap();
         assert!(timing.renew_every >= Duration::from_millis(50), "half a tick of 100 ms: {timing:?}");
-        config(0.3).timing(Duration::from_secs(4)).validate(Config::BEHIND).unwrap_err();
+        config(0.3).timing(Duration::from_secs(4)).validate(Config::PROOF_LAG).unwrap_err();
     }
 
     #[test]
     fn the_default_timings_hold_for_every_timeout() {
         let config = Config::default();
         for millis in [200, 4_000, 6_000, 40_000] {
-            config.timing(Duration::from_millis(millis)).validate(Config::BEHIND).unwrap();
+            config.timing(Duration::from_millis(millis)).validate(Config::PROOF_LAG).unwrap();
         }
         config.validate().unwrap();
     }
@@ -318,10 +319,10 @@ mod tests {
     #[test]
     fn url_errors_name_the_problem_and_hide_the_password() {
         for (url, says) in [
-            ("zk://", "is no server"),
-            ("zk://h1:2181,,h2", "is no server"),
-            ("zk://h1:port", "is no server"),
-            ("zk://h1:0", "is no server"),
+            ("zk://", "is not a server address"),
+            ("zk://h1:2181,,h2", "is not a server address"),
+            ("zk://h1:port", "is not a server address"),
+            ("zk://h1:0", "is not a server address"),
             ("zk://u:hush@h1/path", "give ?root=/path/election"),
             ("http://u:hush@h1", "does not begin with zk://"),
             ("zks://u:hush@h1", "with_clients"),

@@ -15,16 +15,16 @@ use tokio::time::{Instant, interval, sleep, timeout, timeout_at};
 use zookeeper_client as zk;
 
 use crate::config::Config;
-use crate::ensemble_check::{Clients, Ensemble, connector};
-use crate::error::{BACKEND, Failure, invalid, kind};
+use crate::ensemble_check::{Clients, EnsembleCheck, connector};
+use crate::error::{BACKEND, ClientError, invalid, kind};
 use crate::session::{Committed, Session};
 
 /// Opens sessions, and checks that their servers are one ensemble.
 pub(crate) struct SessionFactory {
     config: Arc<Config>,
     clock: Arc<dyn Clock>,
-    kind: ClientSource,
-    ensemble: Ensemble,
+    source: ClientSource,
+    ensemble: EnsembleCheck,
 }
 
 pub(crate) enum ClientSource {
@@ -36,33 +36,33 @@ pub(crate) enum ClientSource {
     /// The application's callback creates each client.
     Clients(Clients),
     /// The application has provided a single client, so there is only one session.
-    Once(Option<zk::Client>),
+    Provided(Option<zk::Client>),
 }
 
 /// Opens, renews and closes the sessions of a coordinator.
 pub(crate) struct ZkSessions {
     /// Locked while a session is being opened, and then for its lifetime.
-    servers: tokio::sync::Mutex<SessionFactory>,
+    factory: tokio::sync::Mutex<SessionFactory>,
     /// A session that was opened before the session task started.
     first: Mutex<Option<Session>>,
     /// Set once the first attempt to open a session has finished.
     attempted: AtomicBool,
     /// Whether opening a session will keep failing until the servers or the credentials are fixed.
-    outage_lasts: Arc<AtomicBool>,
+    outage_is_permanent: Arc<AtomicBool>,
 }
 
 impl ZkSessions {
-    pub(crate) fn new(source: SessionFactory, first: Option<Session>) -> Self {
+    pub(crate) fn new(factory: SessionFactory, first: Option<Session>) -> Self {
         Self {
-            servers: tokio::sync::Mutex::new(source),
+            factory: tokio::sync::Mutex::new(factory),
             first: Mutex::new(first),
             attempted: AtomicBool::new(false),
-            outage_lasts: Arc::default(),
+            outage_is_permanent: Arc::default(),
         }
     }
 
-    pub(crate) fn outage_lasts(&self) -> Arc<AtomicBool> {
-        self.outage_lasts.clone()
+    pub(crate) fn outage_is_permanent(&self) -> Arc<AtomicBool> {
+        self.outage_is_permanent.clone()
     }
 }
 
@@ -75,11 +75,11 @@ impl SessionService for ZkSessions {
         let first = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
         let opened = match first {
             Some(session) => Ok(session),
-            None => self.servers.lock().await.open().await,
+            None => self.factory.lock().await.open().await,
         };
         let again = self.attempted.swap(true, Ordering::SeqCst);
-        let lasts = |error: &Error| !error.is_retryable() || demands_tls(error);
-        self.outage_lasts.store(opened.as_ref().is_err_and(lasts), Ordering::SeqCst);
+        let is_permanent = |error: &Error| !error.is_retryable() || requires_tls(error);
+        self.outage_is_permanent.store(opened.as_ref().is_err_and(is_permanent), Ordering::SeqCst);
         match opened {
             Ok(session) => {
                 let (id, timeout) = (session.client.session_id(), session.timing.ttl);
@@ -105,7 +105,7 @@ impl SessionService for ZkSessions {
             if kind(&error) == Kind::SessionLost {
                 session.state.end(Loss::SessionExpired);
             }
-            Error::from(Failure(Operation::Renew, error))
+            Error::from(ClientError(Operation::Renew, error))
         })?;
         session.set_last_renewal(committed);
         // The proof is one renewal behind: this write shows that the previous renewal's touches reached the leader.
@@ -113,15 +113,15 @@ impl SessionService for ZkSessions {
     }
 
     async fn watch(&self, session: &Arc<Session>) {
-        let mut source = self.servers.lock().await;
+        let mut factory = self.factory.lock().await;
         let mut states = session.client.state_watcher();
-        let stranger = source.ensemble.find_stranger(session);
-        tokio::pin!(stranger);
+        let foreign = factory.ensemble.find_foreign_server(session);
+        tokio::pin!(foreign);
         let (mut renewal, mut ttl) = (interval(session.timing.renew_every), interval(session.timing.ttl));
         loop {
             tokio::select! {
-                error = &mut stranger => {
-                    tracing::error!(session = %session.client.session_id(), %error, "the ZooKeeper session is closed");
+                error = &mut foreign => {
+                    tracing::error!(session = %session.client.session_id(), %error, "closing the ZooKeeper session");
                     return session.state.end(Loss::SessionExpired);
                 }
                 state = states.changed() => match state {
@@ -130,7 +130,7 @@ impl SessionService for ZkSessions {
                     _ => {}
                 },
                 _ = renewal.tick() => drop(tokio::spawn(session.clone().check_unwatched_records())),
-                _ = ttl.tick() => drop(tokio::spawn(session.clone().warn_of_foreign_records())),
+                _ = ttl.tick() => drop(tokio::spawn(session.clone().warn_foreign_records())),
             }
         }
     }
@@ -146,12 +146,12 @@ impl SessionService for ZkSessions {
         while !is_terminal(state) {
             state = states.changed().await;
         }
-        let told = state == zk::SessionState::Expired && clock.now() < given_up;
-        if told || state == zk::SessionState::Closed {
+        let confirmed = state == zk::SessionState::Expired && clock.now() < given_up;
+        if confirmed || state == zk::SessionState::Closed {
             return Ok(());
         }
         Err(Error::new(Kind::Unavailable, Operation::Close).message(
-            "no server has confirmed the end of the session: its records go when the servers are back and its timeout has passed",
+            "no server has confirmed the end of the session: its records expire one timeout after the servers are back",
         ))
     }
 }
@@ -167,35 +167,34 @@ struct Connected {
 }
 
 impl SessionFactory {
-    pub(crate) fn new(config: Arc<Config>, clock: Arc<dyn Clock>, kind: ClientSource) -> Self {
-        let (clients, servers) = match &kind {
+    pub(crate) fn new(config: Arc<Config>, clock: Arc<dyn Clock>, source: ClientSource) -> Self {
+        let (clients, servers) = match &source {
             ClientSource::Servers { .. } => (None, config.endpoints.clone()),
             ClientSource::Clients(clients) => (Some(clients.clone()), config.endpoints.clone()),
-            ClientSource::Once(_) => (None, Vec::new()),
+            ClientSource::Provided(_) => (None, Vec::new()),
         };
-        let ensemble = Ensemble::new(config.clone(), clients, servers);
-        Self { config, clock, kind, ensemble }
+        let ensemble = EnsembleCheck::new(config.clone(), clients, servers);
+        Self { config, clock, source, ensemble }
     }
 
     /// Opens a session. Fails if no server is reached within the connect timeout. If connecting was slow, the session
     /// is then proven by renewals, which may take up to one session timeout.
     pub(crate) async fn open(&mut self) -> Result<Session> {
         let config = self.config.clone();
-        if let ClientSource::Once(client) = &mut self.kind {
+        if let ClientSource::Provided(client) = &mut self.source {
             let client = client.take().ok_or_else(|| {
-                Error::new(Kind::Closed, Operation::Connect).message(
-                    "the session of the client that was handed in has ended: connect a new coordinator",
-                )
+                Error::new(Kind::Closed, Operation::Connect)
+                    .message("the session of the provided client has ended: connect a new coordinator")
             })?;
             // Adopting takes two renewals, which may exceed the connect timeout, so allow a session timeout on top.
             let bound = config.timeout + client.session_timeout();
             let Ok(adopted) = timeout(bound, Session::adopt(client, self.clock.clone(), &config)).await
             else {
-                return Err(unreachable(&config, None).await);
+                return Err(connect_timeout_error(&config, None).await);
             };
-            let mut session = adopted.map_err(|error| Error::from(Failure(Operation::Connect, error)))?;
+            let mut session = adopted.map_err(|error| Error::from(ClientError(Operation::Connect, error)))?;
             session.may_be_shared();
-            return usable(session, &config);
+            return check_timeout(session, &config);
         }
         let deadline = Instant::now() + config.timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
@@ -210,13 +209,15 @@ impl SessionFactory {
         loop {
             let until = deadline.min(Instant::now() + attempt);
             let opened = match timeout_at(until, self.connect()).await {
-                Ok(Ok(connected)) => self.prove(connected).await.and_then(|session| usable(session, &config)),
-                Ok(Err(error)) => Err(Failure(Operation::Connect, error).into()),
+                Ok(Ok(connected)) => {
+                    self.prove(connected).await.and_then(|session| check_timeout(session, &config))
+                }
+                Ok(Err(error)) => Err(ClientError(Operation::Connect, error).into()),
                 Err(_) if until < deadline => {
                     attempt *= 2;
                     continue;
                 }
-                Err(_) => return Err(unreachable(&config, None).await),
+                Err(_) => return Err(connect_timeout_error(&config, None).await),
             };
             let error = match opened {
                 Ok(session) => {
@@ -236,20 +237,20 @@ impl SessionFactory {
             }
             let delay = backoff.next_delay();
             if Instant::now() + delay >= deadline {
-                return Err(unreachable(&config, Some(error)).await);
+                return Err(connect_timeout_error(&config, Some(error)).await);
             }
             sleep(delay).await;
         }
     }
 
     async fn connect(&mut self) -> Result<Connected, zk::Error> {
-        let Self { config, clock, kind, .. } = self;
+        let Self { config, clock, source, .. } = self;
         let mut sent = clock.now();
         let servers = config.endpoints.join(",");
-        let client = match kind {
+        let client = match source {
             ClientSource::Clients(clients) => clients(servers).await?,
             // Unreachable: `open` handles this case.
-            ClientSource::Once(_) => return Err(zk::Error::ClientClosed),
+            ClientSource::Provided(_) => return Err(zk::Error::ClientClosed),
             ClientSource::Servers { granted } => {
                 let asked = granted.unwrap_or(config.ttl);
                 let client = connector(config, asked).connect(&servers).await?;
@@ -268,28 +269,28 @@ impl SessionFactory {
         if client.session_timeout() != config.ttl && log_due("another session timeout") {
             tracing::warn!(
                 asked = ?config.ttl, granted = ?client.session_timeout(),
-                "the servers granted another session timeout, which is used: they grant 2 to 20 of their ticks"
+                "using the session timeout that the servers granted: they allow 2 to 20 ticks"
             );
         }
         Ok(Connected { client, opening: Committed { sent, answered: clock.now() } })
     }
 
     async fn prove(&self, Connected { client, opening }: Connected) -> Result<Session> {
-        let failed = |error| Error::from(Failure(Operation::Connect, error));
+        let failed = |error| Error::from(ClientError(Operation::Connect, error));
         let Self { config, clock, .. } = self;
-        let lasts = client.session_timeout();
-        if opening.answered.saturating_duration_since(opening.sent) > lasts / 5 {
+        let ttl = client.session_timeout();
+        if opening.answered.saturating_duration_since(opening.sent) > ttl / 5 {
             // Connecting was slow, perhaps because of silent servers. The proof is one renewal behind, so a deadline
             // counted from the start would pass before the second renewal extends it. Prove the session by renewals
             // instead.
-            let proven = timeout(lasts, Session::adopt(client, clock.clone(), config)).await;
+            let proven = timeout(ttl, Session::adopt(client, clock.clone(), config)).await;
             return proven.unwrap_or(Err(zk::Error::ConnectionLoss)).map_err(failed);
         }
         let session = Session::fresh(client, opening, clock.clone(), config);
         // Check now that we may write the heartbeat znode, or one session after another would be lost without a clear
         // error. Waiting for this write costs nothing, because the first renewal is not due any earlier.
-        match timeout(session.renewal_gap(), session.write_mark()).await {
-            Ok(Err(zk::Error::NoAuth)) => Err(root_refused(&session, config).await),
+        match timeout(session.renewal_gap(), session.write_heartbeat()).await {
+            Ok(Err(zk::Error::NoAuth)) => Err(root_denied(&session, config).await),
             Ok(Err(error)) => Err(failed(error)),
             Ok(Ok(_)) | Err(_) => Ok(session),
         }
@@ -297,8 +298,8 @@ impl SessionFactory {
 }
 
 /// Explains why these credentials may not write under the root.
-async fn root_refused(session: &Session, config: &Config) -> Error {
-    let refused = Error::from(Failure(Operation::Connect, zk::Error::NoAuth));
+async fn root_denied(session: &Session, config: &Config) -> Error {
+    let refused = Error::from(ClientError(Operation::Connect, zk::Error::NoAuth));
     match session.client.check_stat(&config.root).await {
         Ok(None) => refused.message(format!(
             "the root {} does not exist, and these credentials may not create it: create it and let them create znodes in it, \
@@ -310,36 +311,38 @@ async fn root_refused(session: &Session, config: &Config) -> Error {
 }
 
 /// Rejects a session whose granted timeout is too short for the settings: it could never be proven.
-fn usable(session: Session, config: &Config) -> Result<Session> {
+fn check_timeout(session: Session, config: &Config) -> Result<Session> {
     let granted = session.client.session_timeout();
     if granted != config.ttl
-        && let Err(error) = config.timing(granted).validate(Config::BEHIND)
+        && let Err(error) = config.timing(granted).validate(Config::PROOF_LAG)
     {
         let asked = config.ttl;
-        return Err(invalid(format!("the servers granted {granted:?} of the timeout of {asked:?}: {error}")));
+        return Err(invalid(format!(
+            "the servers granted a timeout of {granted:?} instead of {asked:?}: {error}"
+        )));
     }
     Ok(session)
 }
 
 /// The timeout for diagnosing one server.
-const PATIENCE: Duration = Duration::from_secs(1);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server at its connection limit closes a new connection within this time, before any request.
-const AT_ONCE: Duration = Duration::from_millis(100);
+const IMMEDIATE_CLOSE: Duration = Duration::from_millis(100);
 
-const DEMANDS_TLS: &str = "if this is its port for TLS, it needs clients of ZkCoordinator::with_clients, certificates that \
+const TLS_HINT: &str = "if this is its TLS port, it needs clients from ZkCoordinator::with_clients, certificates that \
                            have not expired, and a quorum";
 
 /// Whether a server appears to require TLS, and so may reject our clients until a setting is changed. The client
 /// library does not report why it got no session.
-pub(crate) fn demands_tls(error: &Error) -> bool {
-    error.reason().contains(DEMANDS_TLS)
+pub(crate) fn requires_tls(error: &Error) -> bool {
+    error.reason().contains(TLS_HINT)
 }
 
 /// The error for a connect timeout, with a diagnosis of each server.
-pub(crate) async fn unreachable(config: &Config, error: Option<Error>) -> Error {
+pub(crate) async fn connect_timeout_error(config: &Config, error: Option<Error>) -> Error {
     let found = join_all(config.endpoints.iter().map(async |server| {
-        let found = timeout(PATIENCE, examine(server)).await.unwrap_or("does not answer".into());
+        let found = timeout(DIAGNOSIS_TIMEOUT, diagnose(server)).await.unwrap_or("does not answer".into());
         format!("{server} {found}")
     }));
     let mut message =
@@ -358,7 +361,7 @@ pub(crate) async fn unreachable(config: &Config, error: Option<Error>) -> Error 
     }
 }
 
-async fn examine(server: &str) -> String {
+async fn diagnose(server: &str) -> String {
     let addresses = lookup_host(server).await.map(Iterator::count);
     if !matches!(addresses, Ok(1..)) {
         return "has a name that cannot be resolved".into();
@@ -370,8 +373,7 @@ async fn examine(server: &str) -> String {
     let answer = match &answer {
         Ok(Some(answer)) => answer.as_slice(),
         Ok(None) => {
-            return "closes every connection at once: are there as many from this host as its maxClientCnxns allows (60 by \
-                    default)?"
+            return "closes every connection at once: has this host reached its maxClientCnxns (60 by default)?"
                 .into();
         }
         Err(_) => b"",
@@ -382,9 +384,9 @@ async fn examine(server: &str) -> String {
     } else if says("Zookeeper version") || says("whitelist") {
         "answers, but opened no session in time".into()
     } else if answer.is_empty() || answer[0] == TLS_ALERT {
-        format!("does not answer in plain text: {DEMANDS_TLS}")
+        format!("does not answer in plain text: {TLS_HINT}")
     } else {
-        "is no ZooKeeper: check the port".into()
+        "is not a ZooKeeper server: check the port".into()
     }
 }
 
@@ -394,7 +396,7 @@ const TLS_ALERT: u8 = 0x15;
 /// Sends the `srvr` command and returns the response. `None` if the server closes the connection before that.
 async fn status(mut stream: TcpStream) -> io::Result<Option<Vec<u8>>> {
     let mut answer = vec![0; 1024];
-    if let Ok(closed) = timeout(AT_ONCE, stream.read(&mut answer)).await
+    if let Ok(closed) = timeout(IMMEDIATE_CLOSE, stream.read(&mut answer)).await
         && !matches!(closed, Ok(1..))
     {
         return Ok(None);

@@ -30,7 +30,7 @@ pub(crate) struct Shared {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) sessions: Sessions<ZkSessions>,
     /// Whether opening a session will keep failing until the servers or the credentials are fixed.
-    pub(crate) outage_lasts: Arc<AtomicBool>,
+    pub(crate) outage_is_permanent: Arc<AtomicBool>,
     pub(crate) observers: Observers,
     _busy: BusyWarning,
 }
@@ -70,7 +70,7 @@ impl ZkCoordinator {
     /// # Cancel safety
     /// Cancel safe.
     pub async fn from_client(client: zk::Client, config: Config) -> Result<Arc<Self>> {
-        Self::start(config, ClientSource::Once(Some(client))).await
+        Self::start(config, ClientSource::Provided(Some(client))).await
     }
 
     /// Creates a coordinator that gets its clients from a callback (for TLS, SASL or a chroot): one now, and another
@@ -124,20 +124,27 @@ impl ZkCoordinator {
 
     async fn open(config: Config, source: ClientSource, busy: BusyWarning) -> Result<Arc<Self>> {
         config.validate()?;
-        let is_only_one = matches!(source, ClientSource::Once(_));
-        if config.endpoints.is_empty() && !is_only_one {
+        let is_provided = matches!(source, ClientSource::Provided(_));
+        if config.endpoints.is_empty() && !is_provided {
             return Err(invalid("no endpoint is given"));
         }
         let (config, clock): (_, Arc<dyn Clock>) = (Arc::new(config), Arc::new(BootClock));
-        let mut source = SessionFactory::new(config.clone(), clock.clone(), source);
+        let mut factory = SessionFactory::new(config.clone(), clock.clone(), source);
         // Open it now and return any error: with a single client there is no second attempt.
-        let first = if is_only_one { Some(source.open().await?) } else { None };
-        let sessions = ZkSessions::new(source, first);
-        let outage_lasts = sessions.outage_lasts();
+        let first = if is_provided { Some(factory.open().await?) } else { None };
+        let sessions = ZkSessions::new(factory, first);
+        let outage_is_permanent = sessions.outage_is_permanent();
         let sessions = Sessions::start(sessions, config.timeout);
         sessions.connected().await?;
         let observers = Observers::new();
-        Ok(Arc::new(Self(Arc::new(Shared { config, clock, sessions, outage_lasts, observers, _busy: busy }))))
+        Ok(Arc::new(Self(Arc::new(Shared {
+            config,
+            clock,
+            sessions,
+            outage_is_permanent,
+            observers,
+            _busy: busy,
+        }))))
     }
 
     /// The session timeout that the servers granted; `None` while there is no session.
@@ -178,18 +185,18 @@ impl fmt::Debug for ZkCoordinator {
 
 /// Runs a future on its own task, which is cancelled when the caller is dropped. If the caller ran it directly and
 /// stopped polling, it would keep the session open after the coordinator was closed.
-pub(crate) async fn on_a_task<T: Send + 'static>(
+pub(crate) async fn run_on_task<T: Send + 'static>(
     operation: Operation,
     future: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    let (mut tell, told) = oneshot::channel();
+    let (mut sender, receiver) = oneshot::channel();
     runtime().spawn(async move {
         tokio::select! {
             biased;
-            () = tell.closed() => {}
-            output = future => drop(tell.send(output)),
+            () = sender.closed() => {}
+            output = future => drop(sender.send(output)),
         };
     });
     // The task has panicked.
-    told.await.unwrap_or_else(|_| Err(Error::new(Kind::Closed, operation)))
+    receiver.await.unwrap_or_else(|_| Err(Error::new(Kind::Closed, operation)))
 }

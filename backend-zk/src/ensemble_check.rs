@@ -24,7 +24,7 @@ use crate::session::Session;
 pub type Clients = Arc<dyn Fn(String) -> BoxFuture<'static, Result<zk::Client, zk::Error>> + Send + Sync>;
 
 /// Tracks which servers have confirmed that they know the current session.
-pub(crate) struct Ensemble {
+pub(crate) struct EnsembleCheck {
     config: Arc<Config>,
     /// The application's callback, if it creates the clients.
     clients: Option<Clients>,
@@ -38,7 +38,7 @@ pub(crate) struct Ensemble {
     conflict: Option<String>,
 }
 
-impl Ensemble {
+impl EnsembleCheck {
     pub(crate) fn new(config: Arc<Config>, clients: Option<Clients>, servers: Vec<String>) -> Self {
         Self { config, clients, servers, unverified: Vec::new(), member: None, conflict: None }
     }
@@ -51,7 +51,7 @@ impl Ensemble {
         self.member = None;
         self.unverified.clone_from(&self.servers);
         // Keep it short, so that the first renewal is not delayed.
-        self.ask(session, session.timing.renew_every / 4).await?;
+        self.probe(session, session.timing.renew_every / 4).await?;
         if self.unverified.is_empty() {
             self.conflict = None;
         }
@@ -60,12 +60,12 @@ impl Ensemble {
 
     /// Retries until all servers have responded, and starts over after each reconnect. Returns only if a server
     /// belongs to another ensemble.
-    pub(crate) async fn find_stranger(&mut self, session: &Session) -> Error {
+    pub(crate) async fn find_foreign_server(&mut self, session: &Session) -> Error {
         let mut states = session.client.state_watcher();
         loop {
             let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
             while !self.unverified.is_empty() {
-                if let Err(error) = self.ask(session, session.timing.ttl).await {
+                if let Err(error) = self.probe(session, session.timing.ttl).await {
                     return error;
                 }
                 sleep(backoff.next_delay()).await;
@@ -76,7 +76,7 @@ impl Ensemble {
     }
 
     /// Probes all unverified servers concurrently, with a timeout of `patience` for each.
-    async fn ask(&mut self, session: &Session, patience: Duration) -> Result<()> {
+    async fn probe(&mut self, session: &Session, patience: Duration) -> Result<()> {
         let addresses = self.unverified.iter().map(|server| self.addresses(server, patience));
         let addresses: Vec<BTreeSet<String>> = join_all(addresses).await;
         let all: BTreeSet<&String> = addresses.iter().flatten().collect();
@@ -86,14 +86,14 @@ impl Ensemble {
             return Ok(());
         }
         let answers = join_all(all.into_iter().map(async |address| {
-            let known = timeout(patience, self.knows(address, session)).await;
+            let known = timeout(patience, self.knows_session(address, session)).await;
             Some((address, known.ok()?.ok()?))
         }));
         let answers: Vec<(&String, bool)> = answers.await.into_iter().flatten().collect();
         let first = |known| answers.iter().find(|answer| answer.1 == known).map(|answer| answer.0.clone());
         self.member = first(true).or(self.member.take());
-        if let Some(stranger) = first(false) {
-            let conflict = self.not_one_ensemble(&stranger);
+        if let Some(foreign) = first(false) {
+            let conflict = self.not_one_ensemble(&foreign);
             return Err(invalid(self.conflict.insert(conflict).as_str()));
         }
         let mut addresses = addresses.iter();
@@ -115,16 +115,17 @@ impl Ensemble {
     }
 
     /// Whether this server knows the session.
-    async fn knows(&self, address: &str, session: &Session) -> Result<bool, zk::Error> {
+    async fn knows_session(&self, address: &str, session: &Session) -> Result<bool, zk::Error> {
         // Try twice: an administrator may delete the znode between the write and the read.
         for _ in 0..2 {
-            let written = session.write_mark().await?;
+            let written = session.write_heartbeat().await?;
             let client = match &self.clients {
                 Some(clients) => clients(address.to_owned()).await?,
                 None => connector(&self.config, session.timing.ttl).connect(address).await?,
             };
             // Without the `sync`, a server that uses local sessions may lag.
-            let (synced, found) = join(client.sync(session.mark()), client.check_stat(session.mark())).await;
+            let (synced, found) =
+                join(client.sync(session.heartbeat()), client.check_stat(session.heartbeat())).await;
             synced?;
             // A copy of the data would have an older version of the znode.
             if found?.is_some_and(|found| found.mzxid >= written) {
@@ -132,14 +133,14 @@ impl Ensemble {
             }
         }
         // Confirm that the session is still alive, so that its expiry cannot explain the missing znode.
-        session.write_mark().await.map(|_| false)
+        session.write_heartbeat().await.map(|_| false)
     }
 
-    fn not_one_ensemble(&self, stranger: &str) -> String {
+    fn not_one_ensemble(&self, foreign: &str) -> String {
         let member = self.member.as_deref().unwrap_or("the server that opened it");
         format!(
-            "the servers {} are not one ensemble: {member} knows our session, and {stranger} does not. Each ensemble would \
-             have a leader of its own: give the servers of one",
+            "the servers {} are not one ensemble: {member} knows our session, and {foreign} does not. Each ensemble would \
+             elect its own leader: give the servers of one ensemble",
             self.config.servers()
         )
     }

@@ -12,15 +12,15 @@ pub(crate) fn invalid(message: impl Into<String>) -> Error {
 }
 
 /// A client error, and the operation during which it occurred.
-pub(crate) struct Failure(pub(crate) Operation, pub(crate) zk::Error);
+pub(crate) struct ClientError(pub(crate) Operation, pub(crate) zk::Error);
 
-impl From<Failure> for Error {
-    fn from(Failure(operation, error): Failure) -> Self {
+impl From<ClientError> for Error {
+    fn from(ClientError(operation, error): ClientError) -> Self {
         let base = Error::new(kind(&error), operation).backend(BACKEND);
         let base = match error {
             // We create everything under the chroot, so only the chroot itself can be missing.
             zk::Error::NoNode if operation == Operation::Connect => invalid(
-                "the znode at which the given client's paths begin (its chroot) does not exist: create it",
+                "the chroot of the provided client does not exist: create it",
             ),
             zk::Error::NoAuth if operation == Operation::Resign => base.message(
                 "the ACL of the election's znode does not let these credentials delete their own records in it: candidates must \
@@ -34,9 +34,9 @@ impl From<Failure> for Error {
                  says fips-mode=false",
             ),
             zk::Error::QuotaExceeded => {
-                base.message("the quota of the root is used up: raise it, or wait until others have left")
+                base.message("the quota of the root is used up: raise it, or wait until other candidates have left")
             }
-            zk::Error::Unimplemented => base.message("the server is too old: 3.6 is the oldest that knows this"),
+            zk::Error::Unimplemented => base.message("the server is too old: this request needs ZooKeeper 3.6 or later"),
             zk::Error::NotReadOnly => base.message("this server has no quorum"),
             _ => base,
         };
@@ -76,7 +76,7 @@ pub(crate) fn kind(error: &zk::Error) -> Kind {
 }
 
 /// Whether to retry the request on the same session once the client has reconnected.
-pub(crate) fn is_passing(error: &zk::Error) -> bool {
+pub(crate) fn is_transient(error: &zk::Error) -> bool {
     matches!(kind(error), Kind::Unavailable | Kind::Timeout) && *error != zk::Error::QuotaExceeded
 }
 
@@ -117,7 +117,7 @@ mod tests {
         ];
         for (error, expected) in table {
             let text = format!("{error:?}");
-            let converted = Error::from(Failure(Operation::Campaign, error));
+            let converted = Error::from(ClientError(Operation::Campaign, error));
             assert_eq!(converted.kind(), expected, "{text}");
             assert_eq!(converted.operation(), Operation::Campaign);
             let shown = converted.to_string();

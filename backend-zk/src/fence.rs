@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use zookeeper_client as zk;
 
 use crate::coordinator::{Shared, ZkCoordinator};
-use crate::error::{BACKEND, Failure, is_passing};
+use crate::error::{BACKEND, ClientError, is_transient};
 use crate::record;
 
 const UNKNOWN: &str = "no answer: the write may or may not have been committed";
@@ -67,7 +67,7 @@ impl ZkCoordinator {
         };
         let found = timeout(shared.config.timeout, find).await;
         let found = found.map_err(|_| shared.unavailable(Operation::Fence))?;
-        match found.map_err(|error| Error::from(Failure(Operation::Fence, error)))? {
+        match found.map_err(|error| Error::from(ClientError(Operation::Fence, error)))? {
             Some(path) => Ok(FencedRecord { leadership: leadership.clone(), path: path.into(), shared }),
             None => Err(not_leader(leadership)),
         }
@@ -89,7 +89,7 @@ impl FencedRecord {
         F: FnOnce(&mut zk::CheckWriter<'_>) -> Result<(), zk::Error>,
     {
         let failed =
-            |error| Error::from(Failure(Operation::Fence, error)).election(self.leadership.election());
+            |error| Error::from(ClientError(Operation::Fence, error)).election(self.leadership.election());
         self.leadership.check().map_err(|loss| not_leader(&self.leadership).source(loss))?;
         let session = self.shared.sessions.current(Operation::Fence).await?;
         let mut writer = session.client.new_check_writer(&self.path, None).map_err(failed)?;
@@ -102,7 +102,7 @@ impl FencedRecord {
                 Err(failed(source).message(why))
             }
             Ok(Err(zk::CheckWriteError::RequestFailed { source })) => {
-                let is_unknown = is_passing(&source);
+                let is_unknown = is_transient(&source);
                 let error = failed(source);
                 Err(if is_unknown { error.message(UNKNOWN) } else { error })
             }

@@ -134,12 +134,10 @@ impl Coordinator for ZkCoordinator {
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
         let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
         let (shared, listed) = (self.shared().clone(), election.clone());
-        let listed =
-            coordinator::on_a_task(
-                Operation::Observe,
-                async move { observe::candidates(&shared, &listed).await },
-            )
-            .await;
+        let listed = coordinator::run_on_task(Operation::Observe, async move {
+            observe::candidates(&shared, &listed).await
+        })
+        .await;
         listed.map_err(|error| error.backend(BACKEND).election(&election))
     }
 

@@ -20,9 +20,9 @@ use tokio::time::{interval, sleep, timeout};
 use zookeeper_client as zk;
 
 use crate::coordinator::Shared;
-use crate::error::{BACKEND, Failure, kind};
+use crate::error::{BACKEND, ClientError, kind};
 use crate::record;
-use crate::session::{Session, pauses};
+use crate::session::{Session, request_backoff};
 
 impl Observe for Shared {
     const BACKEND: &'static str = BACKEND;
@@ -40,16 +40,17 @@ impl Observe for Shared {
         let election = self.path(election);
         loop {
             if let Some(session) = self.sessions.get() {
-                let mut view = View { shared: self, session: &session, election: &election, newest: None };
-                match view.follow(feed).await {
-                    Err(Stop::Broken) => {}
+                let mut watcher =
+                    ElectionWatcher { shared: self, session: &session, election: &election, newest: None };
+                match watcher.follow(feed).await {
+                    Err(Stop::Disconnected) => {}
                     Err(Stop::Failed(error)) => return Err(error),
                 }
             }
             feed.disconnected(self.clock.now());
             tokio::select! {
                 found = self.sessions.current(Operation::Observe) => if let Err(error) = found
-                    && (!error.is_retryable() || self.outage_lasts.load(Ordering::SeqCst))
+                    && (!error.is_retryable() || self.outage_is_permanent.load(Ordering::SeqCst))
                 {
                     return Err(error);
                 },
@@ -63,7 +64,7 @@ impl Observe for Shared {
 /// Why following an election has stopped.
 enum Stop {
     /// The connection or the session was lost. Continue on the next one.
-    Broken,
+    Disconnected,
     Failed(Error),
 }
 
@@ -76,14 +77,14 @@ impl From<Error> for Stop {
 impl From<zk::Error> for Stop {
     fn from(error: zk::Error) -> Self {
         if kind(&error).is_retryable() {
-            return Self::Broken;
+            return Self::Disconnected;
         }
-        Self::Failed(Failure(Operation::Observe, error).into())
+        Self::Failed(ClientError(Operation::Observe, error).into())
     }
 }
 
 /// Follows one election on one session.
-struct View<'a> {
+struct ElectionWatcher<'a> {
     shared: &'a Shared,
     session: &'a Session,
     /// The path of the election's znode.
@@ -107,7 +108,7 @@ struct ElectionWatch {
     /// The request that sets the watch. It is never cancelled.
     setting: Option<BoxFuture<'static, Result<zk::PersistentWatcher, zk::Error>>>,
     watcher: Option<zk::PersistentWatcher>,
-    turn: Option<OwnedMutexGuard<()>>,
+    path_lock: Option<OwnedMutexGuard<()>>,
 }
 
 impl ElectionWatch {
@@ -123,20 +124,20 @@ impl ElectionWatch {
 
 impl Drop for ElectionWatch {
     fn drop(&mut self) {
-        let Some(turn) = self.turn.take() else { return };
-        let mut watch = Self { setting: self.setting.take(), watcher: self.watcher.take(), turn: None };
+        let Some(path_lock) = self.path_lock.take() else { return };
+        let mut watch = Self { setting: self.setting.take(), watcher: self.watcher.take(), path_lock: None };
         runtime().spawn(async move {
             let _ = watch.set().await;
             if let Some(watcher) = watch.watcher.take() {
                 #[expect(deprecated, reason = "a drop is enough if nothing waits for it")]
                 watcher.remove().await.ok();
             }
-            drop(turn);
+            drop(path_lock);
         });
     }
 }
 
-impl View<'_> {
+impl ElectionWatcher<'_> {
     /// Follows the election across reconnects.
     async fn follow(&mut self, feed: &mut LeaderFeed) -> Result<Infallible, Stop> {
         let Self { session, .. } = *self;
@@ -153,21 +154,21 @@ impl View<'_> {
             };
             let stopped = tokio::select! {
                 biased;
-                _ = session.state.ended() => return Err(Stop::Broken),
-                () = disconnected => Err(Stop::Broken),
+                _ = session.state.ended() => return Err(Stop::Disconnected),
+                () = disconnected => Err(Stop::Disconnected),
                 stopped = self.follow_connection(feed, &mut backoff) => stopped,
             };
-            let Err(Stop::Broken) = stopped else { return stopped };
+            let Err(Stop::Disconnected) = stopped else { return stopped };
             feed.disconnected(self.shared.clock.now());
             tokio::select! {
                 // We hold a reference to the session, which would delay closing it.
-                _ = session.state.ended() => return Err(Stop::Broken),
+                _ = session.state.ended() => return Err(Stop::Disconnected),
                 () = sleep(backoff.next_delay()) => {}
             }
             // Until the client has reconnected, tell new observers that it is disconnected.
             while states.state() != zk::SessionState::SyncConnected {
                 tokio::select! {
-                    _ = session.state.ended() => return Err(Stop::Broken),
+                    _ = session.state.ended() => return Err(Stop::Disconnected),
                     _ = states.changed() => {}
                     () = feed.read_requested() => feed.disconnected(self.shared.clock.now()),
                 }
@@ -182,44 +183,44 @@ impl View<'_> {
     ) -> Result<Infallible, Stop> {
         let Self { session, election, .. } = *self;
         let client = &session.client;
-        let turn = Some(session.watch_budget.turn(election).await);
+        let path_lock = Some(session.watch_budget.lock_path(election).await);
         let permit = session.observing.acquire(self.shared.config.timeout).await;
-        let permit = permit.map_err(|_| Stop::Broken)?;
-        session.renewed().await;
-        let question = feed.begin_read();
+        let permit = permit.map_err(|_| Stop::Disconnected)?;
+        session.yield_to_renewal().await;
+        let ticket = feed.begin_read();
         // Set the watch first, so that no change falls between it and the list. The write ensures that the list
         // includes every leadership won before now. A `sync` would not: a deposed ensemble leader answers it too.
         let (watching, path) = (client.clone(), election.to_owned());
         let set = async move { watching.watch(&path, zk::AddWatchMode::PersistentRecursive).await };
-        let mut watch = ElectionWatch { setting: Some(set.boxed()), watcher: None, turn };
-        let (set, written) = join(watch.set(), session.write_mark()).await;
+        let mut watch = ElectionWatch { setting: Some(set.boxed()), watcher: None, path_lock };
+        let (set, written) = join(watch.set(), session.write_heartbeat()).await;
         let watcher = set?;
         written?;
         let mut queue = Queue { children: self.list().await?, leader: None };
-        self.show(&mut queue, feed, Some(question)).await?;
+        self.publish(&mut queue, feed, Some(ticket)).await?;
         permit.answered();
         backoff.reset();
         // Poll for permission errors: servers silently stop sending events to a client that loses read access.
-        let mut look = interval(session.timing.ttl * 3);
-        look.reset();
+        let mut poll = interval(session.timing.ttl * 3);
+        poll.reset();
         loop {
-            let mut question = None;
+            let mut ticket = None;
             tokio::select! {
-                _ = look.tick() => {
+                _ = poll.tick() => {
                     self.list().await?;
                     continue;
                 }
                 event = watcher.changed() => queue.apply(election, &event)?,
                 () = feed.read_requested() => {
-                    question = Some(feed.begin_read());
+                    ticket = Some(feed.begin_read());
                     // The events of all earlier commits arrive before the response to this write.
-                    session.write_mark().await?;
+                    session.write_heartbeat().await?;
                 }
             }
             while let Some(event) = watcher.changed().now_or_never() {
                 queue.apply(election, &event)?;
             }
-            self.show(&mut queue, feed, question).await?;
+            self.publish(&mut queue, feed, ticket).await?;
         }
     }
 
@@ -231,15 +232,15 @@ impl View<'_> {
     }
 
     /// Publishes the leader, after reading its record if it has changed.
-    async fn show(
+    async fn publish(
         &mut self,
         queue: &mut Queue,
         feed: &mut LeaderFeed,
-        question: Option<ReadTicket>,
+        ticket: Option<ReadTicket>,
     ) -> Result<(), Stop> {
         let leader = self.leader(queue).await?;
-        match question {
-            Some(question) => feed.publish_read(question, leader)?,
+        match ticket {
+            Some(ticket) => feed.publish_read(ticket, leader)?,
             None => feed.publish(leader)?,
         }
         Ok(())
@@ -264,7 +265,10 @@ impl View<'_> {
                     let token = FencingToken::new(stat.czxid.unsigned_abs());
                     // The servers have resurrected a deleted record, which no candidate holds: see `own_records`.
                     if self.newest > Some(token) {
-                        tracing::warn!(record = name, "servers have brought back a record that was deleted");
+                        tracing::warn!(
+                            record = name,
+                            "ignoring a deleted record that the servers have restored"
+                        );
                         queue.children.remove(&name);
                         continue;
                     }
@@ -289,7 +293,7 @@ impl Queue {
         let child = child.filter(|child| !child.contains('/'));
         match (event.event_type, child) {
             // No event follows a terminal state, and after any other state change everything is read again.
-            (zk::EventType::Session, _) => return Err(Stop::Broken),
+            (zk::EventType::Session, _) => return Err(Stop::Disconnected),
             (zk::EventType::NodeCreated, Some(child)) if !child.is_empty() => {
                 self.children.insert(child.to_owned());
             }
@@ -310,13 +314,13 @@ pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Resu
     let session = shared.sessions.current(Operation::Observe).await?;
     let path = shared.path(election);
     let listed = async {
-        let mut backoff = pauses();
+        let mut backoff = request_backoff();
         loop {
             match list(&session, &path).await {
                 Ok(Some(candidates)) => return Ok(candidates),
                 Ok(None) => {}
                 Err(error) if kind(&error).is_retryable() => sleep(backoff.next_delay()).await,
-                Err(error) => return Err(Failure(Operation::Observe, error).into()),
+                Err(error) => return Err(ClientError(Operation::Observe, error).into()),
             }
         }
     };
@@ -331,7 +335,7 @@ pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Resu
 /// Lists the queue, then reads each record. `None` if all of them were deleted in between.
 async fn list(session: &Session, path: &str) -> Result<Option<Vec<CandidateStatus>>, zk::Error> {
     // After this write, our server has applied every earlier commit.
-    session.write_mark().await?;
+    session.write_heartbeat().await?;
     let queue = record::queue(session.candidates(path).await?);
     let reads = queue.into_iter().map(|name| read(session, path, name));
     let mut reads = stream::iter(reads).buffered(RequestLimiter::DEFAULT);

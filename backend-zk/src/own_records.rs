@@ -20,10 +20,10 @@ use crate::record;
 
 /// The limit on the total length of a session's record paths, in bytes. It is below the default `jute.maxbuffer` of
 /// 1,048,575. Servers read up to twice that, which leaves room for records that are still being deleted.
-const LIMIT: usize = 1_000_000;
+const MAX_PATH_BYTES: usize = 1_000_000;
 
 /// The bytes per record in that transaction besides its prefix: the sequence, and a four-byte length.
-const BESIDES: usize = 10 + 4;
+const RECORD_OVERHEAD: usize = 10 + 4;
 
 /// The records, identified by their paths without the sequence, which are known before the create.
 #[derive(Default)]
@@ -35,7 +35,7 @@ pub(crate) struct OwnRecords {
 }
 
 /// Keeps a record registered until it is dropped.
-pub(crate) struct Hold {
+pub(crate) struct Registration {
     records: Arc<OwnRecords>,
     prefix: Arc<str>,
 }
@@ -50,23 +50,23 @@ impl OwnRecords {
     /// # Errors
     ///
     /// `InvalidConfig` if the session's size limit would be exceeded.
-    pub(crate) fn hold(self: &Arc<Self>, prefix: Arc<str>) -> Result<Hold> {
+    pub(crate) fn register(self: &Arc<Self>, prefix: Arc<str>) -> Result<Registration> {
         let bytes = self.size(&prefix);
         let used = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.prefixes().insert(prefix.clone());
         // If the limit is exceeded, dropping this undoes the registration.
-        let hold = Hold { records: self.clone(), prefix };
-        if used <= LIMIT { Ok(hold) } else { Err(full()) }
+        let registration = Registration { records: self.clone(), prefix };
+        if used <= MAX_PATH_BYTES { Ok(registration) } else { Err(limit_exceeded()) }
     }
 
     /// The election of a randomly chosen record.
-    pub(crate) fn some_election(&self) -> Option<String> {
+    pub(crate) fn random_election(&self) -> Option<String> {
         let prefix = self.prefixes().iter().choose(&mut rand::rng()).cloned()?;
         prefix.rsplit_once('/').map(|(election, _)| election.to_owned())
     }
 
     fn size(&self, prefix: &str) -> usize {
-        self.chroot + prefix.len() + BESIDES
+        self.chroot + prefix.len() + RECORD_OVERHEAD
     }
 
     /// Whether this path is a candidate record that is not registered.
@@ -79,17 +79,17 @@ impl OwnRecords {
     }
 }
 
-impl Drop for Hold {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.records.prefixes().remove(&self.prefix);
         self.records.bytes.fetch_sub(self.records.size(&self.prefix), Ordering::Relaxed);
     }
 }
 
-fn full() -> Error {
+fn limit_exceeded() -> Error {
     Error::new(Kind::InvalidConfig, Operation::Campaign).backend(BACKEND).message(format!(
-        "the paths of the records of this process fill {LIMIT} bytes, and with more the end of its session could take \
-         the servers down: use another coordinator for some of the elections, or shorter names"
+        "this coordinator's record paths exceed {MAX_PATH_BYTES} bytes, so closing its session could crash the \
+         servers: use another coordinator for some of the elections, or shorter names"
     ))
 }
 
@@ -103,9 +103,9 @@ mod tests {
         let prefix = "/election/e/_c_c8f31b9b-9c6d-4d0f-8d55-0e5d1c6f3a11-a-latch-";
         let path = format!("{prefix}0000000042");
         assert!(records.is_stale(&path));
-        let hold = records.hold(prefix.into()).unwrap();
+        let registration = records.register(prefix.into()).unwrap();
         assert!(!records.is_stale(&path));
-        drop(hold);
+        drop(registration);
         assert!(records.is_stale(&path));
         // Neither the heartbeat znode nor a foreign znode is stale.
         assert!(!records.is_stale("/election/.sessions/0000000000000001"));
@@ -116,14 +116,16 @@ mod tests {
     fn records_are_limited_to_what_fits_in_a_close_session_transaction() {
         for chroot in [0, 100] {
             let records = Arc::new(OwnRecords::new(chroot));
-            let path = |i: usize| format!("{i:0width$}", width = LIMIT / 100 - BESIDES - chroot).into();
-            let mut holds: Vec<_> = (0..100).map(|i| records.hold(path(i)).unwrap()).collect();
+            let path = |i: usize| {
+                format!("{i:0width$}", width = MAX_PATH_BYTES / 100 - RECORD_OVERHEAD - chroot).into()
+            };
+            let mut registrations: Vec<_> = (0..100).map(|i| records.register(path(i)).unwrap()).collect();
             for _ in 0..2 {
-                let refused = records.hold("x".into()).map(drop).unwrap_err();
+                let refused = records.register("x".into()).map(drop).unwrap_err();
                 assert!(refused.to_string().contains("another coordinator"), "{refused}");
             }
-            holds.pop();
-            records.hold(path(100)).unwrap();
+            registrations.pop();
+            records.register(path(100)).unwrap();
         }
     }
 }

@@ -53,7 +53,7 @@ pub(crate) fn without_sequence(path: &str) -> Option<&str> {
 /// Whether a new record has no valid position because the election's sequence counter has overflowed, after 2³¹
 /// joins. Since 3.6 the counter sticks at `i32::MAX` and every new child gets that number, except that concurrent
 /// creates may get a negative one.
-pub(crate) fn is_uncounted(own: &str) -> bool {
+pub(crate) fn has_overflowed(own: &str) -> bool {
     Sequence::of(own).is_some_and(|Sequence(number)| number == i64::from(i32::MAX) || number < 0)
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn is_foreign(name: &str) -> bool {
 }
 
 /// Logs the children of an election's znode that are neither ours nor Curator's.
-pub(crate) fn warn_of_foreign(election: &str, children: &[String]) {
+pub(crate) fn warn_foreign_children(election: &str, children: &[String]) {
     let foreign = || children.iter().filter(|child| is_foreign(child));
     // Prefer to report one that may be a candidate.
     let Some(first) = foreign().min_by_key(|child| Sequence::of(child).is_none()) else { return };
@@ -102,8 +102,8 @@ pub(crate) fn warn_of_foreign(election: &str, children: &[String]) {
             election,
             znode = first,
             others,
-            "the znode of this election has children that are no candidates, such as data or the root of other elections. They \
-             are ignored, but make each campaign slower: keep them elsewhere"
+            "the znode of this election has children that are not candidates, such as data or the root of \
+             other elections. They are ignored, but slow down each campaign: keep them elsewhere"
         );
     }
 }
@@ -127,7 +127,7 @@ impl PartialOrd for Sequence {
 
 /// A candidate's position among the children of its election.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Standing<'a> {
+pub(crate) enum Position<'a> {
     /// Its record is not among them.
     Absent,
     /// Its record is first.
@@ -142,8 +142,8 @@ pub(crate) enum Standing<'a> {
 }
 
 /// The position of the record named `own`.
-pub(crate) fn standing<'a>(children: &'a [String], own: &str) -> Standing<'a> {
-    let Some(sequence) = Sequence::of(own) else { return Standing::Absent };
+pub(crate) fn position<'a>(children: &'a [String], own: &str) -> Position<'a> {
+    let Some(sequence) = Sequence::of(own) else { return Position::Absent };
     let mut present = false;
     let mut ahead: Option<(Sequence, &str)> = None;
     let mut earlier = 0;
@@ -161,9 +161,9 @@ pub(crate) fn standing<'a>(children: &'a [String], own: &str) -> Standing<'a> {
         }
     }
     match (present, ahead) {
-        (false, _) => Standing::Absent,
-        (true, None) => Standing::First,
-        (true, Some((_, ahead))) => Standing::Behind { ahead, next: earlier == 1 },
+        (false, _) => Position::Absent,
+        (true, None) => Position::First,
+        (true, Some((_, ahead))) => Position::Behind { ahead, next: earlier == 1 },
     }
 }
 
@@ -252,12 +252,12 @@ mod tests {
     fn a_candidate_waits_for_its_predecessor() {
         let children: Vec<String> =
             ["b-latch-0000000003", CURATOR, "notes", "a-latch-0000000010"].map(Into::into).into();
-        assert_eq!(standing(&children, "b-latch-0000000003"), Standing::First);
-        let behind = |ahead, next| Standing::Behind { ahead, next };
-        assert_eq!(standing(&children, CURATOR), behind("b-latch-0000000003", true));
-        assert_eq!(standing(&children, "a-latch-0000000010"), behind(CURATOR, false));
+        assert_eq!(position(&children, "b-latch-0000000003"), Position::First);
+        let behind = |ahead, next| Position::Behind { ahead, next };
+        assert_eq!(position(&children, CURATOR), behind("b-latch-0000000003", true));
+        assert_eq!(position(&children, "a-latch-0000000010"), behind(CURATOR, false));
         // A deleted record never leads, even if it has the lowest sequence.
-        assert_eq!(standing(&children, "gone-latch-0000000001"), Standing::Absent);
+        assert_eq!(position(&children, "gone-latch-0000000001"), Position::Absent);
         assert_eq!(first(&children), Some("b-latch-0000000003"));
         assert_eq!(queue(children), ["b-latch-0000000003", CURATOR, "a-latch-0000000010"]);
         assert_eq!(first(&["notes".to_owned()]), None);
@@ -266,14 +266,14 @@ mod tests {
     #[test]
     fn an_overflowed_sequence_is_detected_and_sorts_last() {
         for name in ["x-latch-2147483647", "x-latch--2147483648", "x-latch--2147483647"] {
-            assert!(is_uncounted(name), "{name}");
+            assert!(has_overflowed(name), "{name}");
         }
         for name in ["x-latch-0000000000", "x-latch-2147483646", "notes"] {
-            assert!(!is_uncounted(name), "{name}");
+            assert!(!has_overflowed(name), "{name}");
         }
         // Records from before the overflow keep their positions.
         let children: Vec<String> = ["x-latch--2147483648", "y-latch-2147483646"].map(Into::into).into();
         assert_eq!(first(&children), Some("y-latch-2147483646"));
-        assert_eq!(standing(&children, "y-latch-2147483646"), Standing::First);
+        assert_eq!(position(&children, "y-latch-2147483646"), Position::First);
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use zookeeper_client as zk;
 
 use crate::config::Config;
-use crate::error::is_passing;
+use crate::error::is_transient;
 use crate::own_records::OwnRecords;
 use crate::record;
 use crate::watch_budget::WatchBudget;
@@ -28,7 +28,7 @@ pub(crate) struct Session {
     last_renewal: Mutex<Committed>,
     /// The heartbeat znode, `<root>/.sessions/<session id>`: an ephemeral znode that renewals write to. It cannot
     /// collide with an election, because election names never begin with a dot.
-    mark: String,
+    heartbeat: String,
     root: String,
     acls: zk::Acls<'static>,
     pub(crate) watch_budget: WatchBudget,
@@ -76,7 +76,7 @@ pub(crate) struct Connection(zk::StateWatcher);
 impl Connection {
     /// Whether the connection has been up ever since. The client reports a disconnect before it delivers anything
     /// later.
-    pub(crate) fn lasts(&mut self) -> bool {
+    pub(crate) fn is_unbroken(&mut self) -> bool {
         self.0.changed().now_or_never().is_none()
     }
 }
@@ -109,14 +109,14 @@ impl Session {
         } else {
             timing
         };
-        let mark = format!("{}/.sessions/{:016x}", config.root, client.session_id().0);
+        let heartbeat = format!("{}/.sessions/{:016x}", config.root, client.session_id().0);
         let chroot = client.path().trim_end_matches('/').len();
         Self {
             client,
             state: SessionState::new(clock, timing, opening.sent),
             timing,
             last_renewal: Mutex::new(opening),
-            mark,
+            heartbeat,
             root: config.root.clone(),
             acls: acls(config),
             watch_budget: WatchBudget::new(chroot),
@@ -149,8 +149,8 @@ impl Session {
     }
 
     /// The path of the heartbeat znode: see [`write_heartbeat`](Self::write_heartbeat).
-    pub(crate) fn mark(&self) -> &str {
-        &self.mark
+    pub(crate) fn heartbeat(&self) -> &str {
+        &self.heartbeat
     }
 
     /// Notes that the application provided the client, and may create its own znodes on this session.
@@ -176,14 +176,14 @@ impl Session {
     pub(crate) async fn permit<'a>(&self, limiter: &'a RequestLimiter) -> RequestPermit<'a> {
         loop {
             if let Ok(permit) = limiter.acquire(self.timing.ttl).await {
-                self.renewed().await;
+                self.yield_to_renewal().await;
                 return permit;
             }
         }
     }
 
     /// Waits until no renewal is in progress. Call it while holding a permit, before the first request.
-    pub(crate) async fn renewed(&self) {
+    pub(crate) async fn yield_to_renewal(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.renewing.subscribe().wait_for(|renewing| !renewing).await;
     }
@@ -195,7 +195,7 @@ impl Session {
         if election_core::zoo::planted("zk-pings-trusted") {
             // Equivalent to a ping: the connected server answers it locally.
             let sent = clock.now();
-            self.client.check_stat(&self.mark).await?;
+            self.client.check_stat(&self.heartbeat).await?;
             return Ok(Committed { sent, answered: clock.now() });
         }
         let _renewing = Renewing::begin(&self.renewing);
@@ -203,11 +203,11 @@ impl Session {
         // The leader's response to a `sync` shares a queue with the pings that collect touches. So once it arrives,
         // the previous renewal's touches have been sent, ahead of the write below. A slow response may come from a
         // leader that has just resumed and not pinged yet; a second one cannot.
-        self.client.sync(&self.mark).await?;
+        self.client.sync(&self.heartbeat).await?;
         if clock.now().saturating_duration_since(sent) > self.timing.ttl / 16 {
-            self.client.sync(&self.mark).await?;
+            self.client.sync(&self.heartbeat).await?;
         }
-        self.write_mark().await?;
+        self.write_heartbeat().await?;
         Ok(Committed { sent, answered: clock.now() })
     }
 
@@ -220,19 +220,19 @@ impl Session {
         if let Err(error) = checked {
             // Deadlines and the queue stay correct without this check. Servers before 3.6 cannot list a session's
             // ephemerals.
-            tracing::warn!(%error, "could not check the records without a watch");
+            tracing::warn!(%error, "cannot check the unwatched records");
         }
     }
 
     /// Checks one of our elections, chosen at random, for candidates of other recipes, which do not wait for ours.
-    pub(crate) async fn warn_of_foreign_records(self: Arc<Self>) {
-        let Some(election) = self.own_records.some_election() else { return };
+    pub(crate) async fn warn_foreign_records(self: Arc<Self>) {
+        let Some(election) = self.own_records.random_election() else { return };
         let listed = tokio::select! {
             _ = self.state.ended() => return,
             listed = self.client.list_children(&election) => listed,
         };
         if let Ok(children) = listed {
-            record::warn_of_foreign(&election, &children);
+            record::warn_foreign_children(&election, &children);
         }
     }
 
@@ -247,7 +247,7 @@ impl Session {
         };
         // Servers before 3.6 cannot list them.
         for path in listed.unwrap_or_default().iter().filter(|path| self.own_records.is_stale(path)) {
-            tracing::warn!(path, "a record of this session belongs to no candidacy: it is removed");
+            tracing::warn!(path, "deleting a record of this session that belongs to no candidacy");
             // If this fails, it is retried after the next reconnect.
             let _ = self.client.delete(path, None).await;
         }
@@ -260,21 +260,21 @@ impl Session {
     ///
     /// No version check is needed: the znode is ephemeral and named after the session, so only this session writes to
     /// it, and repeating a write is harmless.
-    pub(crate) async fn write_mark(&self) -> Result<i64, zk::Error> {
+    pub(crate) async fn write_heartbeat(&self) -> Result<i64, zk::Error> {
         // Retry in case an administrator creates or deletes it between two requests.
         for _ in 0..4 {
-            match self.client.set_data(&self.mark, b"", None).await {
+            match self.client.set_data(&self.heartbeat, b"", None).await {
                 Err(zk::Error::NoNode) => {}
                 done => return done.map(|stat| stat.mzxid),
             }
             let mode = zk::CreateMode::Ephemeral.with_acls(self.acls);
-            match self.client.create(&self.mark, b"", &mode).await {
+            match self.client.create(&self.heartbeat, b"", &mode).await {
                 Err(zk::Error::NodeExists) => {}
-                Err(zk::Error::NoNode) => self.create_folder().await?,
+                Err(zk::Error::NoNode) => self.create_sessions_znode().await?,
                 done => return done.map(|(stat, _)| stat.mzxid),
             }
         }
-        Err(zk::Error::UnexpectedError(format!("{} comes and goes", self.mark)))
+        Err(zk::Error::UnexpectedError(format!("{} keeps being created and deleted", self.heartbeat)))
     }
 
     /// Creates an election's znode and its parents. It is persistent and not a container: that costs a few bytes per
@@ -285,11 +285,11 @@ impl Session {
 
     /// Lists the children of an election, retrying after a connection loss.
     pub(crate) async fn candidates(&self, election: &str) -> Result<Vec<String>, zk::Error> {
-        let mut backoff = pauses();
+        let mut backoff = request_backoff();
         let permit = self.permit(&self.joining).await;
         let listed = loop {
             match self.client.list_children(election).await {
-                Err(error) if is_passing(&error) => sleep(backoff.next_delay()).await,
+                Err(error) if is_transient(&error) => sleep(backoff.next_delay()).await,
                 listed => break listed,
             }
         };
@@ -302,11 +302,11 @@ impl Session {
 
     /// Creates `<root>/.sessions`. In an existing root it is open to all, because processes with other credentials
     /// may need heartbeat znodes too. If we also create the root, both get our own ACL.
-    async fn create_folder(&self) -> Result<(), zk::Error> {
-        let (folder, _) = self.mark.rsplit_once('/').unwrap_or_default();
-        let everybodys = zk::CreateMode::Persistent.with_acls(zk::Acls::anyone_all());
-        match self.client.create(folder, b"", &everybodys).await {
-            Err(zk::Error::NoNode) => self.create_election(folder).await,
+    async fn create_sessions_znode(&self) -> Result<(), zk::Error> {
+        let (parent, _) = self.heartbeat.rsplit_once('/').unwrap_or_default();
+        let open_to_all = zk::CreateMode::Persistent.with_acls(zk::Acls::anyone_all());
+        match self.client.create(parent, b"", &open_to_all).await {
+            Err(zk::Error::NoNode) => self.create_election(parent).await,
             Err(zk::Error::NodeExists) => Ok(()),
             created => created.map(drop),
         }
@@ -327,7 +327,7 @@ fn acls(config: &Config) -> zk::Acls<'static> {
 
 /// The backoff between attempts of a request. The client queues requests while it is disconnected, so this matters
 /// only for servers that reject them at once.
-pub(crate) fn pauses() -> Backoff {
+pub(crate) fn request_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(1), Duration::from_millis(200))
 }
 
@@ -362,13 +362,16 @@ mod tests {
             let (_, sequence) = session.client.create(&prefix, b"", &mode).await?;
             paths.push((prefix.clone(), format!("{prefix}{sequence}")));
         }
-        session.write_mark().await?;
-        let _hold = session.own_records.hold(paths[0].0.as_str().into())?;
+        session.write_heartbeat().await?;
+        let _registration = session.own_records.register(paths[0].0.as_str().into())?;
         session.clone().remove_stale_records().await;
         let left = session.client.list_children("/election/e").await?;
         assert_eq!(left.len(), 1, "{left:?}");
         assert!(paths[0].1.ends_with(&left[0]), "{left:?}");
-        assert!(session.client.check_stat(&session.mark).await?.is_some(), "the mark is not stale");
+        assert!(
+            session.client.check_stat(&session.heartbeat).await?.is_some(),
+            "the heartbeat znode is not stale"
+        );
         Ok(())
     }
 

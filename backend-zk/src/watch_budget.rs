@@ -20,26 +20,26 @@ use zookeeper_client as zk;
 use crate::error::BACKEND;
 
 /// A leader gets a watch while all watched paths total at most this many bytes: about 300 watches.
-const LEADERS: usize = 32 * 1024;
+const LEADER_LIMIT: usize = 32 * 1024;
 
 /// The same limit for waiting candidates, which take over sooner with a watch: about 500 of them.
-const WAITING: usize = 80 * 1024;
+const WAITER_LIMIT: usize = 80 * 1024;
 
 /// The same limit for observed elections.
-const OBSERVED: usize = 120 * 1024;
+const OBSERVER_LIMIT: usize = 120 * 1024;
 
 #[derive(Default)]
 pub(crate) struct WatchBudget {
     used: Arc<AtomicUsize>,
     unwatched: Mutex<HashMap<Arc<str>, LeadershipHandle>>,
     /// One lock per observed election: see [`lock_path`](Self::lock_path).
-    turns: Mutex<HashMap<String, Weak<Turn>>>,
+    path_locks: Mutex<HashMap<String, Weak<PathLock>>>,
     /// The length of the client's chroot, which it prepends to every path when it restores its watches.
     chroot: usize,
 }
 
 /// Held while an election's znode is watched.
-type Turn = tokio::sync::Mutex<()>;
+type PathLock = tokio::sync::Mutex<()>;
 
 /// The share of the budget for one watch, returned on drop.
 pub(crate) struct WatchPermit {
@@ -72,12 +72,12 @@ impl WatchBudget {
 
     /// A permit for the watch of a waiting candidate, if one is left.
     pub(crate) fn for_waiter(&self, path: &str) -> Option<WatchPermit> {
-        self.permit_below(path, WAITING)
+        self.permit_below(path, WAITER_LIMIT)
     }
 
     /// A permit for the watch of a leader, if one is left.
     pub(crate) fn for_leader(&self, path: &str) -> Option<WatchPermit> {
-        self.permit_below(path, LEADERS)
+        self.permit_below(path, LEADER_LIMIT)
     }
 
     /// A permit for the watch on an observed election.
@@ -86,10 +86,10 @@ impl WatchBudget {
     ///
     /// `InvalidConfig` if the session has too many watches.
     pub(crate) fn for_observers(&self, path: &str) -> Result<WatchPermit> {
-        self.permit_below(path, OBSERVED).ok_or_else(|| {
+        self.permit_below(path, OBSERVER_LIMIT).ok_or_else(|| {
             Error::new(Kind::InvalidConfig, Operation::Observe).backend(BACKEND).message(format!(
-                "the paths that this process watches, where it waits, leads or observes, fill {OBSERVED} bytes, and more \
-                 could not be set again after a reconnect: use another coordinator for some of the elections, or shorter names"
+                "this coordinator's watched paths exceed {OBSERVER_LIMIT} bytes, which could not be restored after a \
+                 reconnect: use another coordinator for some of the elections, or shorter names"
             ))
         })
     }
@@ -97,23 +97,23 @@ impl WatchBudget {
     /// Waits until there is no other watch on this election's znode. Setting one before the previous one is removed
     /// causes a use-after-free in the client (zookeeper-client 0.11.2: `Depot::push_session` keeps the key of a
     /// request that it replaces; valgrind shows it).
-    pub(crate) async fn turn(&self, path: &str) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let known = turns.get(path).and_then(Weak::upgrade);
+    pub(crate) async fn lock_path(&self, path: &str) -> OwnedMutexGuard<()> {
+        let path_lock = {
+            let mut path_locks = self.path_locks.lock().unwrap_or_else(PoisonError::into_inner);
+            path_locks.retain(|_, path_lock| path_lock.strong_count() > 0);
+            let known = path_locks.get(path).and_then(Weak::upgrade);
             known.unwrap_or_else(|| {
-                let turn = Arc::default();
-                turns.insert(path.to_owned(), Arc::downgrade(&turn));
-                turn
+                let path_lock = Arc::default();
+                path_locks.insert(path.to_owned(), Arc::downgrade(&path_lock));
+                path_lock
             })
         };
-        turn.lock_owned().await
+        path_lock.lock_owned().await
     }
 
     /// Whether leaders should release their watches.
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.used.load(Ordering::Relaxed) > LEADERS
+    pub(crate) fn exceeds_leader_limit(&self) -> bool {
+        self.used.load(Ordering::Relaxed) > LEADER_LIMIT
     }
 
     fn permit_below(&self, path: &str, limit: usize) -> Option<WatchPermit> {
@@ -124,7 +124,7 @@ impl WatchBudget {
     }
 
     /// Registers a leader's record for polling by [`check_unwatched`](Self::check_unwatched).
-    pub(crate) fn check_with_renewals(&self, path: Arc<str>, leadership: LeadershipHandle) {
+    pub(crate) fn poll_record(&self, path: Arc<str>, leadership: LeadershipHandle) {
         self.unwatched().insert(path, leadership);
     }
 
@@ -170,16 +170,19 @@ mod tests {
     #[test]
     fn the_budget_is_enforced_and_permits_are_returned() {
         let budget = WatchBudget::default();
-        let path = "x".repeat(LEADERS / 2);
+        let path = "x".repeat(LEADER_LIMIT / 2);
         let first = budget.for_leader(&path).unwrap();
         let _second = budget.for_leader(&path).unwrap();
         assert!(budget.for_leader("x").is_none());
         // Waiting candidates and observers have higher limits.
-        let waiting = budget.for_waiter(&"x".repeat(WAITING - LEADERS)).unwrap();
+        let waiting = budget.for_waiter(&"x".repeat(WAITER_LIMIT - LEADER_LIMIT)).unwrap();
         assert!(budget.for_waiter("x").is_none());
-        let observing = budget.for_observers(&"x".repeat(OBSERVED - WAITING)).unwrap();
+        let observing = budget.for_observers(&"x".repeat(OBSERVER_LIMIT - WAITER_LIMIT)).unwrap();
         let refused = budget.for_observers("x").map(drop).unwrap_err();
-        assert!(refused.to_string().contains("another coordinator") && budget.is_crowded(), "{refused}");
+        assert!(
+            refused.to_string().contains("another coordinator") && budget.exceeds_leader_limit(),
+            "{refused}"
+        );
         drop((waiting, observing));
         drop(first);
         assert!(budget.for_leader("x").is_some());
@@ -187,7 +190,7 @@ mod tests {
 
     #[test]
     fn the_chroot_is_charged_to_every_watch() {
-        let budget = WatchBudget::new(LEADERS / 2 - 1);
+        let budget = WatchBudget::new(LEADER_LIMIT / 2 - 1);
         let _first = budget.for_leader("x").unwrap();
         let second = budget.for_leader("x").unwrap();
         assert!(budget.for_leader("x").is_none());

@@ -5,7 +5,7 @@ mod common;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use common::{campaign, candidate, connect, elector, patiently, single};
+use common::{campaign, candidate, connect, elector, single, within};
 use election_core::{ElectorExt, Kind, LeadershipHandle, Loss};
 use futures::StreamExt;
 use futures::stream::iter;
@@ -52,7 +52,7 @@ async fn a_thousand_elections_share_one_session_and_its_renewals() {
     let record = admin.records(&format!("{}/many-17", common::ROOT)).await.unwrap().remove(0);
     assert!(admin.delete(&record.key).await.unwrap());
     let deposed = leaders.iter().find(|leader| leader.election().as_str() == "many-17").unwrap();
-    assert_eq!(patiently("the loss", deposed.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", deposed.lost()).await, Loss::Deposed);
     let began = Instant::now();
     let resigned = iter(leaders).map(|leader| leader.resign()).buffer_unordered(64).collect::<Vec<_>>().await;
     println!("999 resigned in {:?}", began.elapsed());
@@ -108,7 +108,7 @@ async fn a_handover_in_a_queue_costs_two_requests_however_long_it_is() {
     let count = u64::try_from(waiting.len()).unwrap();
     for waiter in waiting {
         leader.resign().await.unwrap();
-        leader = patiently("the next", waiter).await.unwrap();
+        leader = within("the next", waiter).await.unwrap();
     }
     let packets = received(&zk).await - before;
     println!("{packets} packets for {count} handovers");
@@ -138,7 +138,7 @@ async fn a_handover_to_the_only_waiter_is_one_request() {
     let mut leaders = Vec::new();
     for (leader, waiter) in pairs {
         leader.resign().await.unwrap();
-        leaders.push(patiently("the waiter", waiter).await.unwrap());
+        leaders.push(within("the waiter", waiter).await.unwrap());
     }
     let packets = received(&zk).await - before;
     println!("{packets} packets for 60 handovers");
@@ -205,7 +205,7 @@ async fn two_thousand_elections_outlive_a_reset_connection() {
         let record = admin.records(&format!("{}/{name}", common::ROOT)).await.unwrap().remove(0);
         assert!(admin.delete(&record.key).await.unwrap());
         let deposed = leaders.iter().find(|leader| leader.election().as_str() == name).unwrap();
-        assert_eq!(patiently("the loss", deposed.lost()).await, Loss::Deposed);
+        assert_eq!(within("the loss", deposed.lost()).await, Loss::Deposed);
     }
     assert_eq!(leaders.iter().filter(|leader| leader.check().is_ok()).count(), 1998);
 }
@@ -229,14 +229,14 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
         .buffer_unordered(64)
         .collect()
         .await;
-    let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     for name in &names {
-        let (elector, tell) = (elector(&second, name), tell.clone());
+        let (elector, sender) = (elector(&second, name), sender.clone());
         tokio::spawn(async move {
             loop {
                 match elector.campaign(common::candidate("b")).await {
                     Err(error) if error.is_retryable() => println!("again: {error}"),
-                    outcome => return tell.send(outcome).ok(),
+                    outcome => return sender.send(outcome).ok(),
                 }
             }
         });
@@ -250,7 +250,7 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
         }
         waiting
     };
-    patiently("everybody to wait", async {
+    within("everybody to wait", async {
         while waiting().await < 400 {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -262,7 +262,7 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
     tokio::time::sleep(Duration::from_secs(24)).await;
     drop(leaders);
     for _ in &names {
-        patiently("its turn", told.recv()).await.unwrap().unwrap().check().unwrap();
+        within("its turn", receiver.recv()).await.unwrap().unwrap().check().unwrap();
     }
 }
 
@@ -271,7 +271,7 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
 async fn thousands_of_concurrent_campaigns_all_win() {
     const ELECTIONS: usize = 4_000;
     /// It normally takes seconds, but longer on a busy machine.
-    const PATIENCE: Duration = Duration::from_secs(120);
+    const TIMEOUT: Duration = Duration::from_secs(120);
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -297,15 +297,15 @@ async fn thousands_of_concurrent_campaigns_all_win() {
             }
         });
     }
-    timeout(PATIENCE, leading.wait_for(|leading| *leading == ELECTIONS)).await.unwrap().unwrap();
+    timeout(TIMEOUT, leading.wait_for(|leading| *leading == ELECTIONS)).await.unwrap().unwrap();
     let first = began.elapsed();
     println!("{ELECTIONS} lead after {first:?}");
     assert_eq!(wins.load(Relaxed), ELECTIONS, "a session was lost");
     zk.pause(0).unwrap();
-    patiently("the end of the session", leading.wait_for(|leading| *leading == 0)).await.unwrap();
+    within("the end of the session", leading.wait_for(|leading| *leading == 0)).await.unwrap();
     zk.resume(0).unwrap();
     let began = Instant::now();
-    timeout(PATIENCE, leading.wait_for(|leading| *leading == ELECTIONS)).await.unwrap().unwrap();
+    timeout(TIMEOUT, leading.wait_for(|leading| *leading == ELECTIONS)).await.unwrap().unwrap();
     let again = began.elapsed();
     println!("{ELECTIONS} lead again after {again:?}");
     assert_eq!(wins.load(Relaxed), 2 * ELECTIONS, "a session was lost");

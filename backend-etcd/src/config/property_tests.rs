@@ -6,8 +6,8 @@ use election_core::Kind;
 use proptest::prelude::*;
 use testkit::config_strategies::{duration, url};
 
-use crate::config::Address;
 use crate::config::Config;
+use crate::config::ParsedUrl;
 
 const PARAMETERS: &str = "root|ttl|drift|margin|timeout|ca|cert|key|domain";
 
@@ -29,7 +29,7 @@ proptest! {
                 prop_assert!(real <= timing.ttl.as_secs_f64() * (1.0 + 1e-9));
                 prop_assert!(timing.validity() >= timing.renew_every + timing.attempt_timeout * 2);
                 // Three attempts to open a session fit in the timeout.
-                prop_assert!(crate::session::EtcdSessions::opening_attempt(&config) * 3 <= timeout);
+                prop_assert!(crate::session::EtcdSessions::open_attempt_timeout(&config) * 3 <= timeout);
             }
             Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),
         }
@@ -37,7 +37,7 @@ proptest! {
 
     #[test]
     fn parsing_never_panics(text in url("etcds?", PARAMETERS)) {
-        if let Err(error) = Address::parse(&text) {
+        if let Err(error) = ParsedUrl::parse(&text) {
             prop_assert_eq!(error.kind(), Kind::InvalidConfig);
         }
     }
@@ -48,7 +48,7 @@ proptest! {
         ttl in 2_000u64..100_000, timeout in 10u64..60_000, drift in 0.0..0.05, root in "(/[a-z]{1,5}){1,3}",
     ) {
         let url = format!("etcd://{}?ttl={ttl}ms&timeout={timeout}ms&drift={drift}&root={root}", hosts.join(","));
-        let read = Address::parse(&url).unwrap();
+        let read = ParsedUrl::parse(&url).unwrap();
         prop_assert_eq!(read.hosts, hosts);
         let (ttl, timeout) = (Duration::from_millis(ttl), Duration::from_millis(timeout));
         prop_assert_eq!(read.config, Config { root, ttl, timeout, drift, ..Config::default() });
@@ -56,7 +56,7 @@ proptest! {
 
     #[test]
     fn no_message_shows_a_password(password in "[A-Z]{8,12}", wrong in "(\\?nonsense=1|:port|/path|\\?ttl=0s|%zz)") {
-        let error = Address::parse(&format!("etcd://user:{password}@host{wrong}")).unwrap_err();
+        let error = ParsedUrl::parse(&format!("etcd://user:{password}@host{wrong}")).unwrap_err();
         let shown = format!("{error} {error:?}");
         prop_assert!(!shown.contains(&password), "{}", shown);
     }

@@ -6,14 +6,14 @@ use testkit::etcd::{Etcd, EtcdAdmin};
 use testkit::need::{self, Tool};
 
 use super::*;
-use crate::config::Address;
+use crate::config::ParsedUrl;
 use crate::servers::MAX_TXN_OPS;
 
 const SECONDS: i64 = 60;
 const TTL: Duration = Duration::from_secs(SECONDS.unsigned_abs());
 
 /// A session with some records, and no task that renews it.
-struct Rig {
+struct Fixture {
     etcd: Etcd,
     admin: EtcdAdmin,
     servers: Arc<Servers>,
@@ -21,14 +21,14 @@ struct Rig {
     records: Vec<Arc<Record>>,
 }
 
-impl Rig {
+impl Fixture {
     async fn new(count: usize) -> Option<Self> {
         if !need::has(Tool::Etcd) {
             return None;
         }
         let etcd = Etcd::single().await.unwrap();
-        let address = Address::parse(&format!("etcd://{}", etcd.endpoints()[0])).unwrap();
-        let servers = Arc::new(Servers::at(&address).await.unwrap());
+        let address = ParsedUrl::parse(&format!("etcd://{}", etcd.endpoints()[0])).unwrap();
+        let servers = Arc::new(Servers::from_url(&address).await.unwrap());
         let granted = grant(&servers, Operation::Connect, TTL, SECONDS, &BootClock).await.unwrap();
         let state = SessionState::new(Arc::new(BootClock), Timing::for_ttl(TTL), granted.sent);
         let session = Session::new(state, granted.lease, granted.cluster);
@@ -37,10 +37,10 @@ impl Rig {
             let key = format!("/election/billing/{i:04}").into_bytes();
             let request =
                 (b"/election/billing/".as_slice(), key.as_slice(), b"value".as_slice(), granted.lease);
-            let created = requests::create(&servers, Bound::once(TTL), request).await.unwrap();
+            let created = requests::create(&servers, Timeouts::once(TTL), request).await.unwrap();
             let election = ElectionName::new("billing").unwrap();
             let record = Arc::new(Record::new(election, key, created.created, created.version));
-            assert!(session.settle(&record));
+            assert!(session.register(&record));
             records.push(record);
         }
         let admin = etcd.admin().await.unwrap();
@@ -73,59 +73,59 @@ impl Rig {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_renewal_completes_a_partial_move() {
-    let Some(rig) = Rig::new(MAX_TXN_OPS * 2 + 44).await else { return };
-    let deadline = rig.session.state.valid().unwrap();
+    let Some(fixture) = Fixture::new(MAX_TXN_OPS * 2 + 44).await else { return };
+    let deadline = fixture.session.state.valid().unwrap();
     // Move one batch only, as if the renewal had been interrupted.
-    let half = rig.lease().await;
-    rig.session.switch(half);
-    move_all(&rig.servers, TTL, &rig.records[..MAX_TXN_OPS], half).await.unwrap();
-    assert_eq!(rig.leases_of_records().await.len(), 2);
-    assert_eq!(rig.session.unmoved().len(), MAX_TXN_OPS + 44);
-    assert_eq!(rig.session.state.valid().unwrap(), deadline, "half a move proves nothing");
-    replace_lease(&rig.servers, &rig.session, SECONDS).await.unwrap();
-    assert!(rig.session.state.valid().unwrap() > deadline);
-    assert_eq!(rig.leases_of_records().await, [rig.session.lease().0]);
-    assert_eq!(rig.leases(1).await, [rig.session.lease().0]);
-    assert_eq!(rig.admin.records("/election/billing/").await.unwrap().len(), rig.records.len());
+    let half = fixture.lease().await;
+    fixture.session.switch_lease(half);
+    move_all(&fixture.servers, TTL, &fixture.records[..MAX_TXN_OPS], half).await.unwrap();
+    assert_eq!(fixture.leases_of_records().await.len(), 2);
+    assert_eq!(fixture.session.unmoved().len(), MAX_TXN_OPS + 44);
+    assert_eq!(fixture.session.state.valid().unwrap(), deadline, "half a move proves nothing");
+    replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
+    assert!(fixture.session.state.valid().unwrap() > deadline);
+    assert_eq!(fixture.leases_of_records().await, [fixture.session.lease().0]);
+    assert_eq!(fixture.leases(1).await, [fixture.session.lease().0]);
+    assert_eq!(fixture.admin.records("/election/billing/").await.unwrap().len(), fixture.records.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_that_vanished_is_deposed_and_the_others_are_moved() {
-    let Some(rig) = Rig::new(MAX_TXN_OPS + 10).await else { return };
+    let Some(fixture) = Fixture::new(MAX_TXN_OPS + 10).await else { return };
     for gone in [3, MAX_TXN_OPS + 5] {
-        assert!(rig.admin.delete(&format!("/election/billing/{gone:04}")).await.unwrap());
+        assert!(fixture.admin.delete(&format!("/election/billing/{gone:04}")).await.unwrap());
     }
-    replace_lease(&rig.servers, &rig.session, SECONDS).await.unwrap();
-    for (place, record) in rig.records.iter().enumerate() {
+    replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
+    for (place, record) in fixture.records.iter().enumerate() {
         assert_eq!(record.is_gone(), place == 3 || place == MAX_TXN_OPS + 5, "{place}");
     }
-    let left = rig.records.iter().filter(|record| rig.session.record(record.created).is_some());
+    let left = fixture.records.iter().filter(|record| fixture.session.record(record.created).is_some());
     assert_eq!(left.count(), MAX_TXN_OPS + 8);
-    assert_eq!(rig.leases_of_records().await, [rig.session.lease().0]);
+    assert_eq!(fixture.leases_of_records().await, [fixture.session.lease().0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_response_and_a_late_duplicate_are_harmless() {
-    let Some(rig) = Rig::new(3).await else { return };
-    let versions: Vec<Version> = rig.records.iter().map(|record| record.version()).collect();
-    let second = rig.lease().await;
-    rig.session.switch(second);
-    move_all(&rig.servers, TTL, &rig.records, second).await.unwrap();
+    let Some(fixture) = Fixture::new(3).await else { return };
+    let versions: Vec<Version> = fixture.records.iter().map(|record| record.version()).collect();
+    let second = fixture.lease().await;
+    fixture.session.switch_lease(second);
+    move_all(&fixture.servers, TTL, &fixture.records, second).await.unwrap();
     // Simulate a lost response: restore the old versions, and move again.
-    for (record, version) in rig.records.iter().zip(&versions) {
+    for (record, version) in fixture.records.iter().zip(&versions) {
         record.set_version(*version);
     }
     // The first round learns the revisions.
     for _ in 0..2 {
-        move_all(&rig.servers, TTL, &rig.records, second).await.unwrap();
+        move_all(&fixture.servers, TTL, &fixture.records, second).await.unwrap();
     }
-    assert!(rig.records.iter().all(|record| record.version().lease == second && !record.is_gone()));
-    let third = rig.lease().await;
-    rig.session.switch(third);
-    move_all(&rig.servers, TTL, &rig.records, third).await.unwrap();
+    assert!(fixture.records.iter().all(|record| record.version().lease == second && !record.is_gone()));
+    let third = fixture.lease().await;
+    fixture.session.switch_lease(third);
+    move_all(&fixture.servers, TTL, &fixture.records, third).await.unwrap();
     // A duplicate of the first move arrives late. It must not put the records back on the second lease, which is
     // about to be revoked.
-    let late: Vec<Arc<Record>> = rig
+    let late: Vec<Arc<Record>> = fixture
         .records
         .iter()
         .zip(versions)
@@ -133,36 +133,38 @@ async fn a_lost_response_and_a_late_duplicate_are_harmless() {
             Arc::new(Record::new(record.election.clone(), record.key.clone(), record.created, version))
         })
         .collect();
-    move_all(&rig.servers, TTL, &late, second).await.unwrap();
-    assert_eq!(rig.leases_of_records().await, [third]);
+    move_all(&fixture.servers, TTL, &late, second).await.unwrap();
+    assert_eq!(fixture.leases_of_records().await, [third]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_lease_that_is_revoked_is_replaced() {
-    let Some(rig) = Rig::new(3).await else { return };
-    let lease = rig.lease().await;
-    rig.session.switch(lease);
-    rig.admin.revoke(lease).await.unwrap();
-    let error = move_all(&rig.servers, TTL, &rig.records, lease).await.unwrap_err();
+    let Some(fixture) = Fixture::new(3).await else { return };
+    let lease = fixture.lease().await;
+    fixture.session.switch_lease(lease);
+    fixture.admin.revoke(lease).await.unwrap();
+    let error = move_all(&fixture.servers, TTL, &fixture.records, lease).await.unwrap_err();
     assert_eq!(error.kind(), Kind::SessionLost);
-    replace_lease(&rig.servers, &rig.session, SECONDS).await.unwrap();
-    assert_eq!(rig.leases_of_records().await, [rig.session.lease().0]);
+    replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
+    assert_eq!(fixture.leases_of_records().await, [fixture.session.lease().0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_on_a_hung_server_does_not_extend_the_deadline() {
-    let Some(rig) = Rig::new(3).await else { return };
-    let deadline = rig.session.state.valid().unwrap();
-    rig.etcd.pause(0).unwrap();
-    let renewal =
-        tokio::time::timeout(Duration::from_secs(4), replace_lease(&rig.servers, &rig.session, SECONDS));
+    let Some(fixture) = Fixture::new(3).await else { return };
+    let deadline = fixture.session.state.valid().unwrap();
+    fixture.etcd.pause(0).unwrap();
+    let renewal = tokio::time::timeout(
+        Duration::from_secs(4),
+        replace_lease(&fixture.servers, &fixture.session, SECONDS),
+    );
     assert!(!matches!(renewal.await, Ok(Ok(()))));
-    assert_eq!(rig.session.state.valid().unwrap(), deadline);
-    rig.etcd.resume(0).unwrap();
-    replace_lease(&rig.servers, &rig.session, SECONDS).await.unwrap();
-    assert!(rig.session.state.valid().unwrap() > deadline);
+    assert_eq!(fixture.session.state.valid().unwrap(), deadline);
+    fixture.etcd.resume(0).unwrap();
+    replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
+    assert!(fixture.session.state.valid().unwrap() > deadline);
     // A lease that was granted during the pause has no records.
-    assert_eq!(rig.leases_of_records().await, [rig.session.lease().0]);
+    assert_eq!(fixture.leases_of_records().await, [fixture.session.lease().0]);
 }
 
 fn session() -> Session {
@@ -179,15 +181,15 @@ fn record(created: i64, lease: i64) -> Arc<Record> {
 fn a_record_on_a_retired_lease_is_not_registered() {
     let session = session();
     let early = record(5, 1);
-    assert!(session.settle(&early));
-    session.switch(2);
+    assert!(session.register(&early));
+    session.switch_lease(2);
     let late = record(6, 1);
-    assert!(!session.settle(&late));
+    assert!(!session.register(&late));
     assert_eq!(session.unmoved().len(), 1);
     for moved in [&early, &late] {
         moved.set_version(Version { lease: 2, modified: 7 });
     }
-    assert!(session.settle(&late));
+    assert!(session.register(&late));
     assert!(session.unmoved().is_empty());
 }
 
@@ -195,9 +197,9 @@ fn a_record_on_a_retired_lease_is_not_registered() {
 fn a_retired_lease_is_revocable_only_when_no_request_uses_it() {
     let session = session();
     let in_flight = session.lease();
-    session.switch(2);
-    assert!(session.disused().is_empty());
+    session.switch_lease(2);
+    assert!(session.take_revocable().is_empty());
     drop(in_flight);
-    assert_eq!(session.disused(), [1]);
-    assert!(session.disused().is_empty());
+    assert_eq!(session.take_revocable(), [1]);
+    assert!(session.take_revocable().is_empty());
 }

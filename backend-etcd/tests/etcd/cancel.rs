@@ -4,7 +4,7 @@ use anyhow::Result;
 use election_core::Coordinator;
 use testkit::proxy::{Direction, Proxy};
 
-use crate::support::{PATIENT, connect, enter, log, records, renewed, single, win, within};
+use crate::support::{LONG_TIMEOUTS, connect, log, records, renewed, single, spawn_campaign, win, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Result<()> {
@@ -17,7 +17,7 @@ async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Res
     let elector = coordinator.elector("billing")?;
     // Drop the campaign after the record is created and before the response arrives.
     proxy.sever_one_way(Direction::ToClient);
-    let campaign = enter(&elector, "w-1");
+    let campaign = spawn_campaign(&elector, "w-1");
     records(&etcd, "/election/billing/", 1).await?;
     campaign.abort();
     assert!(campaign.await.unwrap_err().is_cancelled());
@@ -38,7 +38,7 @@ async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
     let elector = coordinator.elector("billing")?;
     for _ in 0..3 {
         proxy.sever_one_way(Direction::ToClient);
-        let campaign = enter(&elector, "w-1");
+        let campaign = spawn_campaign(&elector, "w-1");
         records(&etcd, "/election/billing/", 1).await?;
         assert!(within(campaign).await??.unwrap_err().is_retryable());
         proxy.heal().await?;
@@ -71,13 +71,13 @@ async fn a_resignation_succeeds_when_its_first_response_is_lost() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_coordinator_leaves_no_lease() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let coordinator = connect(&etcd, PATIENT).await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     drop(coordinator);
     assert!(leadership.check().is_ok(), "a leadership holds the session");
     drop(leadership);
     let admin = etcd.admin().await?;
-    testkit::until("no lease", crate::support::BOUND, || async {
+    testkit::until("no lease", crate::support::TIMEOUT, || async {
         Ok(admin.leases().await?.is_empty().then_some(()))
     })
     .await?;

@@ -15,7 +15,7 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::support::{BOUND, PATIENT, candidate, end, event, log, loss, single, three, win, within};
+use crate::support::{LONG_TIMEOUTS, TIMEOUT, candidate, end, event, log, loss, single, three, win, within};
 
 /// Two separate single-server clusters.
 async fn two() -> Result<Option<[Etcd; 2]>> {
@@ -33,7 +33,7 @@ async fn refusal(url: &str) -> Result<election_core::Error> {
 
 async fn refused_campaign(coordinator: &EtcdCoordinator) -> Result<election_core::Error> {
     let elector = coordinator.elector("billing")?;
-    testkit::until("a refusal", BOUND, || async {
+    testkit::until("a refusal", TIMEOUT, || async {
         match elector.campaign(candidate("w-1")).await {
             Ok(_) => bail!("SAFETY BROKEN: it leads in one of two clusters"),
             Err(error) => Ok(Some(error).filter(|error| !error.is_retryable())),
@@ -63,10 +63,10 @@ async fn two_clusters_in_one_url_are_refused() -> Result<()> {
     let Some(clusters) = two().await? else { return Ok(()) };
     log();
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
-    both_refuse([&one, &other], PATIENT).await?;
+    both_refuse([&one, &other], LONG_TIMEOUTS).await?;
     let slow = Proxy::to(&other).await?;
     slow.delay(Direction::ToServer, Duration::from_secs(1));
-    both_refuse([&one, &slow.endpoint()], PATIENT).await
+    both_refuse([&one, &slow.endpoint()], LONG_TIMEOUTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,7 +109,7 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
     };
     let clusters = [start().await?, start().await?];
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
-    both_refuse([&one, &other], PATIENT).await?;
+    both_refuse([&one, &other], LONG_TIMEOUTS).await?;
     // One server with two addresses is one cluster.
     let twice = format!("etcd://{one},{}", one.replace("127.0.0.1", "localhost"));
     win(&*election_etcd::connect(&twice).await?, "billing", "w-1").await?.resign().await?;
@@ -129,7 +129,7 @@ async fn a_copy_of_another_member_is_refused() -> Result<()> {
     assert!(copied.success());
     let data = format!("--data-dir={}", folder.path().join("n1").display());
     let copy = Etcd::start(EtcdOptions::new().flag(data).flag("--force-new-cluster")).await?;
-    both_refuse([&production.endpoints()[0], &copy.endpoints()[0]], PATIENT).await
+    both_refuse([&production.endpoints()[0], &copy.endpoints()[0]], LONG_TIMEOUTS).await
 }
 
 /// While it connects, each coordinator can reach only one of the clusters.
@@ -156,12 +156,12 @@ async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<(
 }
 
 /// A TCP proxy whose upstream server can be replaced.
-struct Address {
+struct SwitchableProxy {
     name: String,
     upstream: Arc<Mutex<(String, JoinSet<()>)>>,
 }
 
-impl Address {
+impl SwitchableProxy {
     async fn of(server: &str) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let name = listener.local_addr()?.to_string();
@@ -190,7 +190,7 @@ impl Address {
 async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()> {
     let Some([old, new]) = two().await? else { return Ok(()) };
     log();
-    let address = Address::of(&old.endpoints()[0]).await?;
+    let address = SwitchableProxy::of(&old.endpoints()[0]).await?;
     let coordinator = election_etcd::connect(&format!("etcd://{}?ttl=60s", address.name)).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let elector = coordinator.elector("billing")?;
@@ -202,7 +202,7 @@ async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()
     let error = end(&mut events).await?;
     println!("{error}");
     assert!(error.is_retryable());
-    let anew = win(&coordinator, "billing", "w-1").await?;
-    assert_eq!(event(&mut elector.observe()).await?.leader().unwrap().token, anew.token());
+    let second = win(&coordinator, "billing", "w-1").await?;
+    assert_eq!(event(&mut elector.observe()).await?.leader().unwrap().token, second.token());
     Ok(())
 }

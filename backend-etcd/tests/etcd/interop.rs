@@ -5,7 +5,9 @@ use election_core::Coordinator;
 use testkit::interop::{Elect, Listen};
 use testkit::need::{self, Tool};
 
-use crate::support::{BOUND, connect, enter, event, event_where, records, renewed, single, win, within};
+use crate::support::{
+    TIMEOUT, connect, event, event_where, records, renewed, single, spawn_campaign, win, within,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_elect_and_our_candidates_take_turns() -> Result<()> {
@@ -21,23 +23,23 @@ async fn etcdctl_elect_and_our_candidates_take_turns() -> Result<()> {
     assert_eq!(event(&mut events).await?.leader().unwrap().id, "first");
     let mut theirs = Elect::join(&etcd.endpoints(), prefix, "theirs")?;
     records(&etcd, "/election/billing/", 2).await?;
-    let last = enter(&elector, "last");
+    let last = spawn_campaign(&elector, "last");
     records(&etcd, "/election/billing/", 3).await?;
     // Moving our records to a new lease does not wake their candidate.
     renewed(&first).await?;
     assert!(!theirs.leads_now() && !last.is_finished());
     first.resign().await?;
-    let key = theirs.leads(BOUND).await?;
+    let key = theirs.leads(TIMEOUT).await?;
     let seen = event_where(&mut events, |event| event.leader().is_some_and(|l| l.id != "first")).await?;
     let leader = seen.leader().unwrap();
     assert_eq!(leader.value.as_ref(), b"theirs");
     assert_eq!(format!("{prefix}/{}", leader.id), key);
     assert!(!last.is_finished());
     let mut listen = Listen::to(&etcd.endpoints(), prefix)?;
-    assert_eq!(listen.next_leader(BOUND).await?, "theirs");
+    assert_eq!(listen.next_leader(TIMEOUT).await?, "theirs");
     theirs.resign().await?;
     let last = within(last).await???;
-    assert_eq!(listen.next_leader(BOUND).await?, "value of last");
+    assert_eq!(listen.next_leader(TIMEOUT).await?, "value of last");
     last.resign().await?;
     Ok(())
 }

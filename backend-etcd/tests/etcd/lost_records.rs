@@ -7,12 +7,12 @@ use election_core::{Coordinator, Kind, Loss};
 use testkit::proxy::{Direction, Proxy};
 use tokio::time::Instant;
 
-use crate::support::{PATIENT, connect, enter, loss, records, single, win, within};
+use crate::support::{LONG_TIMEOUTS, connect, loss, records, single, spawn_campaign, win, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let coordinator = connect(&etcd, PATIENT).await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let admin = etcd.admin().await?;
     let mut worst = Duration::ZERO;
     for age in [0, 5, 50, 300] {
@@ -35,13 +35,13 @@ async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let coordinator = connect(&etcd, PATIENT).await?;
-    let other = connect(&etcd, PATIENT).await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
+    let other = connect(&etcd, LONG_TIMEOUTS).await?;
     let admin = etcd.admin().await?;
     let leader = win(&coordinator, "billing", "leader").await?;
     // Enough waiters to overflow the server's buffer of watch events.
     let elector = other.elector("billing")?;
-    let waiters: Vec<_> = (0..300).map(|i| enter(&elector, &format!("waiter-{i}"))).collect();
+    let waiters: Vec<_> = (0..300).map(|i| spawn_campaign(&elector, &format!("waiter-{i}"))).collect();
     let lease = records(&etcd, "/election/billing/", 301).await?[1].session;
     admin.revoke(lease).await?;
     leader.resign().await?;
@@ -59,9 +59,9 @@ async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()
     let Some(etcd) = single().await? else { return Ok(()) };
     // The timeout is so long that the delete is not retried: a retry could not tell who deleted the record.
     let coordinator = connect(&etcd, "ttl=60s&timeout=30s").await?;
-    let other = connect(&etcd, PATIENT).await?;
+    let other = connect(&etcd, LONG_TIMEOUTS).await?;
     let leader = win(&coordinator, "billing", "leader").await?;
-    let waiter = enter(&other.elector("billing")?, "next");
+    let waiter = spawn_campaign(&other.elector("billing")?, "next");
     let key = records(&etcd, "/election/billing/", 2).await?.remove(0).key;
     etcd.admin().await?.delete(&key).await?;
     // This holds whether or not the loss has been noticed yet.
@@ -78,7 +78,7 @@ async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()
 async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     use election_etcd::etcd_client::TxnOp;
     let Some(etcd) = single().await? else { return Ok(()) };
-    let coordinator = connect(&etcd, PATIENT).await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let write = |value: &str| vec![TxnOp::put("ledger", value, None)];
     coordinator.fenced(&leadership, write("one")).await?;

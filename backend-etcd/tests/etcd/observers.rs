@@ -10,7 +10,7 @@ use testkit::proxy::Proxy;
 use tokio::time::Instant;
 
 use crate::support::{
-    BOUND, calls, connect, enter, event, event_where, log, records, renewed, single, win, within,
+    TIMEOUT, calls, connect, event, event_where, log, records, renewed, single, spawn_campaign, win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,7 +61,7 @@ async fn compaction_every_few_milliseconds_loses_nothing() -> Result<()> {
     let mut events = elector.observe();
     let mut leadership = win(&coordinator, "billing", "w-0").await?;
     for round in 1..30 {
-        let waiter = enter(&elector, &format!("w-{round}"));
+        let waiter = spawn_campaign(&elector, &format!("w-{round}"));
         records(&etcd, "/election/billing/", 2).await?;
         leadership.resign().await?;
         leadership = within(waiter).await???;
@@ -162,9 +162,9 @@ async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
     let mut events = staying.elector("billing")?.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     let _first = win(&ending, "billing", "first").await?;
-    let second = enter(&ending.elector("billing")?, "second");
+    let second = spawn_campaign(&ending.elector("billing")?, "second");
     records(&etcd, "/election/billing/", 2).await?;
-    let last = enter(&staying.elector("billing")?, "last");
+    let last = spawn_campaign(&staying.elector("billing")?, "last");
     let queue = records(&etcd, "/election/billing/", 3).await?;
     // This event comes from the watch, not from a read, so the watch is established.
     assert_eq!(event(&mut events).await?.leader().unwrap().id, "first");
@@ -231,7 +231,7 @@ async fn a_renewal_that_rewrites_many_large_records_breaks_no_stream() -> Result
         let elector = elector.clone();
         tokio::spawn(async move { elector.campaign(candidate).await });
     }
-    testkit::until("all to be in the queue", BOUND, || async {
+    testkit::until("all to be in the queue", TIMEOUT, || async {
         Ok((admin.revision().await? >= joined).then_some(()))
     })
     .await?;

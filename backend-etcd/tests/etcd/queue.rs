@@ -9,13 +9,14 @@ use testkit::proxy::{Direction, Proxy};
 use tokio::time::Instant;
 
 use crate::support::{
-    PATIENT, calls, candidate, connect, enter, event, records, requests, single, watches, win, within,
+    LONG_TIMEOUTS, calls, candidate, connect, event, records, requests, single, spawn_campaign, watches, win,
+    within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_is_one_request_and_so_is_a_resign() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let coordinator = connect(&etcd, PATIENT).await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     win(&coordinator, "billing", "w-1").await?.resign().await?;
     let before = requests(&etcd).await?;
     for _ in 0..100 {
@@ -36,7 +37,7 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
         let mut leadership = win(&one, election, "w-0").await?;
         let mut waiting = Vec::new();
         for place in 1..=50 {
-            waiting.push(enter(&coordinators[place % 2].elector(election)?, &format!("w-{place}")));
+            waiting.push(spawn_campaign(&coordinators[place % 2].elector(election)?, &format!("w-{place}")));
             records(&etcd, &format!("/election/{election}/"), place + 1).await?;
         }
         // Wait until the last candidate has set its watches.
@@ -70,7 +71,7 @@ async fn a_handover_to_a_candidate_that_just_joined_is_fast() -> Result<()> {
     let (mut times, mut writes) = (Vec::new(), Vec::new());
     for round in 0..20 {
         let leadership = win(&first, "billing", "first").await?;
-        let waiter = enter(&second.elector("billing")?, "second");
+        let waiter = spawn_campaign(&second.elector("billing")?, "second");
         // Advance the revision past that of the join. A watch that started there would be delayed by up to 100 ms.
         let entered = Instant::now();
         while entered.elapsed() < Duration::from_millis(40) {
@@ -102,7 +103,7 @@ async fn a_handover_to_the_second_in_line_is_one_request() -> Result<()> {
     let second = connect(&etcd, "ttl=300s&timeout=30s").await?;
     for _ in 0..5 {
         let leadership = win(&first, "billing", "first").await?;
-        let waiter = enter(&second.elector("billing")?, "second");
+        let waiter = spawn_campaign(&second.elector("billing")?, "second");
         records(&etcd, "/election/billing/", 2).await?;
         watches(&etcd, 3.0).await?;
         let before = (calls(&etcd).await?, requests(&etcd).await?);
@@ -129,7 +130,7 @@ async fn an_elector_reuses_its_key() -> Result<()> {
     let mut leadership = within(electors[0].campaign(candidate("w-0"))).await??;
     for round in 1..=20 {
         let place = round % 2;
-        let waiter = enter(&electors[place], &format!("w-{place}"));
+        let waiter = spawn_campaign(&electors[place], &format!("w-{place}"));
         names.extend(records(&etcd, "/election/billing/", 2).await?.into_iter().map(|record| record.key));
         assert!(!waiter.is_finished());
         let token = leadership.token();
@@ -146,9 +147,9 @@ async fn an_elector_reuses_its_key() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_keys_do_not_block_an_election() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let coordinator = connect(&etcd, PATIENT).await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let admin = etcd.admin().await?;
-    let nested = connect(&etcd, &format!("{PATIENT}&root=/election/billing")).await?;
+    let nested = connect(&etcd, &format!("{LONG_TIMEOUTS}&root=/election/billing")).await?;
     let mut others = Vec::new();
     for election in 0..3 {
         others.push(win(&nested, &format!("e-{election}"), "other").await?);
@@ -158,10 +159,10 @@ async fn foreign_keys_do_not_block_an_election() -> Result<()> {
     let mut events = elector.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     let leadership = win(&coordinator, "billing", "w-1").await?;
-    let waiter = enter(&elector, "w-2");
+    let waiter = spawn_campaign(&elector, "w-2");
     records(&etcd, "/election/billing/", 8).await?;
     admin.put("/election/billing/config-4", b"").await?;
-    let late = enter(&elector, "w-3");
+    let late = spawn_campaign(&elector, "w-3");
     records(&etcd, "/election/billing/", 10).await?;
     for events in [&mut events, &mut elector.observe()] {
         assert_eq!(event(events).await?.leader().unwrap().id, "w-1");
@@ -177,11 +178,11 @@ async fn foreign_keys_do_not_block_an_election() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let (coordinator, admin) = (connect(&etcd, PATIENT).await?, etcd.admin().await?);
+    let (coordinator, admin) = (connect(&etcd, LONG_TIMEOUTS).await?, etcd.admin().await?);
     let elector = coordinator.elector("billing")?;
     let key = |id: &str| format!("/election/billing/694d8e0d-0123456789abcdef-{id}");
     admin.put(&key("newer,zone=eu"), b"its value").await?;
-    let waiting = enter(&elector, "older");
+    let waiting = spawn_campaign(&elector, "older");
     records(&etcd, "/election/billing/", 2).await?;
     let seen = event(&mut elector.observe()).await?;
     let leader = seen.leader().unwrap();

@@ -8,7 +8,9 @@ use election_core::{Coordinator, Loss};
 use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::need::{self, Tool};
 
-use crate::support::{connect, cycle, enter, log, loss, records, renewed, single, two_leases, win, within};
+use crate::support::{
+    connect, cycle, log, loss, records, renewed, single, spawn_campaign, two_leases, win, within,
+};
 
 /// Holds several leaderships for longer than the TTL, while another is won and resigned repeatedly.
 #[tokio::test(flavor = "multi_thread")]
@@ -20,7 +22,7 @@ async fn a_session_outlives_its_ttl() -> Result<()> {
         held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
     }
     let elector = coordinator.elector("e-0")?;
-    let waiter = enter(&elector, "waiter");
+    let waiter = spawn_campaign(&elector, "waiter");
     let tokens: Vec<_> = held.iter().map(|leadership| leadership.token()).collect();
     let end = tokio::time::Instant::now() + Duration::from_millis(6500);
     let mut cycles = 0;

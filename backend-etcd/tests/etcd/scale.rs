@@ -17,7 +17,7 @@ use crate::support::{candidate, connect, event_where, records, renewed, requests
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_elections_on_one_session() -> Result<()> {
     /// One grant, eight transactions of up to 128 records, and one revocation.
-    const OF_A_PROOF: f64 = 1.0 + 8.0 + 1.0;
+    const REQUESTS_PER_RENEWAL: f64 = 1.0 + 8.0 + 1.0;
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=20s&timeout=15s").await?;
     let start = Instant::now();
@@ -39,7 +39,7 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
     // stream.
     let used = requests(&etcd).await? - before;
     println!("{used} requests in 13 s");
-    assert!(used > 0.0 && used <= 5.0 * OF_A_PROOF, "{used} requests in 13 s");
+    assert!(used > 0.0 && used <= 5.0 * REQUESTS_PER_RENEWAL, "{used} requests in 13 s");
     two_leases(&etcd).await?;
     let start = Instant::now();
     coordinator.close().await?;
@@ -72,10 +72,10 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
     const ELECTIONS: usize = 3_000;
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=10s").await?;
-    let (tell, mut told) = mpsc::unbounded_channel();
+    let (sender, mut receiver) = mpsc::unbounded_channel();
     let (mut leaders, mut observers) = (JoinSet::new(), JoinSet::new());
     for election in 0..ELECTIONS {
-        let (elector, tell) = (coordinator.elector(&format!("e-{election}"))?, tell.clone());
+        let (elector, sender) = (coordinator.elector(&format!("e-{election}"))?, sender.clone());
         let mut events = elector.observe();
         observers.spawn(async move {
             event_where(&mut events, |event| event.leader().is_some()).await?;
@@ -84,14 +84,14 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
         leaders.spawn(async move {
             loop {
                 let work = async |leadership: LeadershipHandle| {
-                    let _ = tell.send(true);
+                    let _ = sender.send(true);
                     leadership.lost().await
                 };
                 let ended = elector.lead(candidate("w-1"), work).await;
                 if ended.is_err_and(|error| !error.is_retryable()) {
                     return;
                 }
-                let _ = tell.send(false);
+                let _ = sender.send(false);
             }
         });
     }
@@ -99,7 +99,7 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
     let mut all_lead = async |what| {
         let (start, mut leading, mut lost) = (Instant::now(), 0, 0);
         while leading < ELECTIONS {
-            match timeout(Duration::from_secs(60), told.recv()).await? {
+            match timeout(Duration::from_secs(60), receiver.recv()).await? {
                 Some(true) => leading += 1,
                 _ => lost += 1,
             }

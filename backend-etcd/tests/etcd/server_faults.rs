@@ -14,7 +14,8 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::support::{
-    BOUND, candidate, connect, enter, event, event_where, log, records, renewed, single, three, win, within,
+    TIMEOUT, candidate, connect, event, event_where, log, records, renewed, single, spawn_campaign, three,
+    win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,7 +96,7 @@ async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
             let before = answers.load(SeqCst);
             proxy.cut().await?;
             let asked = || async { Ok((answers.load(SeqCst) > before).then_some(())) };
-            testkit::until("a wrong answer", BOUND, asked).await?;
+            testkit::until("a wrong answer", TIMEOUT, asked).await?;
             proxy.heal().await?;
             renewed(&leadership).await.with_context(|| format!("{status}: {leadership:?}"))?;
             leadership.resign().await?;
@@ -121,7 +122,7 @@ async fn a_leadership_survives_the_removal_of_a_member() -> Result<()> {
     let cluster = client(1).await?.cluster_client();
     // etcd rejects the removal until the members have been connected for a few seconds.
     let removed = || async { Ok(cluster.clone().member_remove(member).await.ok()) };
-    testkit::until("the removal of a member", BOUND, removed).await?;
+    testkit::until("the removal of a member", TIMEOUT, removed).await?;
     renewed(&leadership).await?;
     win(&coordinator, "other", "w-1").await?.resign().await?;
     leadership.resign().await?;
@@ -164,7 +165,7 @@ async fn a_leadership_survives_a_server_restart() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
-    let waiter = enter(&coordinator.elector("billing")?, "waiter");
+    let waiter = spawn_campaign(&coordinator.elector("billing")?, "waiter");
     records(&etcd, "/election/billing/", 2).await?;
     etcd.restart(0).await?;
     renewed(&leadership).await?;
@@ -182,7 +183,7 @@ async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     for election in 0..10 {
         held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
     }
-    let waiter = enter(&coordinator.elector("e-0")?, "waiter");
+    let waiter = spawn_campaign(&coordinator.elector("e-0")?, "waiter");
     records(&etcd, "/election/e-0/", 2).await?;
     etcd.kill(etcd.leader().await?)?;
     // Check for longer than the TTL, so that a leadership that is not renewed would be lost.
@@ -224,7 +225,7 @@ async fn a_leadership_survives_a_hang_of_any_one_server() -> Result<()> {
     let leadership = win(&coordinator, "billing", "w-1").await?;
     for server in 0..3 {
         etcd.pause(server)?;
-        let waiter = enter(&coordinator.elector("billing")?, "waiter");
+        let waiter = spawn_campaign(&coordinator.elector("billing")?, "waiter");
         renewed(&leadership).await.with_context(|| format!("server {server} hangs: {leadership:?}"))?;
         leadership.check()?;
         let start = Instant::now();

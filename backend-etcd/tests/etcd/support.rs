@@ -12,10 +12,10 @@ use testkit::etcd::Etcd;
 use testkit::need::{self, Tool};
 
 /// The timeout for anything that a test waits for. It is far above the expected duration.
-pub(crate) const BOUND: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// URL parameters with which a session survives a disk stall of several seconds.
-pub(crate) const PATIENT: &str = "ttl=60s&timeout=15s";
+pub(crate) const LONG_TIMEOUTS: &str = "ttl=60s&timeout=15s";
 
 /// Sends logs to the test harness's captured output.
 pub(crate) fn log() {
@@ -75,7 +75,7 @@ pub(crate) async fn cycle(elector: &Arc<dyn Elector>) -> election_core::Result<b
 }
 
 /// Campaigns in the background.
-pub(crate) fn enter(
+pub(crate) fn spawn_campaign(
     elector: &Arc<dyn Elector>,
     id: &str,
 ) -> tokio::task::JoinHandle<election_core::Result<Leadership>> {
@@ -84,12 +84,12 @@ pub(crate) fn enter(
 }
 
 pub(crate) async fn within<F: Future>(future: F) -> Result<F::Output> {
-    tokio::time::timeout(BOUND, future).await.context("it took too long")
+    tokio::time::timeout(TIMEOUT, future).await.context("timed out")
 }
 
 /// Waits until there are exactly `count` records under a prefix.
 pub(crate) async fn records(etcd: &Etcd, prefix: &str, count: usize) -> Result<Vec<testkit::Record>> {
-    testkit::until(&format!("{count} records under {prefix}"), BOUND, || async {
+    testkit::until(&format!("{count} records under {prefix}"), TIMEOUT, || async {
         // Retry if the server stalls briefly.
         let records = async { etcd.admin().await?.records(prefix).await }.await;
         Ok(records.ok().filter(|records| records.len() == count))
@@ -110,7 +110,7 @@ pub(crate) async fn calls(etcd: &Etcd) -> Result<f64> {
 /// Waits until the server has exactly `count` watches. Each candidate watches its own record after 10 ms, and a
 /// waiting one also watches its predecessor.
 pub(crate) async fn watches(etcd: &Etcd, count: f64) -> Result<()> {
-    testkit::until(&format!("{count} watches"), BOUND, || async {
+    testkit::until(&format!("{count} watches"), TIMEOUT, || async {
         let watches = etcd.metric(0, "etcd_debugging_mvcc_watcher_total").await;
         Ok(watches.is_ok_and(|watches| watches == count).then_some(()))
     })
@@ -119,7 +119,7 @@ pub(crate) async fn watches(etcd: &Etcd, count: f64) -> Result<()> {
 
 /// Waits until there are at most two leases: the current one, and one that is being revoked.
 pub(crate) async fn two_leases(etcd: &Etcd) -> Result<()> {
-    testkit::until("two leases at most", BOUND, || async {
+    testkit::until("two leases at most", TIMEOUT, || async {
         Ok((etcd.admin().await?.leases().await?.len() <= 2).then_some(()))
     })
     .await
@@ -135,7 +135,7 @@ pub(crate) async fn loss(leadership: &Leadership) -> Result<Loss> {
 pub(crate) async fn renewed(leadership: &Leadership) -> Result<()> {
     for _ in 0..2 {
         let before = leadership.valid_until()?;
-        testkit::until("a renewal", BOUND, || async {
+        testkit::until("a renewal", TIMEOUT, || async {
             Ok((leadership.valid_until()? > before).then_some(()))
         })
         .await?;

@@ -19,7 +19,7 @@ use testkit::process::Process;
 use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
 
-use crate::support::{BOUND, end, enter, event, log, loss, renewed, single, win, within};
+use crate::support::{TIMEOUT, end, event, log, loss, renewed, single, spawn_campaign, win, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mutual_tls() -> Result<()> {
@@ -41,12 +41,12 @@ async fn mutual_tls() -> Result<()> {
     let coordinator =
         election_etcd::connect(&format!("etcds://{host}?{}", files(&certificates, &certificates))).await?;
     win(&coordinator, "billing", "w-1").await?.resign().await?;
-    let stranger = Certificates::new("stranger")?;
+    let untrusted = Certificates::new("stranger")?;
     let refused = [
         // The wrong CA; a client certificate that the server does not trust; the wrong server name; no client
         // certificate.
-        format!("etcds://{host}?{}", files(&stranger, &certificates)),
-        format!("etcds://{host}?{}", files(&certificates, &stranger)),
+        format!("etcds://{host}?{}", files(&untrusted, &certificates)),
+        format!("etcds://{host}?{}", files(&certificates, &untrusted)),
         format!("etcds://{host}?{}&domain=example.org", files(&certificates, &certificates)),
         format!("etcds://{host}?ca={}", certificates.authority().display()),
     ];
@@ -58,7 +58,7 @@ async fn mutual_tls() -> Result<()> {
     let missing = election_etcd::connect(&format!("etcds://{host}?ca=/nowhere.pem")).await.unwrap_err();
     assert_eq!(missing.kind(), Kind::InvalidConfig);
     assert!(missing.to_string().contains("/nowhere.pem"), "{missing}");
-    let (cert, key) = (certificates.client_certificate(), stranger.client_key());
+    let (cert, key) = (certificates.client_certificate(), untrusted.client_key());
     let (cert, key) = (cert.display(), key.display());
     for identity in [format!("cert={cert}&key={key}"), format!("cert={key}&key={cert}")] {
         let url = format!("etcds://{host}?ca={}&{identity}", certificates.authority().display());
@@ -76,7 +76,7 @@ async fn mutual_tls() -> Result<()> {
         let campaign = coordinator.elector("billing")?.campaign(crate::support::candidate("w-1")).await;
         let error = campaign.unwrap_err();
         println!("{error}");
-        assert!(error.is_retryable() && error.to_string().contains("etcds:// for one without"), "{error}");
+        assert!(error.is_retryable() && error.to_string().contains("the scheme is wrong"), "{error}");
     }
     Ok(())
 }
@@ -191,7 +191,7 @@ async fn passwords_and_permissions() -> Result<()> {
     let elector = narrow.elector("billing")?;
     let error = within(elector.campaign(crate::support::candidate("w-1"))).await?.unwrap_err();
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-    let seen = tokio::time::timeout(BOUND, elector.observe().next()).await?.unwrap();
+    let seen = tokio::time::timeout(TIMEOUT, elector.observe().next()).await?.unwrap();
     assert_eq!(seen.unwrap_err().kind(), Kind::PermissionDenied);
     Ok(())
 }
@@ -200,7 +200,7 @@ async fn passwords_and_permissions() -> Result<()> {
 async fn campaigns_succeed_while_users_are_added() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
-    only_worker_may(&etcd, "/election/").await?;
+    enable_auth_for_worker(&etcd, "/election/").await?;
     let url = format!("etcd://worker:s3cret@{}?ttl=10s&timeout=30s", etcd.endpoints()[0]);
     let coordinator = election_etcd::connect(&url).await?;
     let root = etcd.admin_as("root", "root").await?;
@@ -220,7 +220,7 @@ async fn campaigns_succeed_while_users_are_added() -> Result<()> {
 }
 
 /// Enables authentication, and gives `worker:s3cret` access to the keys with this prefix.
-async fn only_worker_may(etcd: &Etcd, prefix: &str) -> Result<()> {
+async fn enable_auth_for_worker(etcd: &Etcd, prefix: &str) -> Result<()> {
     let admin = etcd.admin().await?;
     admin.add_user("worker", "s3cret", prefix).await?;
     admin.enable_auth("root").await
@@ -236,10 +236,10 @@ async fn root(etcd: &Etcd) -> Result<Client> {
 async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
-    only_worker_may(&etcd, "/election/e-").await?;
-    let mut rights = root(&etcd).await?.auth_client();
+    enable_auth_for_worker(&etcd, "/election/e-").await?;
+    let mut auth = root(&etcd).await?.auth_client();
     let billing = "/election/billing/";
-    rights.role_grant_permission("worker", Permission::read_write(billing).with_prefix()).await?;
+    auth.role_grant_permission("worker", Permission::read_write(billing).with_prefix()).await?;
     let url = format!("etcd://worker:s3cret@{}?ttl=5s", etcd.endpoints()[0]);
     let coordinator = election_etcd::connect(&url).await?;
     let forbidden = win(&coordinator, "billing", "w-1").await?;
@@ -248,7 +248,7 @@ async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> 
         held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
     }
     let all = RoleRevokePermissionOptions::new().with_prefix();
-    rights.role_revoke_permission("worker", billing, Some(all)).await?;
+    auth.role_revoke_permission("worker", billing, Some(all)).await?;
     assert_eq!(loss(&forbidden).await?, Loss::Deposed);
     renewed(&held[0]).await?;
     assert!(held.iter().all(|leadership| leadership.check().is_ok()));
@@ -267,7 +267,7 @@ async fn logins(etcd: &Etcd) -> Result<f64> {
 async fn a_changed_password_ends_the_observation_and_the_login_attempts() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
-    only_worker_may(&etcd, "/election/").await?;
+    enable_auth_for_worker(&etcd, "/election/").await?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let coordinator = election_etcd::connect(&format!("etcd://worker:s3cret@{}", proxy.endpoint())).await?;
     let mut events = coordinator.elector("billing")?.observe();
@@ -291,10 +291,10 @@ async fn a_changed_password_ends_the_observation_and_the_login_attempts() -> Res
 async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
-    only_worker_may(&etcd, "/election/e-").await?;
-    let mut rights = root(&etcd).await?.auth_client();
+    enable_auth_for_worker(&etcd, "/election/e-").await?;
+    let mut auth = root(&etcd).await?.auth_client();
     let revoked = "/election/r-";
-    rights.role_grant_permission("worker", Permission::read_write(revoked).with_prefix()).await?;
+    auth.role_grant_permission("worker", Permission::read_write(revoked).with_prefix()).await?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let worker =
         election_etcd::connect(&format!("etcd://worker:s3cret@{}?ttl=60s", proxy.endpoint())).await?;
@@ -306,12 +306,12 @@ async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     }
     let leader = election_etcd::connect(&format!("etcd://root:root@{}?ttl=60s", etcd.endpoints()[0])).await?;
     let leadership = win(&leader, "e-x", "leader").await?;
-    let waiting = enter(&worker.elector("e-x")?, "waiter");
+    let waiting = spawn_campaign(&worker.elector("e-x")?, "waiter");
     let root = etcd.admin_as("root", "root").await?;
     let queued = || async { Ok((root.records("/election/e-x/").await?.len() == 2).then_some(())) };
-    testkit::until("the waiter's record", BOUND, queued).await?;
+    testkit::until("the waiter's record", TIMEOUT, queued).await?;
     let all = RoleRevokePermissionOptions::new().with_prefix();
-    rights.role_revoke_permission("worker", revoked, Some(all)).await?;
+    auth.role_revoke_permission("worker", revoked, Some(all)).await?;
     proxy.cut().await?;
     proxy.heal().await?;
     leadership.resign().await?;
@@ -334,7 +334,7 @@ async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
     let _proxy = Process::start(&program, |_| {})?;
     let url = format!("etcd://{}?timeout=10s", port.address());
     let connect = || election_etcd::connect(&url);
-    let coordinator = testkit::until("the proxy", BOUND, || async { Ok(connect().await.ok()) }).await?;
+    let coordinator = testkit::until("the proxy", TIMEOUT, || async { Ok(connect().await.ok()) }).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let other = connect().await?;
     let elector = other.elector("billing")?;
@@ -362,7 +362,7 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     })?;
     // One campaign is waiting for a response when the runtime shuts down, and another starts afterwards.
     etcd.pause(0)?;
-    let waiting = enter_on(&second, coordinator.elector("billing")?);
+    let waiting = spawn_campaign_on(&second, coordinator.elector("billing")?);
     std::thread::sleep(Duration::from_millis(100));
     drop(first);
     etcd.resume(0)?;
@@ -374,7 +374,7 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     })
 }
 
-fn enter_on(
+fn spawn_campaign_on(
     runtime: &tokio::runtime::Runtime,
     elector: Arc<dyn Elector>,
 ) -> tokio::task::JoinHandle<election_core::Result<election_core::Leadership>> {
@@ -391,11 +391,11 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     let token = format!("--auth-token=jwt,sign-method=HS256,priv-key={key}");
     let etcd = Etcd::start(EtcdOptions::new().flag(token)).await?;
-    only_worker_may(&etcd, "/election/").await?;
-    let mut rights = root(&etcd).await?.auth_client();
+    enable_auth_for_worker(&etcd, "/election/").await?;
+    let mut auth = root(&etcd).await?.auth_client();
     let url = format!("etcd://worker:s3cret@{}?ttl=60s&timeout=10s", etcd.endpoints()[0]);
     let coordinator = election_etcd::connect(&url).await?;
-    rights.role_add("other").await?;
+    auth.role_add("other").await?;
     let before = logins(&etcd).await?;
     let names: Vec<_> = (0..30).map(|election| format!("e-{election}")).collect();
     let campaigns = names.iter().map(|election| win(&coordinator, election, "w-1"));

@@ -13,15 +13,15 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// The timeout for anything that a test waits for. It allows for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The root znode of the tests' elections.
 pub const ROOT: &str = "/election";
 
-pub async fn patiently<F: Future>(what: &str, future: F) -> F::Output {
-    match timeout(PATIENCE, future).await {
+pub async fn within<F: Future>(what: &str, future: F) -> F::Output {
+    match timeout(TIMEOUT, future).await {
         Ok(output) => output,
-        Err(_) => panic!("{what} took longer than {PATIENCE:?}"),
+        Err(_) => panic!("{what} took longer than {TIMEOUT:?}"),
     }
 }
 
@@ -31,7 +31,7 @@ pub async fn connect(hosts: &str, timeout_ms: u64) -> Arc<ZkCoordinator> {
 
 /// Connects, retrying because a busy machine may time out.
 pub async fn open(url: &str) -> Arc<ZkCoordinator> {
-    patiently("connecting", async {
+    within("connecting", async {
         loop {
             match election_zookeeper::connect(url).await {
                 Err(error) if error.is_retryable() => println!("again: {error}"),
@@ -48,7 +48,7 @@ pub fn candidate(id: &str) -> Candidate {
 
 /// Campaigns until elected, retrying because a busy machine may lose the session.
 pub async fn campaign(elector: &Arc<dyn Elector>, id: &str) -> Leadership {
-    patiently("campaigning", async {
+    within("campaigning", async {
         loop {
             match elector.campaign(candidate(id)).await {
                 Err(error) if error.is_retryable() => println!("again: {error}"),
@@ -66,7 +66,7 @@ pub fn successor(elector: &Arc<dyn Elector>, id: &'static str) -> JoinHandle<Lea
 }
 
 /// Campaigns once, in the background.
-pub fn queue_up(elector: &Arc<dyn Elector>, id: &'static str) -> JoinHandle<Result<Leadership>> {
+pub fn spawn_campaign(elector: &Arc<dyn Elector>, id: &'static str) -> JoinHandle<Result<Leadership>> {
     let elector = elector.clone();
     tokio::spawn(async move { elector.campaign(candidate(id)).await })
 }
@@ -76,7 +76,7 @@ pub fn elector(coordinator: &ZkCoordinator, election: &str) -> Arc<dyn Elector> 
 }
 
 pub async fn next(events: &mut LeaderEvents) -> LeaderEvent {
-    patiently("an event", events.next()).await.expect("the stream goes on").unwrap()
+    within("an event", events.next()).await.expect("the stream goes on").unwrap()
 }
 
 /// The next event that names a leader.
@@ -91,7 +91,7 @@ pub async fn next_leader(events: &mut LeaderEvents) -> election_core::Leader {
 /// Waits until the election has exactly `count` records.
 pub async fn records(admin: &ZkAdmin, election: &str, count: usize) -> Vec<testkit::Record> {
     let path = format!("{ROOT}/{election}");
-    patiently(&format!("{count} records in {election}"), async {
+    within(&format!("{count} records in {election}"), async {
         loop {
             match admin.records(&path).await {
                 Ok(records) if records.len() == count => return records,
@@ -106,13 +106,13 @@ pub async fn records(admin: &ZkAdmin, election: &str, count: usize) -> Vec<testk
 }
 
 pub async fn single() -> Zk {
-    patiently("starting ZooKeeper", Zk::single()).await.unwrap()
+    within("starting ZooKeeper", Zk::single()).await.unwrap()
 }
 
 /// Forces a session to expire. The admin does so by taking it over, and its owner may win the race to reconnect, so
 /// retry until the servers report that the session is gone.
 pub async fn expire(admin: &ZkAdmin, session: i64) {
-    patiently("expiring a session", async {
+    within("expiring a session", async {
         loop {
             match admin.expire(session).await {
                 Err(error) if error.to_string().contains("ended already") => return,

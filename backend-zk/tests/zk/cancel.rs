@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, connect, elector, patiently, queue_up, records, single};
+use crate::common::{campaign, candidate, connect, elector, records, single, spawn_campaign, within};
 use election_core::{Coordinator, Elector, Kind};
 use testkit::need::{self, Tool};
 use testkit::proxy::{Direction, Proxy};
@@ -59,7 +59,7 @@ async fn a_campaign_dropped_before_the_response_is_withdrawn_after_it() {
     drop(campaign(&elector, "a").await);
     records(&admin, "slow", 0).await;
     proxy.sever_one_way(Direction::ToClient);
-    let campaigning = queue_up(&elector, "b");
+    let campaigning = spawn_campaign(&elector, "b");
     records(&admin, "slow", 1).await;
     campaigning.abort();
     assert!(campaigning.await.unwrap_err().is_cancelled());
@@ -83,11 +83,11 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
     for _ in 0..TRIALS {
         // The request arrives, the response is lost, and the connection is reset.
         proxy.sever_one_way(Direction::ToClient);
-        let campaigning = queue_up(&elector, "b");
+        let campaigning = spawn_campaign(&elector, "b");
         let record = records(&admin, "lost", 1).await.remove(0);
         proxy.cut().await.unwrap();
         proxy.heal().await.unwrap();
-        let leader = patiently("the campaign", campaigning).await.unwrap().unwrap();
+        let leader = within("the campaign", campaigning).await.unwrap().unwrap();
         assert_eq!(
             leader.token().get(),
             u64::try_from(record.order).unwrap(),
@@ -98,7 +98,7 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
         // The same, but the campaign is dropped before the connection is back.
         leader.resign().await.unwrap();
         proxy.sever_one_way(Direction::ToClient);
-        let campaigning = queue_up(&elector, "c");
+        let campaigning = spawn_campaign(&elector, "c");
         records(&admin, "lost", 1).await;
         campaigning.abort();
         proxy.cut().await.unwrap();
@@ -125,8 +125,8 @@ async fn a_create_that_never_arrived_is_retried_and_wins() {
     for _ in 0..TRIALS {
         proxy.sever_one_way(Direction::ToServer);
         let before = proxy.disturbed();
-        let campaigning = queue_up(&elector, "b");
-        patiently("the request to be on its way", async {
+        let campaigning = spawn_campaign(&elector, "b");
+        within("the request to be on its way", async {
             while proxy.disturbed() == before {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -134,7 +134,7 @@ async fn a_create_that_never_arrived_is_retried_and_wins() {
         .await;
         proxy.cut().await.unwrap();
         proxy.heal().await.unwrap();
-        let leader = patiently("the campaign", campaigning).await.unwrap().unwrap();
+        let leader = within("the campaign", campaigning).await.unwrap().unwrap();
         let record = records(&admin, "never", 1).await.remove(0);
         assert_eq!(leader.token().get(), u64::try_from(record.order).unwrap());
         leader.resign().await.unwrap();
@@ -158,9 +158,9 @@ async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
     // The leadership ends at the call, without waiting for the confirmation.
     assert!(futures::poll!(&mut resigning).is_pending());
     assert!(handle.check().is_err());
-    let error = patiently("the resignation", resigning).await.unwrap_err();
+    let error = within("the resignation", resigning).await.unwrap_err();
     assert!(matches!(error.kind(), Kind::Timeout | Kind::Unavailable), "{error}");
     assert!(began.elapsed() < Duration::from_secs(7), "{:?}", began.elapsed());
-    let error = patiently("closing", coordinator.close()).await;
+    let error = within("closing", coordinator.close()).await;
     assert!(began.elapsed() < Duration::from_secs(12), "{:?}: {error:?}", began.elapsed());
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::common::{
-    ROOT, campaign, candidate, connect, elector, expire, next, open, patiently, records, single, successor,
+    ROOT, campaign, candidate, connect, elector, expire, next, open, records, single, successor, within,
 };
 use election_core::{Coordinator, Kind, LeaderEvent, Loss};
 use testkit::need::{self, Tool};
@@ -32,16 +32,16 @@ async fn znodes_created_with_credentials_are_denied_to_other_users() {
         assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
         let mut events = elector.observe();
         use futures::StreamExt;
-        let error = patiently("the refusal", events.next()).await.unwrap().unwrap_err();
+        let error = within("the refusal", events.next()).await.unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-        assert!(patiently("the end", events.next()).await.is_none());
+        assert!(within("the end", events.next()).await.is_none());
     }
     leader.check().unwrap();
     let again = open(&url("bob:s%40cret@")).await;
     let waiting = successor(&elector(&again, "ours"), "b");
     records(&zk.admin_as("bob", "s@cret").await.unwrap(), "ours", 2).await;
     leader.resign().await.unwrap();
-    patiently("the next leader", waiting).await.unwrap().check().unwrap();
+    within("the next leader", waiting).await.unwrap().check().unwrap();
 }
 
 /// Any client can see that a record exists, but only one with read permission is notified of its deletion.
@@ -57,7 +57,7 @@ async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     campaign(&elector, "a").await.resign().await.unwrap();
     let owner = open(&format!("zk://bob:secret@{}?ttl=20s&timeout=10s", zk.authority())).await;
     let leader = campaign(&crate::common::elector(&owner, "open"), "bob").await;
-    let error = patiently("the refusal", elector.campaign(candidate("a"))).await.unwrap_err();
+    let error = within("the refusal", elector.campaign(candidate("a"))).await.unwrap_err();
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     leader.check().unwrap();
 }
@@ -80,7 +80,7 @@ async fn an_undeletable_record_ends_its_session() {
     let (one, other) = (connect(&zk.authority(), 20_000).await, connect(&zk.authority(), 20_000).await);
     let elector = elector(&one, "kept");
     let leader = campaign(&elector, "a").await;
-    let error = patiently("the refusal", leader.resign()).await.unwrap_err();
+    let error = within("the refusal", leader.resign()).await.unwrap_err();
     assert!(error.to_string().contains("create, read, write and delete"), "{error}");
     // The coordinator can lead again on a new session. Dropping that leadership unblocks other candidates too.
     drop(campaign(&elector, "a").await);
@@ -101,7 +101,7 @@ async fn losing_access_to_one_election_does_not_affect_the_others() {
     zk.admin().await.unwrap().delete_all(&path).await.unwrap();
     let admin = zookeeper_client::Client::connector().connect(&zk.authority()).await.unwrap();
     admin.create(&path, b"", &CreateMode::Persistent.with_acls(Acls::anyone_read())).await.unwrap();
-    assert_eq!(patiently("the loss", lost.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", lost.lost()).await, Loss::Deposed);
     drop(lost);
     tokio::time::sleep(Duration::from_secs(1)).await;
     kept.check().unwrap();
@@ -117,7 +117,7 @@ async fn connect_fails_without_permission_to_renew() {
     // Creates the root.
     let _owner = open(&url("bob:secret@")).await;
     for userinfo in ["", "bob:wrong@"] {
-        let error = patiently("the refusal", election_zookeeper::connect(&url(userinfo))).await.unwrap_err();
+        let error = within("the refusal", election_zookeeper::connect(&url(userinfo))).await.unwrap_err();
         assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
         assert!(error.to_string().contains("the root belongs to other credentials"), "{error}");
     }
@@ -130,7 +130,7 @@ async fn connect_fails_without_credentials_if_the_servers_require_them() {
     }
     let zk = Zk::start(ZkOptions::new().enforce_digest()).await.unwrap();
     let url = format!("zk://{}?ttl=4s&timeout=20s", zk.authority());
-    let error = patiently("the refusal", election_zookeeper::connect(&url)).await.unwrap_err();
+    let error = within("the refusal", election_zookeeper::connect(&url)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     let url = format!("zk://bob:secret@{}?ttl=4s", zk.authority());
     let coordinator = open(&url).await;
@@ -188,10 +188,10 @@ async fn campaigns_and_observers_outlive_an_outage() {
     crate::common::next_leader(&mut events).await;
     zk.kill(0).unwrap();
     let LeaderEvent::Disconnected { last: Some(last), .. } = next(&mut events).await else {
-        panic!("the observer is told of the outage");
+        panic!("expected Disconnected");
     };
     assert_eq!(last.token, leader.token());
-    assert_eq!(patiently("the loss", leader.lost()).await, Loss::Unproven);
+    assert_eq!(within("the loss", leader.lost()).await, Loss::Unproven);
     let began = Instant::now();
     let error = elector.campaign(candidate("b")).await.unwrap_err();
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
@@ -199,7 +199,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
     // An observer that starts now also gets `Disconnected` instead of waiting.
     assert!(matches!(next(&mut elector.observe()).await, LeaderEvent::Disconnected { last: None, .. }));
     zk.restart(0).await.unwrap();
-    let second = patiently("a leader again", async {
+    let second = within("a leader again", async {
         loop {
             match elector.campaign(candidate("b")).await {
                 Ok(leadership) => return leadership,
@@ -209,7 +209,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
     })
     .await;
     assert!(second.token() > leader.token());
-    patiently("the observer", async {
+    within("the observer", async {
         while crate::common::next_leader(&mut events).await.token != second.token() {}
     })
     .await;
@@ -252,8 +252,8 @@ async fn the_session_of_a_provided_client_is_proven_before_use() {
     assert!(tokio::time::timeout(Duration::from_secs(9), leader.lost()).await.is_err());
     let record = records(&admin, "handed", 1).await.remove(0);
     expire(&admin, record.session).await;
-    patiently("the loss", leader.lost()).await;
-    let error = patiently("the end", async {
+    within("the loss", leader.lost()).await;
+    let error = within("the end", async {
         loop {
             let error = elector.campaign(candidate("b")).await.unwrap_err();
             if !error.is_retryable() {
@@ -303,8 +303,8 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
     let first = campaign(&elector, "a").await;
     let record = records(&admin, "opened", 1).await.remove(0);
     expire(&admin, record.session).await;
-    patiently("the loss", first.lost()).await;
-    let second = patiently("a leader again", async {
+    within("the loss", first.lost()).await;
+    let second = within("a leader again", async {
         loop {
             if let Ok(leadership) = elector.campaign(candidate("b")).await {
                 return leadership;
@@ -323,7 +323,7 @@ async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
     }
     let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
     let url = format!("zk://{}?ttl=12s&margin=400ms", zk.authority());
-    let error = patiently("the refusal", election_zookeeper::connect(&url)).await.unwrap_err();
+    let error = within("the refusal", election_zookeeper::connect(&url)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("granted 2s of the timeout of 12s"), "{error}");
+    assert!(error.to_string().contains("granted a timeout of 2s instead of 12s"), "{error}");
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, elector, open, patiently, single};
+use crate::common::{campaign, candidate, elector, open, single, within};
 use election_core::Kind;
 use testkit::need::{self, Tool};
 use testkit::ports::Port;
@@ -13,11 +13,11 @@ use tokio::net::{TcpListener, TcpStream};
 use zookeeper_client::{Acl, AuthId, Client, Permission};
 
 /// Campaigns on this server until an error contains `says`.
-async fn complains(server: &str, says: &str) {
+async fn expect_error(server: &str, says: &str) {
     let url = format!("zk://{server}?ttl=8s&timeout=1s");
-    let coordinator = patiently("connecting", election_zookeeper::connect(&url)).await.unwrap();
+    let coordinator = within("connecting", election_zookeeper::connect(&url)).await.unwrap();
     let elector = elector(&coordinator, "e");
-    patiently(says, async {
+    within(says, async {
         loop {
             // A server keeps serving briefly after it has lost its quorum.
             let Err(error) = elector.campaign(candidate("a")).await else { continue };
@@ -54,18 +54,18 @@ async fn connect_errors_diagnose_the_server() {
     }
     let certificates = Certificates::new("worker").unwrap();
     let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
-    complains(&zk.secure_endpoints()[0], "port for TLS").await;
-    complains(&http().await.address().to_string(), "is no ZooKeeper").await;
-    complains("no-such-host.invalid", "cannot be resolved").await;
+    expect_error(&zk.secure_endpoints()[0], "TLS port").await;
+    expect_error(&http().await.address().to_string(), "is not a ZooKeeper server").await;
+    expect_error("no-such-host.invalid", "cannot be resolved").await;
 
     let zk = Zk::start(ZkOptions::new().line("maxClientCnxns=1")).await.unwrap();
     let _only = TcpStream::connect(&zk.endpoints()[0]).await.unwrap();
-    complains(&zk.authority(), "maxClientCnxns").await;
+    expect_error(&zk.authority(), "maxClientCnxns").await;
 
     let zk = Zk::start(ZkOptions::new().nodes(3)).await.unwrap();
     zk.kill(0).unwrap();
     zk.kill(1).unwrap();
-    complains(&zk.endpoints()[2], "has no quorum").await;
+    expect_error(&zk.endpoints()[2], "has no quorum").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,7 +93,7 @@ async fn misconfigured_servers_are_skipped() {
     let zk = Zk::start(options).await.unwrap();
     let url = format!("zk://{},{}?ttl=10s", http().await.address(), zk.authority());
     for _ in 0..10 {
-        let coordinator = patiently("connecting", election_zookeeper::connect(&url)).await.unwrap();
+        let coordinator = within("connecting", election_zookeeper::connect(&url)).await.unwrap();
         assert!(coordinator.granted_timeout().is_some());
     }
     let coordinator = open(&url).await;

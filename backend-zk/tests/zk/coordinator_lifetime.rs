@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, connect, elector, next, next_leader, open, patiently, single};
+use crate::common::{
+    campaign, candidate, connect, elector, next, next_leader, open, records, single, within,
+};
 use election_core::{Coordinator, Kind, LeaderEvent};
 use testkit::need::{self, Tool};
 use testkit::zk::{Zk, ZkOptions};
@@ -40,10 +42,10 @@ async fn close_fails_unless_a_server_confirms_it() {
     open_still.close().await.unwrap();
     let leader = campaign(&elector(&lost, "closed"), "a").await;
     zk.kill(0).unwrap();
-    patiently("the loss", leader.lost()).await;
+    within("the loss", leader.lost()).await;
     // `close` waits until the client gives up on the session, which is no confirmation.
     for _ in 0..2 {
-        let error = patiently("closing", lost.close()).await.unwrap_err();
+        let error = within("closing", lost.close()).await.unwrap_err();
         assert!(error.is_retryable() && error.to_string().contains("confirmed"), "{error}");
     }
 }
@@ -59,4 +61,23 @@ async fn work_that_blocks_its_thread_for_longer_than_the_timeout_costs_no_leader
     let leader = campaign(&elector(&coordinator, "busy"), "a").await;
     std::thread::sleep(Duration::from_secs(6));
     leader.check().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leadership_outlives_its_coordinator_and_elector_handles() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let admin = zk.admin().await.unwrap();
+    let timeout = Duration::from_secs(8);
+    let leadership = {
+        let coordinator = connect(&zk.authority(), 8000).await;
+        campaign(&elector(&coordinator, "alone"), "a").await
+    };
+    tokio::time::sleep(timeout + timeout / 4).await;
+    leadership.check().unwrap();
+    records(&admin, "alone", 1).await;
+    within("resigning", leadership.resign()).await.unwrap();
+    records(&admin, "alone", 0).await;
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, connect, elector, open, patiently, records, single};
+use crate::common::{campaign, candidate, connect, elector, open, records, single, within};
 use crate::observer_errors::end;
 use election_core::{Error, Kind};
 use futures::future::join_all;
@@ -12,7 +12,7 @@ use testkit::zk::{Zk, ZkOptions};
 use tokio::time::Instant;
 use zookeeper_client::{Acls, Client, CreateMode};
 
-pub(crate) fn names_both(error: &Error, servers: [&str; 2]) {
+pub(crate) fn assert_names_both(error: &Error, servers: [&str; 2]) {
     let text = error.to_string();
     for server in servers {
         assert!(text.contains(&format!("{server} ")), "{text}");
@@ -20,10 +20,10 @@ pub(crate) fn names_both(error: &Error, servers: [&str; 2]) {
     assert!(text.contains("not one ensemble"), "{text}");
 }
 
-async fn are_refused(a: &str, b: &str) {
+async fn assert_rejected(a: &str, b: &str) {
     for servers in [format!("{a},{b}"), format!("{b},{a}")] {
         let url = format!("zk://{servers}?ttl=40s");
-        let error = patiently("the refusal", async {
+        let error = within("the refusal", async {
             loop {
                 match election_zookeeper::connect(&url).await {
                     Err(error) => return error,
@@ -34,7 +34,7 @@ async fn are_refused(a: &str, b: &str) {
         })
         .await;
         assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-        names_both(&error, [a, b]);
+        assert_names_both(&error, [a, b]);
     }
 }
 
@@ -44,7 +44,7 @@ async fn two_ensembles_in_one_url_are_refused_in_either_order() {
         return;
     }
     let (one, other) = (single().await, single().await);
-    are_refused(&one.authority(), &other.authority()).await;
+    assert_rejected(&one.authority(), &other.authority()).await;
 }
 
 /// The copy has the same elections, and knows the sessions that existed when it was made.
@@ -65,7 +65,7 @@ async fn a_server_on_a_restored_volume_is_another_ensemble() {
         fs::copy(file.path(), to.join(file.file_name())).unwrap();
     }
     other.restart(0).await.unwrap();
-    are_refused(&one.authority(), &other.authority()).await;
+    assert_rejected(&one.authority(), &other.authority()).await;
     leader.check().unwrap();
 }
 
@@ -91,10 +91,10 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
     }
     zks[0].resume(0).unwrap();
     for (_, leader, events) in &mut leaders {
-        patiently("the loss", leader.lost()).await;
+        within("the loss", leader.lost()).await;
         let error = end(events).await;
-        assert!(error.is_retryable(), "the servers may be set right: {error}");
-        names_both(&error, names);
+        assert!(error.is_retryable(), "the servers may be fixed: {error}");
+        assert_names_both(&error, names);
     }
     // They do not lead again, even when only one server is reachable.
     zks[1].pause(0).unwrap();
@@ -108,8 +108,8 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
             }
         }
     });
-    for error in patiently("the reason", join_all(campaigns)).await {
-        names_both(&error, names);
+    for error in within("the reason", join_all(campaigns)).await {
+        assert_names_both(&error, names);
     }
 }
 
@@ -154,7 +154,7 @@ async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
     for other in others {
         zk.restart_unready(other).unwrap();
     }
-    patiently("the loss", leader.lost()).await;
+    within("the loss", leader.lost()).await;
     let error = end(&mut elector.observe()).await;
     assert!(error.to_string().contains("not one ensemble"), "{error}");
 }

@@ -1,6 +1,6 @@
 //! Fenced writes, which ZooKeeper rejects for a former leader.
 
-use crate::common::{campaign, connect, elector, patiently, records, single};
+use crate::common::{campaign, connect, elector, records, single, within};
 use election_core::{Kind, Loss};
 use testkit::need::{self, Tool};
 
@@ -33,6 +33,6 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
     let refused = record.commit(|write| write.add_set_data("/app", b"3", None)).await.unwrap_err();
     assert_eq!(refused.kind(), Kind::NotLeader, "{refused}");
     assert_eq!(read().await, b"1");
-    assert_eq!(patiently("the loss", leader.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", leader.lost()).await, Loss::Deposed);
     assert_eq!(coordinator.fence(&leader).await.unwrap_err().kind(), Kind::NotLeader);
 }

@@ -38,7 +38,7 @@ async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
     assert!(!waiting.is_finished(), "SAFETY BROKEN: two leaders");
     assert!(next_leader(&mut elector.observe()).await.id.contains("__lock__"));
     assert!(admin.delete(&kazoo).await.unwrap());
-    let leader = crate::common::patiently("its turn", waiting).await.unwrap();
+    let leader = crate::common::within("its turn", waiting).await.unwrap();
     assert_eq!(next_leader(&mut elector.observe()).await.token, leader.token());
 }
 
@@ -70,7 +70,7 @@ async fn a_foreign_znode_is_logged() {
     admin.create(&format!("{ROOT}/configured/config"), b"x").await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     campaign(&elector(&coordinator, "configured"), "a").await.check().unwrap();
-    log::line(&["WARN", "/election/configured", "config", "no candidates"]).await.unwrap();
+    log::line(&["WARN", "/election/configured", "config", "not candidates"]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::common::{
-    PATIENCE, ROOT, campaign, connect, elector, expire, next, patiently, queue_up, records, single, successor,
+    ROOT, TIMEOUT, campaign, connect, elector, expire, next, records, single, spawn_campaign, successor,
+    within,
 };
 use election_core::{Kind, LeaderEvent, Loss};
 use testkit::need::{self, Tool};
@@ -25,12 +26,12 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     let queue = records(&admin, "deposed", 2).await;
     assert!(admin.delete(&queue[0].key).await.unwrap());
     let began = tokio::time::Instant::now();
-    assert_eq!(patiently("the loss", first.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", first.lost()).await, Loss::Deposed);
     assert_eq!(first.check(), Err(Loss::Deposed));
-    let second = patiently("the successor", waiting).await.unwrap();
+    let second = within("the successor", waiting).await.unwrap();
     assert!(second.token() > first.token());
     assert!(admin.delete(&queue[1].key).await.unwrap());
-    assert_eq!(patiently("the loss", second.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", second.lost()).await, Loss::Deposed);
     // The watch must have detected it: renewals are 10 s apart.
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     // Resigning a deposed leadership does not affect the successor.
@@ -55,14 +56,14 @@ async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
     let leader = campaign(&elector(&leading, "waiter"), "leader").await;
     let waiting = elector(&coordinator, "waiter");
     for session in [false, true] {
-        let campaign = queue_up(&waiting, "waiter");
+        let campaign = spawn_campaign(&waiting, "waiter");
         let record = records(&admin, "waiter", 2).await.remove(1);
         if session {
             expire(&admin, record.session).await;
         } else {
             admin.delete(&record.key).await.unwrap();
         }
-        let error = patiently("the failure", campaign).await.unwrap().unwrap_err();
+        let error = within("the failure", campaign).await.unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::SessionLost, "{error}");
         leader.check().unwrap();
     }
@@ -70,7 +71,7 @@ async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
     let campaign = successor(&waiting, "again");
     records(&admin, "waiter", 2).await;
     leader.resign().await.unwrap();
-    patiently("the next leader", campaign).await.unwrap().check().unwrap();
+    within("the next leader", campaign).await.unwrap().check().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,7 +105,7 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
                 break successor.await.unwrap();
             }
             if valid.is_err() {
-                break tokio::time::timeout(PATIENCE, successor).await.unwrap().unwrap();
+                break tokio::time::timeout(TIMEOUT, successor).await.unwrap().unwrap();
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         };
@@ -137,17 +138,17 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
         assert_eq!(Some(seen.token), token);
         let name = &records(&admin, "again", 1).await[0].key;
         assert!(name.ends_with("-latch-0000000000"), "the sequence starts anew, the token does not: {name}");
-        let waiting = queue_up(&elector, "b");
+        let waiting = spawn_campaign(&elector, "b");
         records(&admin, "again", 2).await;
         let path = if round == 2 { ROOT.to_owned() } else { format!("{ROOT}/again") };
         admin.delete_all(&path).await.unwrap();
-        assert_eq!(patiently("the loss", leader.lost()).await, Loss::Deposed);
-        let outcome = patiently("the waiter", waiting).await.unwrap();
+        assert_eq!(within("the loss", leader.lost()).await, Loss::Deposed);
+        let outcome = within("the waiter", waiting).await.unwrap();
         match outcome {
             Err(error) => assert_eq!(error.kind(), Kind::SessionLost),
             // The records are deleted one by one: the waiter may have led in between.
             Ok(brief) => {
-                assert_eq!(patiently("the waiter's loss", brief.lost()).await, Loss::Deposed);
+                assert_eq!(within("the waiter's loss", brief.lost()).await, Loss::Deposed);
                 assert!(Some(brief.token()) > token);
                 token = Some(brief.token());
             }
@@ -185,12 +186,12 @@ async fn a_connection_reset_loses_no_leadership_and_no_watch_event() {
     assert!(matches!(next(&mut events).await, LeaderEvent::Disconnected { last: Some(_), .. }));
     leader.resign().await.unwrap();
     proxy.heal().await.unwrap();
-    let waiter = patiently("the waiter", waiting).await.unwrap();
+    let waiter = within("the waiter", waiting).await.unwrap();
     own.check().unwrap();
     let seen = crate::common::next_leader(&mut events).await;
     assert_eq!(seen.token, waiter.token());
     // The watch on the leader's own record has survived too.
     let record = &records(&admin, "mine", 1).await[0];
     admin.delete(&record.key).await.unwrap();
-    assert_eq!(patiently("the loss", own.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", own.lost()).await, Loss::Deposed);
 }

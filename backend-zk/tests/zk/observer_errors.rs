@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::common::{ROOT, campaign, elector, next_leader, open, patiently, single};
+use crate::common::{ROOT, campaign, elector, next_leader, open, single, within};
 use election_core::{Error, Kind, LeaderEvents};
 use futures::StreamExt;
 use testkit::need::{self, Tool};
@@ -10,7 +10,7 @@ use testkit::zk::{Zk, ZkOptions};
 use zookeeper_client::{Acl, AuthId, Client, Permission};
 
 pub(crate) async fn end(events: &mut LeaderEvents) -> Error {
-    patiently("the end of the stream", async {
+    within("the end of the stream", async {
         loop {
             match events.next().await.expect("an error comes before the end") {
                 Ok(event) => println!("{event:?}"),

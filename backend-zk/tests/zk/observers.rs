@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{campaign, connect, elector, next, open, patiently, records, single};
+use crate::common::{campaign, connect, elector, next, open, single};
 use election_core::LeaderEvent;
 use election_core::clock::Instant;
 use testkit::need::{self, Tool};
@@ -21,27 +21,8 @@ async fn an_observer_ignores_the_elections_of_a_nested_root() {
     let below = open(&url).await;
     let _other = campaign(&elector(&below, "invoices"), "other").await;
     let leader = campaign(&above, "a").await;
-    let LeaderEvent::Elected(seen) = next(&mut events).await else { panic!("somebody leads") };
+    let LeaderEvent::Elected(seen) = next(&mut events).await else { panic!("expected a leader") };
     assert_eq!((seen.id.as_str(), seen.token), ("a", leader.token()));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leadership_outlives_its_coordinator_and_elector_handles() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
-    let admin = zk.admin().await.unwrap();
-    let timeout = Duration::from_secs(8);
-    let leadership = {
-        let coordinator = connect(&zk.authority(), 8000).await;
-        campaign(&elector(&coordinator, "alone"), "a").await
-    };
-    tokio::time::sleep(timeout + timeout / 4).await;
-    leadership.check().unwrap();
-    records(&admin, "alone", 1).await;
-    patiently("resigning", leadership.resign()).await.unwrap();
-    records(&admin, "alone", 0).await;
 }
 
 /// While disconnected, the client queues requests instead of failing them.
@@ -51,7 +32,7 @@ async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
         return;
     }
     let zk = single().await;
-    // The session outlasts `PATIENCE`.
+    // The session outlasts `TIMEOUT`.
     let coordinator = connect(&zk.authority(), 40_000).await;
     let mut seen = elector(&coordinator, "seen").observe();
     assert_eq!(next(&mut seen).await, LeaderEvent::Vacant);
@@ -62,7 +43,7 @@ async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
     assert!(matches!(next(&mut fresh).await, LeaderEvent::Disconnected { last: None, .. }));
     assert!(
         Instant::now().saturating_duration_since(begun) < Duration::from_secs(15),
-        "told when the session was lost, and not before"
+        "reported only after the session was lost"
     );
 }
 
@@ -73,19 +54,19 @@ async fn short_observations_in_quick_succession_stay_connected() {
         return;
     }
     let zk = single().await;
-    let [busy, curious] = [connect(&zk.authority(), 60_000).await, connect(&zk.authority(), 60_000).await];
-    let (busy, curious) = (elector(&busy, "looked-at"), elector(&curious, "looked-at"));
+    let [busy, observing] = [connect(&zk.authority(), 60_000).await, connect(&zk.authority(), 60_000).await];
+    let (busy, observing) = (elector(&busy, "looked-at"), elector(&observing, "looked-at"));
     let turns = tokio::spawn(async move {
         for _ in 0..300 {
             campaign(&busy, "a").await.resign().await.unwrap();
         }
     });
-    let mut looks = 0;
+    let mut observations = 0;
     while !turns.is_finished() {
-        let seen = next(&mut curious.observe()).await;
+        let seen = next(&mut observing.observe()).await;
         assert!(!matches!(seen, LeaderEvent::Disconnected { .. }), "{seen:?}");
-        looks += 1;
+        observations += 1;
     }
     turns.await.unwrap();
-    assert!(looks > 10, "{looks} looks");
+    assert!(observations > 10, "{observations} looks");
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{
-    ROOT, campaign, connect, elector, next_leader, patiently, queue_up, records, single, successor,
+    ROOT, campaign, connect, elector, next_leader, records, single, spawn_campaign, successor, within,
 };
 use election_core::{Kind, Leadership, Loss};
 use election_zookeeper::ZkCoordinator;
@@ -51,7 +51,7 @@ async fn a_rival_in_a_recreated_election_is_not_overlooked() {
         assert!(!(waiting.is_finished() && rival.check().is_ok()), "SAFETY BROKEN: two leaders");
         rival.check().unwrap();
         rival.resign().await.unwrap();
-        patiently("its turn", waiting).await.unwrap().resign().await.unwrap();
+        within("its turn", waiting).await.unwrap().resign().await.unwrap();
     }
 }
 
@@ -77,7 +77,7 @@ async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
     let coordinator = connect(&zk.authority(), 8000).await;
     let elector = elector(&coordinator, "midst");
     let leader = campaign(&elector, "leader").await;
-    let impatient = queue_up(&elector, "impatient");
+    let impatient = spawn_campaign(&elector, "impatient");
     records(&admin, "midst", 2).await;
     let patient = successor(&elector, "patient");
     records(&admin, "midst", 3).await;
@@ -87,11 +87,11 @@ async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!(patient.is_finished() && leader.check().is_ok()), "SAFETY BROKEN: two leaders");
     leader.resign().await.unwrap();
-    patiently("its turn", patient).await.unwrap().check().unwrap();
+    within("its turn", patient).await.unwrap().check().unwrap();
 }
 
 /// A coordinator for the leader, and one for the waiter behind a proxy.
-struct Apart {
+struct TwoSessions {
     zk: Zk,
     admin: ZkAdmin,
     proxy: Proxy,
@@ -99,7 +99,7 @@ struct Apart {
     waiting: Arc<ZkCoordinator>,
 }
 
-impl Apart {
+impl TwoSessions {
     async fn start() -> Self {
         let zk = single().await;
         let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
@@ -121,16 +121,16 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
-    let Apart { zk, admin, proxy, leading, waiting } = Apart::start().await;
+    let TwoSessions { zk, admin, proxy, leading, waiting } = TwoSessions::start().await;
     let (mut leaders, mut waiters, mut paths) = (Vec::new(), Vec::new(), Vec::new());
     for i in 0..ELECTIONS {
         let name = format!("apart-{i}");
         leaders.push(campaign(&elector(&leading, &name), "leader").await);
-        waiters.push(queue_up(&elector(&waiting, &name), "waiter"));
+        waiters.push(spawn_campaign(&elector(&waiting, &name), "waiter"));
         paths.extend(records(&admin, &name, 2).await.into_iter().map(|record| record.key));
     }
     // Each leader watches its own record. Each waiter watches its own and the leader's.
-    patiently("the watches", async {
+    within("the watches", async {
         let all = format!("Total watches:{}", 3 * ELECTIONS);
         while !zk.four_letter_word(0, "wchs").await.unwrap().contains(&all) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -143,7 +143,7 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     // An event is about a hundred bytes.
     proxy.throttle(Direction::ToClient, 5000);
     for (i, waiter) in waiters.into_iter().enumerate() {
-        match patiently("a waiter", waiter).await.unwrap() {
+        match within("a waiter", waiter).await.unwrap() {
             Err(error) => assert_eq!(error.kind(), Kind::SessionLost, "{error}"),
             Ok(_) => panic!("number {i}: SAFETY BROKEN: it leads without a record"),
         }
@@ -162,11 +162,11 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
-    let Apart { zk: _zk, admin, proxy, leading, waiting } = Apart::start().await;
+    let TwoSessions { zk: _zk, admin, proxy, leading, waiting } = TwoSessions::start().await;
     let (leading, waiting) = (elector(&leading, "both"), elector(&waiting, "both"));
     for round in 0..24 {
         let leader = campaign(&leading, "leader").await;
-        let waiter = queue_up(&waiting, "waiter");
+        let waiter = spawn_campaign(&waiting, "waiter");
         let queue = records(&admin, "both", 2).await;
         let (first, second) = (queue[0].key.as_str(), queue[1].key.as_str());
         // Test both while connected and while disconnected, when the events arrive in any order.
@@ -179,17 +179,17 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
         if away {
             proxy.heal().await.unwrap();
         }
-        match patiently("the waiter", waiter).await.unwrap() {
+        match within("the waiter", waiter).await.unwrap() {
             Err(error) => assert_eq!(error.kind(), Kind::SessionLost, "{error}"),
             // As for any leader whose record is deleted, the event is still in flight.
             Ok(brief) if !own_first && !away => {
-                assert_eq!(patiently("the loss", brief.lost()).await, Loss::Deposed)
+                assert_eq!(within("the loss", brief.lost()).await, Loss::Deposed)
             }
             // The create response was lost, so the campaign found no record and created another.
             Ok(again) if away && holds(&admin, "both", &again).await => again.resign().await.unwrap(),
             Ok(_) => panic!("round {round}: SAFETY BROKEN: it leads without a record"),
         }
-        assert_eq!(patiently("the loss", leader.lost()).await, Loss::Deposed);
+        assert_eq!(within("the loss", leader.lost()).await, Loss::Deposed);
     }
 }
 
@@ -211,10 +211,10 @@ async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() {
     assert_eq!((leader.id.as_str(), leader.value.as_ref()), ("newer", &b"its value"[..]));
     assert!(!waiting.is_finished(), "SAFETY BROKEN: two leaders");
     admin.delete(&path("newer,zone=eu")).await.unwrap();
-    patiently("its turn", waiting).await.unwrap().resign().await.unwrap();
+    within("its turn", waiting).await.unwrap().resign().await.unwrap();
 
     admin.create(&path("newer!2"), b"").await.unwrap();
-    let refused = patiently("a refusal", queue_up(&elector, "older")).await.unwrap().unwrap_err();
+    let refused = within("a refusal", spawn_campaign(&elector, "older")).await.unwrap().unwrap_err();
     assert!(refused.to_string().contains("has format 2, and this version reads format 1"), "{refused}");
     // The failed campaign withdraws its record.
     records(&admin, "later", 1).await;

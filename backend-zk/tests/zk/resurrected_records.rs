@@ -4,7 +4,7 @@
 //! test reproduces that without the bug, by choosing the sequence numbers so that the older record is behind the
 //! newer one.
 
-use crate::common::{ROOT, connect, elector, next, next_leader, patiently, single};
+use crate::common::{ROOT, connect, elector, next, next_leader, single, within};
 use election_core::LeaderEvent;
 use testkit::need::{self, Tool};
 use testkit::proxy::Proxy;
@@ -34,7 +34,7 @@ async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
     assert_eq!(next(&mut events).await, LeaderEvent::Vacant, "the older one had led before");
     // The record is also skipped after a reconnect, when everything is read again.
     proxy.cut().await.unwrap();
-    patiently("the disconnection", async {
+    within("the disconnection", async {
         while !matches!(next(&mut events).await, LeaderEvent::Disconnected { .. }) {}
     })
     .await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use crate::common::{campaign, connect, elector, patiently, successor};
+use crate::common::{campaign, connect, elector, successor, within};
 use election_core::{Elector, LeadershipHandle, Loss};
 use testkit::need::{self, Tool};
 use testkit::ports::Port;
@@ -35,7 +35,7 @@ async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_tim
     assert!(!(kept && is_replaced), "SAFETY BROKEN: two leaders");
     println!("kept its leadership: {kept}");
     drop(leader);
-    drop(patiently("the successor", waiting).await.unwrap());
+    drop(within("the successor", waiting).await.unwrap());
     zk.restart(dead).await.unwrap();
 }
 
@@ -63,19 +63,19 @@ async fn a_paused_ensemble_leader_never_makes_two_leaders() {
     if let Err(error) = watch.await {
         assert!(error.is_cancelled(), "{error}");
     }
-    assert!(won.load(Relaxed) > 0, "nobody has led");
+    assert!(won.load(Relaxed) > 0, "no candidate has won");
 }
 
 /// Both electors campaign repeatedly. Asserts continuously that their leaderships are never valid at the same time.
 async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
-    let (hands, mut handles) = tokio::sync::mpsc::unbounded_channel::<(usize, LeadershipHandle)>();
+    let (sender, mut handles) = tokio::sync::mpsc::unbounded_channel::<(usize, LeadershipHandle)>();
     let mut tasks = tokio::task::JoinSet::new();
     for (i, elector) in electors.into_iter().enumerate() {
-        let hands = hands.clone();
+        let sender = sender.clone();
         tasks.spawn(async move {
             loop {
                 if let Ok(leadership) = elector.campaign(crate::common::candidate("x")).await {
-                    let _ = hands.send((i, leadership.handle()));
+                    let _ = sender.send((i, leadership.handle()));
                     leadership.lost().await;
                 }
             }
@@ -99,7 +99,7 @@ async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
 }
 
 /// Three servers. The first reaches the others' quorum ports only through proxies.
-struct Bridged {
+struct ProxiedEnsemble {
     nodes: Vec<Node>,
     clients: Vec<Port>,
     _quorum: Vec<Port>,
@@ -108,7 +108,7 @@ struct Bridged {
     _folder: WorkDir,
 }
 
-impl Bridged {
+impl ProxiedEnsemble {
     async fn start(tick: Duration, sync_limit: u32) -> Self {
         let folder = WorkDir::new("zk-bridged-").unwrap();
         let lease = || (0..3).map(|_| Port::lease().unwrap()).collect::<Vec<_>>();
@@ -181,7 +181,7 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
         return;
     }
     // The partitioned follower keeps answering pings for 20 s, ten times the session timeout.
-    let zk = Bridged::start(Duration::from_millis(200), 100).await;
+    let zk = ProxiedEnsemble::start(Duration::from_millis(200), 100).await;
     for round in 0..5_u64 {
         let cut_off = connect(&zk.clients[0].address().to_string(), 2000).await;
         let other = connect(&zk.clients[1].address().to_string(), 2000).await;
@@ -215,7 +215,7 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
             last_valid = Some(asked);
             tokio::time::sleep(Duration::from_micros(500)).await;
         }
-        let (began, successor) = patiently("the successor", successor).await.unwrap();
+        let (began, successor) = within("the successor", successor).await.unwrap();
         assert_eq!(leader.check(), Err(Loss::Unproven));
         println!(
             "round {round}: valid for {:?} after the cut, successor after {:?}",

@@ -4,8 +4,8 @@ use std::fs::read_to_string;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{campaign, elector, patiently};
-use crate::ensemble_identity::names_both;
+use crate::common::{campaign, elector, within};
+use crate::ensemble_identity::assert_names_both;
 use crate::observer_errors::end;
 use election_core::{Kind, Result};
 use election_zookeeper::{Clients, Config, ZkCoordinator};
@@ -40,7 +40,7 @@ async fn servers_with_tls_must_be_one_ensemble_too() {
     let (one, other) = (start().await.unwrap(), start().await.unwrap());
     let coordinator = connect(&[&one], &certificates, &certificates).await.unwrap();
     campaign(&elector(&coordinator, "tls"), "a").await.check().unwrap();
-    let error = patiently("the refusal", async {
+    let error = within("the refusal", async {
         loop {
             match connect(&[&one, &other], &certificates, &certificates).await {
                 Err(error) => return error,
@@ -51,7 +51,7 @@ async fn servers_with_tls_must_be_one_ensemble_too() {
     })
     .await;
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    names_both(
+    assert_names_both(
         &error,
         [&one, &other].map(|zk| zk.secure_endpoints().remove(0)).each_ref().map(String::as_str),
     );
@@ -64,8 +64,8 @@ async fn an_observation_ends_when_the_certificate_is_rejected() {
     }
     let certificates = Certificates::new("worker").unwrap();
     let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
-    let stranger = Certificates::new("stranger").unwrap();
-    let coordinator = connect(&[&zk], &certificates, &stranger).await.unwrap();
+    let untrusted = Certificates::new("stranger").unwrap();
+    let coordinator = connect(&[&zk], &certificates, &untrusted).await.unwrap();
     let error = end(&mut elector(&coordinator, "refused").observe()).await;
     assert!(
         error.is_retryable() && error.to_string().contains("certificates that have not expired"),
