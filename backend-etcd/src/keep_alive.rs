@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::SessionState;
 use election_core::{Kind, Loss, Operation, Result};
 use etcd_client::{LeaseKeepAliveStream, LeaseKeeper};
 use tokio::time::timeout;
 
 use crate::error;
 use crate::servers::Servers;
-use crate::session::Session;
 
 /// The keep-alive stream of one lease. etcd-client's own neither reconnects nor times out.
 pub(crate) struct KeepAlive {
@@ -33,10 +33,14 @@ impl KeepAlive {
     }
 
     /// Sends one keep-alive, and extends the deadline if it is answered.
-    pub(crate) async fn renew(&mut self, servers: &Arc<Servers>, session: &Session) -> Result<()> {
-        let lease = session.lease();
-        let sent = session.state.clock().now();
-        let answered = timeout(session.attempt(), self.keep_alive(servers, lease.0)).await;
+    pub(crate) async fn renew(
+        &mut self,
+        servers: &Arc<Servers>,
+        state: &SessionState,
+        lease: i64,
+    ) -> Result<()> {
+        let sent = state.clock().now();
+        let answered = timeout(state.timing().attempt_timeout, self.keep_alive(servers, lease)).await;
         let answered = answered.unwrap_or_else(|_| Err(error::new(Kind::Timeout, Operation::Renew)));
         let ttl = match answered {
             Ok(response) => response,
@@ -47,10 +51,10 @@ impl KeepAlive {
             }
         };
         if ttl.is_zero() {
-            session.state.end(Loss::SessionExpired);
+            state.end(Loss::SessionExpired);
             return Err(error::new(Kind::SessionLost, Operation::Renew));
         }
-        session.state.prove(sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
+        state.prove(sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
     }
 
     /// Returns the remaining TTL, or zero if the lease is gone.

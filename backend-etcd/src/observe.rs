@@ -307,7 +307,7 @@ const MAX_CACHED_VALUE: usize = 4096;
 
 /// A local copy of an election's queue, updated by a watch. The record with the smallest create revision leads.
 #[derive(Debug, Default)]
-pub(crate) struct QueueView {
+struct QueueView {
     prefix: Vec<u8>,
     /// Ordered by create revision, then by key: another client's transaction may create several keys at once.
     queue: BTreeMap<(i64, Vec<u8>), Option<Bytes>>,
@@ -316,7 +316,7 @@ pub(crate) struct QueueView {
 
 /// The head of the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Head {
+enum Head {
     Vacant,
     Leader(Leader),
     /// The leader's value is not cached and must be fetched.
@@ -328,7 +328,7 @@ pub(crate) enum Head {
 
 impl QueueView {
     /// Builds the view from one read: `first` has the oldest records with their values, `all` has every key.
-    pub(crate) fn new(prefix: Vec<u8>, first: &[KeyValue], all: &[KeyValue]) -> Self {
+    fn new(prefix: Vec<u8>, first: &[KeyValue], all: &[KeyValue]) -> Self {
         let mut view = Self { prefix, ..Self::default() };
         for kv in all {
             view.insert(kv.key(), kv.create_revision(), None);
@@ -342,7 +342,7 @@ impl QueueView {
     }
 
     /// Adds a record or updates its value. Keys that are not candidate keys are ignored.
-    pub(crate) fn insert(&mut self, key: &[u8], created: i64, value: Option<Bytes>) {
+    fn insert(&mut self, key: &[u8], created: i64, value: Option<Bytes>) {
         if record::candidate_id(&self.prefix, key).is_none() {
             return;
         }
@@ -356,7 +356,7 @@ impl QueueView {
     }
 
     /// Applies a change. Changes must be applied in revision order.
-    pub(crate) fn apply(&mut self, change: Change) {
+    fn apply(&mut self, change: Change) {
         match change.put {
             Some(Put { created, value }) => {
                 let leads = self.queue.keys().next().is_none_or(|(first, _)| *first >= created);
@@ -371,7 +371,7 @@ impl QueueView {
         }
     }
 
-    pub(crate) fn head(&self) -> Head {
+    fn head(&self) -> Head {
         match self.queue.first_key_value() {
             None => Head::Vacant,
             Some(((created, key), None)) => Head::Unread { key: key.clone(), created: *created },
@@ -383,7 +383,7 @@ impl QueueView {
 }
 
 /// Converts a record to a [`Leader`].
-pub(crate) fn leader(prefix: &[u8], key: &[u8], created: i64, value: Bytes) -> Leader {
+fn leader(prefix: &[u8], key: &[u8], created: i64, value: Bytes) -> Leader {
     let id = record::candidate_id(prefix, key).unwrap_or_default().to_owned();
     Leader { id, value, token: FencingToken::new(created.unsigned_abs()) }
 }

@@ -146,10 +146,7 @@ pub(crate) async fn position(
 const LIMIT_GROWTH: i64 = 64;
 
 /// Keeps the candidate keys, and logs the others.
-pub(crate) fn candidates<'a>(
-    prefix: &'a [u8],
-    keys: &'a GetResponse,
-) -> impl Iterator<Item = &'a KeyValue> + 'a {
+fn candidates<'a>(prefix: &'a [u8], keys: &'a GetResponse) -> impl Iterator<Item = &'a KeyValue> + 'a {
     keys.kvs().iter().filter(move |kv| {
         let is_candidate = record::candidate_id(prefix, kv.key()).is_some();
         if !is_candidate {
@@ -423,7 +420,7 @@ pub(crate) fn stale(operation: Operation) -> election_core::Error {
     )
 }
 
-pub(crate) fn is_record(kv: Option<&KeyValue>, created: i64) -> bool {
+fn is_record(kv: Option<&KeyValue>, created: i64) -> bool {
     kv.is_some_and(|kv| kv.create_revision() == created)
 }
 

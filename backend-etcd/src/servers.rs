@@ -225,7 +225,7 @@ impl Servers {
     }
 
     /// Waits for a permit from `limiter`.
-    pub(crate) async fn acquire<'a>(
+    async fn acquire<'a>(
         &self,
         limiter: &'a RequestLimiter,
         patience: Duration,

@@ -106,7 +106,8 @@ impl SessionService for EtcdSessions {
         let renewal = async {
             #[cfg(zoo)]
             if election_core::zoo::planted("etcd-keep-alive-trusted") {
-                return self.keep_alive.lock().await.renew(&self.servers, session).await;
+                let lease = session.lease().0;
+                return self.keep_alive.lock().await.renew(&self.servers, &session.state, lease).await;
             }
             replace_lease(&self.servers, session, self.config.ttl_seconds()).await
         };
