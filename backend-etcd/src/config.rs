@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use election_core::backend::url;
 use election_core::{Error, Result, Timing};
+use secrecy::SecretString;
 
 use crate::error::BACKEND;
 
@@ -92,11 +93,11 @@ const KNOWN: &str = "root, ttl, drift, margin, timeout, ca, cert, key, domain";
 /// A parsed URL: `etcd://user:pass@host:2379,host2:2379?ttl=5s&root=/election`, or `etcds://` for TLS.
 ///
 /// Parsed by hand, because the standard URL grammar allows only one host.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug)]
 pub(crate) struct ParsedUrl {
     /// `host:port`, in the order given.
     pub(crate) hosts: Vec<String>,
-    pub(crate) user: Option<(String, Secret)>,
+    pub(crate) user: Option<(String, SecretString)>,
     /// Present for `etcds://`.
     pub(crate) tls: Option<Tls>,
     pub(crate) config: Config,
@@ -119,16 +120,6 @@ impl fmt::Display for Tls {
             write!(f, "&cert={}&key={}", cert.display(), key.display())?;
         }
         self.domain.as_ref().map_or(Ok(()), |domain| write!(f, "&domain={domain}"))
-    }
-}
-
-/// A password: it shows in no Debug output.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Secret(pub(crate) String);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
     }
 }
 
@@ -225,7 +216,7 @@ fn invalid(message: impl Into<String>) -> Error {
     Error::invalid_config(message)
 }
 
-fn credentials(text: &str) -> Result<(String, Secret)> {
+fn credentials(text: &str) -> Result<(String, SecretString)> {
     let (user, password) = text
         .split_once(':')
         .ok_or_else(|| invalid("the URL names a user without a password: give user:password@"))?;
@@ -233,7 +224,7 @@ fn credentials(text: &str) -> Result<(String, Secret)> {
     if user.is_empty() {
         return Err(invalid("the user name in the URL is empty: give user:password@"));
     }
-    Ok((user, Secret(url::decode("password", password)?)))
+    Ok((user, url::decode("password", password)?.into()))
 }
 
 fn host(text: &str) -> Result<String> {
@@ -272,6 +263,8 @@ mod property_tests;
 
 #[cfg(test)]
 mod tests {
+    use secrecy::ExposeSecret;
+
     use super::*;
 
     #[test]
@@ -305,7 +298,8 @@ mod tests {
         )
         .unwrap();
         assert_eq!(address.hosts, ["h1:2380", "h2:2379", "[::1]:1"]);
-        assert_eq!(address.user, Some(("us@er".into(), Secret("p+w+".into()))));
+        let (user, password) = address.user.as_ref().unwrap();
+        assert_eq!((user.as_str(), password.expose_secret()), ("us@er", "p+w+"));
         assert_eq!(address.config.ttl, Duration::from_millis(1500));
         assert_eq!(address.config.root, "/prod/election");
         assert!(!format!("{address:?}").contains("p+w"), "{address:?}");

@@ -17,6 +17,7 @@ use etcd_client::{
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use secrecy::ExposeSecret;
 use tokio::sync::{Mutex, Notify, OnceCell, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -96,7 +97,7 @@ impl Servers {
             .with_require_leader(true)
             .with_auto_token_refresh(true);
         if let Some((user, password)) = &address.user {
-            options = options.with_user(user, password.0.clone());
+            options = options.with_user(user, password.expose_secret());
         }
         let mut scheme = "http";
         if let Some(tls) = &address.tls {

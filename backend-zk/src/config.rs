@@ -1,10 +1,10 @@
 //! Coordinator settings ([`Config`]) and URL parsing ([`Config::parse`]).
 
-use std::fmt;
 use std::time::Duration;
 
 use election_core::backend::url;
 use election_core::{Result, Timing};
+use secrecy::SecretString;
 
 use crate::error::{BACKEND, invalid};
 
@@ -24,7 +24,7 @@ use crate::error::{BACKEND, invalid};
 ///
 /// TLS and SASL are features of the `zookeeper-client` crate (0.11). Enable them there, and provide clients through
 /// [`ZkCoordinator::with_clients`](crate::ZkCoordinator::with_clients).
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Config {
     /// The servers, as `host:port`, all of one ensemble. May be empty with [`from_client`](crate::from_client).
     pub endpoints: Vec<String>,
@@ -55,18 +55,12 @@ pub struct Config {
 }
 
 /// A user name and a password.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Credentials {
     /// The user name. It must not contain a colon.
     pub user: String,
     /// The password, hidden from `Debug` output. Convert a string with `.into()`.
-    pub password: String,
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
-    }
+    pub password: SecretString,
 }
 
 impl Default for Config {
@@ -80,20 +74,6 @@ impl Default for Config {
             margin: None,
             credentials: None,
         }
-    }
-}
-
-impl fmt::Debug for Config {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Config")
-            .field("endpoints", &self.endpoints)
-            .field("root", &self.root)
-            .field("ttl", &self.ttl)
-            .field("timeout", &self.timeout)
-            .field("drift", &self.drift)
-            .field("margin", &self.margin)
-            .field("credentials", &self.credentials)
-            .finish()
     }
 }
 
@@ -255,13 +235,15 @@ fn credentials(userinfo: &str) -> Result<Credentials> {
     let (user, password) = userinfo
         .split_once(':')
         .ok_or_else(|| invalid("the credentials have no password: give user:password@ before the hosts"))?;
-    Ok(Credentials { user: url::decode("user", user)?, password: url::decode("password", password)? })
+    Ok(Credentials { user: url::decode("user", user)?, password: url::decode("password", password)?.into() })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use election_core::Kind;
+    use secrecy::ExposeSecret;
+
+    use super::*;
 
     #[test]
     fn a_drift_bound_of_a_quarter_is_possible_and_a_larger_one_is_refused() {
@@ -308,7 +290,8 @@ mod tests {
         )
         .unwrap();
         assert_eq!(config.endpoints, ["h1:2181", "h2:2181", "[::1]:2183"]);
-        assert_eq!(config.credentials, Some(Credentials { user: "bob".into(), password: "p@ss:w".into() }));
+        let Credentials { user, password } = config.credentials.as_ref().unwrap();
+        assert_eq!((user.as_str(), password.expose_secret()), ("bob", "p@ss:w"));
         assert_eq!(config.ttl, Duration::from_secs(9));
         assert_eq!(config.root, "/a/b");
         assert_eq!(config.timeout, Duration::from_millis(500));

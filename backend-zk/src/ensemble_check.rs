@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use election_core::{Backoff, Error, Result};
 use futures::future::{BoxFuture, join, join_all};
+use secrecy::ExposeSecret;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 use zookeeper_client as zk;
@@ -157,7 +158,7 @@ pub(crate) fn connector(config: &Config, timeout: Duration) -> zk::Connector {
         .with_fail_eagerly();
     match &config.credentials {
         Some(credentials) => {
-            let identity = format!("{}:{}", credentials.user, credentials.password);
+            let identity = format!("{}:{}", credentials.user, credentials.password.expose_secret());
             connector.with_auth("digest", identity.as_bytes())
         }
         None => connector,
