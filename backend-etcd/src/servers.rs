@@ -562,13 +562,19 @@ impl Servers {
     /// # Errors
     /// `InvalidConfig` if they are not one cluster.
     pub(crate) async fn compared(&self, patience: Duration) -> Result<()> {
-        let compare = || timeout(patience, self.compare()).map(drop);
-        self.cluster.waited.get_or_init(compare).await;
+        if self.len() > 1 {
+            let compare = || timeout(patience, self.compare()).map(drop);
+            self.cluster.waited.get_or_init(compare).await;
+        }
         self.cluster.conflict(Operation::Connect).map_or(Ok(()), Err)
     }
 
     /// Compares the servers until all have responded, and again after each cluster id mismatch.
     pub(crate) async fn keep_comparing(&self) {
+        if self.len() == 1 {
+            // The first response supplies the cluster id. Probe the endpoint only when that id changes.
+            self.cluster.mismatch.notified().await;
+        }
         let mut backoff = Backoff::new(Duration::from_millis(500), COMPARE_TIMEOUT);
         loop {
             if self.compare().await {

@@ -15,7 +15,9 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::support::{LONG_TIMEOUTS, TIMEOUT, candidate, end, event, log, loss, single, three, win, within};
+use crate::support::{
+    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, end, event, log, loss, single, three, win, within,
+};
 
 /// Two separate single-server clusters.
 async fn two() -> Result<Option<[Etcd; 2]>> {
@@ -152,6 +154,16 @@ async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<(
     for coordinator in [first, second] {
         names_both(&refused_campaign(&coordinator).await?, [&one, &other]);
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_endpoint_is_not_probed() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let before = calls(&etcd).await?;
+    let _coordinator = connect(&etcd, "ttl=300s&timeout=30s").await?;
+    // The grant of the session's lease.
+    assert_eq!(calls(&etcd).await? - before, 1.0);
     Ok(())
 }
 
