@@ -1,4 +1,4 @@
-//! [`RaftAdmin`]: inspects a group and its elections, and removes candidates and sessions.
+//! [`RaftAdmin`]: inspects a group and its elections, changes its members, and removes candidates and sessions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use election_core::{ElectionName, FencingToken, Operation, Result};
 
-use crate::config::{BACKEND, RaftConfig};
+use crate::config::{BACKEND, RaftConfig, invalid};
 use crate::error;
-use crate::network::{CallError, ClusterClient, NodeClient, Request, Response, Status};
+use crate::network::{CallError, ClusterClient, MembershipChange, NodeClient, Request, Response, Status};
 use crate::state_machine::{CandidacyId, Command, ElectionSummary, Outcome, QueueEntry};
+
+/// The least timeout of a membership change, which may have to copy the state to a new member.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An administrative client of a group. It opens no session.
 ///
@@ -17,8 +20,8 @@ use crate::state_machine::{CandidacyId, Command, ElectionSummary, Outcome, Queue
 /// client's. Without TLS there is no access control.
 #[derive(Clone)]
 pub struct RaftAdmin {
-    pub(crate) group: Arc<ClusterClient>,
-    pub(crate) patience: Duration,
+    group: Arc<ClusterClient>,
+    timeout: Duration,
 }
 
 /// A candidate's record in an election's queue.
@@ -154,15 +157,15 @@ impl RaftAdmin {
         // Leaves time to try three members. No leadership waits on these requests, so attempts can be long.
         let attempt = config.timeout / 3;
         let group = ClusterClient::new(&config.cluster, &config.by_id(), None, attempt, &config.security()?);
-        Ok(Self { group: Arc::new(group), patience: config.timeout })
+        Ok(Self { group: Arc::new(group), timeout: config.timeout })
     }
 
-    pub(crate) async fn ask(&self, request: Request, operation: Operation) -> Result<Response> {
-        self.group.call(request, self.patience).await.map_err(|error| error::group(&error, operation))
+    async fn call(&self, request: Request, operation: Operation) -> Result<Response> {
+        self.group.call(request, self.timeout).await.map_err(|error| error::group(&error, operation))
     }
 
     async fn remove_record(&self, command: Command) -> Result<bool> {
-        match self.ask(Request::Administer(command), Operation::Resign).await? {
+        match self.call(Request::Administer(command), Operation::Resign).await? {
             Response::Written { outcome: Outcome::Removed, .. } => Ok(true),
             Response::Written { outcome: Outcome::Absent, .. } => Ok(false),
             other => Err(error::unexpected(Operation::Resign, other)),
@@ -193,14 +196,14 @@ impl RaftAdmin {
     async fn query_member(&self, id: u64, link: NodeClient) -> (u64, MemberReport) {
         let unexpected = |other| error::unexpected(Operation::Connect, other).to_string();
         let status = async {
-            match link.call(Request::Status, self.patience).await {
+            match link.call(Request::Status, self.timeout).await {
                 Ok(Response::Status(status)) => Ok(status),
                 Ok(other) => Err(unexpected(other)),
                 Err(error) => Err(error.to_string()),
             }
         };
         let confirmed = async {
-            match link.call(Request::Confirm, self.patience).await {
+            match link.call(Request::Confirm, self.timeout).await {
                 Ok(Response::Confirmed(_)) => Ok(()),
                 Ok(other) => Err(unexpected(other)),
                 Err(CallError::Timeout(within)) => {
@@ -224,7 +227,7 @@ impl RaftAdmin {
         let mut all: Vec<ElectionStatus> = Vec::new();
         loop {
             let after = all.last().map_or(String::new(), |last| last.election.clone());
-            match self.ask(Request::Elections { after }, Operation::Observe).await? {
+            match self.call(Request::Elections { after }, Operation::Observe).await? {
                 Response::Elections(elections) if elections.is_empty() => return Ok(all),
                 Response::Elections(elections) => all.extend(elections.into_iter().map(to_status)),
                 other => return Err(error::unexpected(Operation::Observe, other)),
@@ -241,7 +244,7 @@ impl RaftAdmin {
     /// Cancel safe: it changes nothing.
     pub async fn queue(&self, election: &ElectionName) -> Result<Vec<CandidateRecord>> {
         let candidates =
-            self.group.candidates(election, self.patience).await.map_err(|error| error.backend(BACKEND))?;
+            self.group.candidates(election, self.timeout).await.map_err(|error| error.backend(BACKEND))?;
         let record = |entry: QueueEntry| CandidateRecord {
             session: entry.candidacy.session,
             number: entry.candidacy.number,
@@ -274,6 +277,60 @@ impl RaftAdmin {
     /// As [`remove`](Self::remove).
     pub async fn end_session(&self, session: u64) -> Result<bool> {
         self.remove_record(Command::CloseSession { session }).await
+    }
+
+    /// Adds `node` at `address` (`host:port`), first as a learner and then as a voter. With `replaces`, that member is
+    /// removed in the same step. The node must have been started with `join=wait` (or `join=yes`, with which it sends
+    /// this request itself), an empty data directory, and an id that was never used.
+    ///
+    /// The group makes one change at a time. The request is idempotent. Returns the ids and addresses of the members
+    /// afterwards.
+    ///
+    /// # Errors
+    /// `InvalidConfig` if the change can never succeed: for example, the id was used before, or the node belongs to
+    /// another group. `Unavailable` if it cannot succeed now: another change is in progress, the node does not respond,
+    /// or too few members are up. `PermissionDenied` with a client's certificate. `Timeout` if the outcome is unknown.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the change continues.
+    pub async fn add_member(
+        &self,
+        node: u64,
+        address: &str,
+        replaces: Option<u64>,
+    ) -> Result<Vec<(u64, String)>> {
+        if replaces == Some(node) {
+            return invalid(format!("node {node} cannot replace itself: a new member has a new id"));
+        }
+        self.change(MembershipChange::Add { node, address: address.into(), replaces, incarnation: None })
+            .await
+    }
+
+    /// Removes the member `node`, whether it is up or not. It stops when it learns of that, and its id is never used
+    /// again. If it is the Raft leader it first transfers the leadership, so no election loses its leader.
+    ///
+    /// With `force` it is removed even if the remaining members have no quorum. **The group is then unavailable until
+    /// they do.**
+    ///
+    /// # Errors
+    /// As [`add_member`](Self::add_member).
+    ///
+    /// # Cancel safety
+    /// As [`add_member`](Self::add_member).
+    pub async fn remove_member(&self, node: u64, force: bool) -> Result<Vec<(u64, String)>> {
+        self.change(MembershipChange::Remove { node, force }).await
+    }
+
+    async fn change(&self, change: MembershipChange) -> Result<Vec<(u64, String)>> {
+        let timeout = self.timeout.max(CHANGE_TIMEOUT);
+        let answer = self.group.call(Request::ChangeMembership(change), timeout).await;
+        match answer.map_err(|error| error::group(&error, Operation::Configure))? {
+            Response::Members(members) => {
+                self.group.update_members(&members);
+                Ok(members.into_iter().map(|member| (member.id, member.address)).collect())
+            }
+            other => Err(error::unexpected(Operation::Configure, other)),
+        }
     }
 }
 

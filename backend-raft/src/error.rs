@@ -188,7 +188,7 @@ mod tests {
                 Kind::Unexpected,
                 "1 acknowledged commits are missing",
             ),
-            (store(StoreError::Gone { path: path.clone() }), Kind::Unavailable, "mount their volume again"),
+            (store(StoreError::Gone { path: path.clone() }), Kind::Unavailable, "mount its volume again"),
             (store(StoreError::Io { path, error: io(io::ErrorKind::Other) }), Kind::Unexpected, "/data"),
             (
                 NodeError::Refused { by: 2, refused: HandshakeError::Incarnation { id: 1 } },

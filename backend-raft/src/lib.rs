@@ -30,7 +30,6 @@ mod config;
 mod coordinator;
 mod error;
 mod member;
-mod membership;
 mod metrics;
 mod node;
 mod raft_adapter;

@@ -85,7 +85,7 @@ pub(super) async fn owns_directory(
     }
     match replica.incarnation(id) {
         Some(known) => Ok(known == incarnation),
-        None => log.recognise(id, incarnation).await,
+        None => log.check_incarnation(id, incarnation).await,
     }
 }
 

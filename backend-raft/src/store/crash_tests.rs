@@ -1,4 +1,4 @@
-//! The store on a disk that loses power at every step, has no room from every step on, or rots at every byte.
+//! The store under power loss at every step, a full disk from every step on, and corruption of single bytes.
 
 use std::io;
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use super::{Store, StoreError};
 use crate::state_machine::{CandidacyId, Command};
 use crate::types::{CommittedLeaderId, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
-/// What a node asks of its store.
+/// An operation on the store.
 #[derive(Debug, Clone)]
-enum Act {
+enum Operation {
     Vote(u64),
     /// Entries of a term, by index.
     Append(u64, std::ops::RangeInclusive<u64>),
     TruncateAfter(LogId),
     Snapshot(u64),
     Purge(u64),
-    Recognise(u64, u128),
+    CheckIncarnation(u64, u128),
 }
 
-/// All that a store must not forget.
+/// The state that a store must preserve.
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Known {
+struct Contents {
     vote: Option<Vote>,
     entries: Vec<Entry>,
     purged: Option<LogId>,
@@ -49,48 +49,50 @@ fn entry(term: u64, index: u64) -> Entry {
     Entry::new(log_id(term, index), EntryPayload::Normal(command.into()))
 }
 
-/// Four terms, two snapshots, a log that is cut at both ends, and a log file that is written anew more than once.
-fn script() -> Vec<Act> {
+/// Four terms, two snapshots, truncation and purging, and more than one rewrite of the log file.
+fn script() -> Vec<Operation> {
     vec![
-        Act::Recognise(2, 22),
-        Act::Vote(1),
-        Act::Append(1, 0..=4),
-        Act::Append(1, 5..=5),
-        Act::Vote(2),
-        Act::TruncateAfter(log_id(1, 3)),
-        Act::Append(2, 4..=9),
-        Act::Snapshot(4),
-        Act::Purge(4),
-        Act::Append(2, 10..=12),
-        Act::Vote(3),
-        Act::Snapshot(8),
-        Act::Purge(7),
-        Act::Append(3, 13..=20),
-        Act::TruncateAfter(log_id(3, 16)),
-        Act::Vote(4),
-        Act::Append(4, 17..=19),
+        Operation::CheckIncarnation(2, 22),
+        Operation::Vote(1),
+        Operation::Append(1, 0..=4),
+        Operation::Append(1, 5..=5),
+        Operation::Vote(2),
+        Operation::TruncateAfter(log_id(1, 3)),
+        Operation::Append(2, 4..=9),
+        Operation::Snapshot(4),
+        Operation::Purge(4),
+        Operation::Append(2, 10..=12),
+        Operation::Vote(3),
+        Operation::Snapshot(8),
+        Operation::Purge(7),
+        Operation::Append(3, 13..=20),
+        Operation::TruncateAfter(log_id(3, 16)),
+        Operation::Vote(4),
+        Operation::Append(4, 17..=19),
     ]
 }
 
-impl Known {
-    /// What is known once `act` is done.
-    fn after(&self, act: &Act) -> Self {
+impl Contents {
+    /// The state after `operation`.
+    fn after(&self, operation: &Operation) -> Self {
         let mut known = self.clone();
         let place = |known: &Self, index| known.entries.iter().position(|entry| entry.index() > index);
-        match act {
-            Act::Vote(term) => known.vote = Some(Vote::new(*term, 1)),
-            Act::Append(term, range) => known.entries.extend(range.clone().map(|index| entry(*term, index))),
-            Act::TruncateAfter(id) => {
+        match operation {
+            Operation::Vote(term) => known.vote = Some(Vote::new(*term, 1)),
+            Operation::Append(term, range) => {
+                known.entries.extend(range.clone().map(|index| entry(*term, index)))
+            }
+            Operation::TruncateAfter(id) => {
                 let place = place(&known, id.index).unwrap_or(known.entries.len());
                 known.entries.truncate(place);
             }
-            Act::Purge(index) => {
+            Operation::Purge(index) => {
                 let place = place(&known, *index).unwrap_or(known.entries.len());
                 known.purged = known.entries[..place].last().map(RaftEntry::log_id);
                 known.entries.drain(..place);
             }
-            Act::Snapshot(index) => known.snapshot = Some(snapshot(*index)),
-            Act::Recognise(..) => {}
+            Operation::Snapshot(index) => known.snapshot = Some(snapshot(*index)),
+            Operation::CheckIncarnation(..) => {}
         }
         known
     }
@@ -101,26 +103,26 @@ fn snapshot(index: u64) -> (SnapshotMeta, Bytes) {
     (meta, Bytes::from(vec![7; 100 + usize::try_from(index).unwrap()]))
 }
 
-async fn perform(store: &mut Store, act: &Act, known: &Known) -> io::Result<()> {
-    match act {
-        Act::Vote(term) => store.log.save_vote(&Vote::new(*term, 1)).await,
-        Act::Append(term, range) => {
+async fn perform(store: &mut Store, operation: &Operation, known: &Contents) -> io::Result<()> {
+    match operation {
+        Operation::Vote(term) => store.log.save_vote(&Vote::new(*term, 1)).await,
+        Operation::Append(term, range) => {
             let (flushed, result) = TypeConfig::oneshot();
             let entries: Vec<_> = range.clone().map(|index| entry(*term, index)).collect();
             store.log.append(entries, IOFlushed::signal(flushed)).await?;
             result.await.map_err(io::Error::other)?
         }
-        Act::TruncateAfter(id) => store.log.truncate_after(Some(*id)).await,
-        Act::Purge(index) => {
+        Operation::TruncateAfter(id) => store.log.truncate_after(Some(*id)).await,
+        Operation::Purge(index) => {
             let found = known.entries.iter().find(|entry| entry.index() == *index);
             store.log.purge(found.map(RaftEntry::log_id).expect("it is in the log")).await
         }
-        Act::Snapshot(index) => {
+        Operation::Snapshot(index) => {
             let (meta, bytes) = snapshot(*index);
             store.snapshot.save(&meta, &bytes)
         }
-        Act::Recognise(peer, incarnation) => {
-            store.log.recognise(*peer, *incarnation).await.map(|known| assert!(known))
+        Operation::CheckIncarnation(peer, incarnation) => {
+            store.log.check_incarnation(*peer, *incarnation).await.map(|known| assert!(known))
         }
     }
 }
@@ -129,9 +131,9 @@ fn open(disk: &SimulatedDisk) -> Result<Store, StoreError> {
     Store::on(Arc::new(disk.clone()), "test", 1)
 }
 
-async fn read(store: &mut Store) -> Known {
+async fn read(store: &mut Store) -> Contents {
     let state = store.log.get_log_state().await.unwrap();
-    let known = Known {
+    let known = Contents {
         vote: store.log.read_vote().await.unwrap(),
         entries: store.log.try_get_log_entries(..).await.unwrap(),
         purged: state.last_purged_log_id,
@@ -142,38 +144,39 @@ async fn read(store: &mut Store) -> Known {
     known
 }
 
-/// Plays the script until the disk fails. What is known to be done then, and what may be.
+/// The outcome of running the script until the disk fails: the acknowledged state, and the state if the failed
+/// operation took effect.
 struct Played {
-    done: Known,
-    perhaps: Known,
-    recognised: bool,
+    done: Contents,
+    perhaps: Contents,
+    peer_recorded: bool,
 }
 
 async fn play(disk: &SimulatedDisk) -> Played {
-    let mut played = Played { done: Known::default(), perhaps: Known::default(), recognised: false };
+    let mut played = Played { done: Contents::default(), perhaps: Contents::default(), peer_recorded: false };
     let Ok(mut store) = open(disk) else { return played };
-    for act in script() {
-        played.perhaps = played.done.after(&act);
-        if perform(&mut store, &act, &played.done).await.is_err() {
+    for operation in script() {
+        played.perhaps = played.done.after(&operation);
+        if perform(&mut store, &operation, &played.done).await.is_err() {
             return played;
         }
-        played.recognised |= matches!(act, Act::Recognise(..));
+        played.peer_recorded |= matches!(operation, Operation::CheckIncarnation(..));
         played.done = played.perhaps.clone();
     }
     played
 }
 
-/// Whether a disk holds what was acknowledged, and goes on from there.
-async fn holds(disk: &SimulatedDisk, played: &Played) -> Result<(), String> {
+/// Checks that the store recovers what was acknowledged, and accepts new writes.
+async fn check_recovery(disk: &SimulatedDisk, played: &Played) -> Result<(), String> {
     let mut store = open(disk).map_err(|error| error.to_string())?;
     let found = read(&mut store).await;
     if found != played.done && found != played.perhaps {
         return Err(format!("found {found:?}\nacknowledged {:?}", played.done));
     }
-    if played.recognised && store.log.recognise(2, 23).await.map_err(|error| error.to_string())? {
+    if played.peer_recorded && store.log.check_incarnation(2, 23).await.map_err(|error| error.to_string())? {
         return Err("a second incarnation of node 2 was taken for the first".into());
     }
-    perform(&mut store, &Act::Vote(9), &found).await.map_err(|error| error.to_string())?;
+    perform(&mut store, &Operation::Vote(9), &found).await.map_err(|error| error.to_string())?;
     drop(store);
     let mut store = open(&disk.killed()).map_err(|error| error.to_string())?;
     match store.log.read_vote().await {
@@ -182,7 +185,7 @@ async fn holds(disk: &SimulatedDisk, played: &Played) -> Result<(), String> {
     }
 }
 
-/// Loses power at every step of the script, and says what went wrong.
+/// Loses power at every step of the script, and returns the violations.
 async fn lose_power_everywhere(faults: Faults) -> Vec<String> {
     let mut wrong = Vec::new();
     let disk = SimulatedDisk::default();
@@ -195,13 +198,13 @@ async fn lose_power_everywhere(faults: Faults) -> Vec<String> {
             disk.with(Faults { power_loss_at: Some(step), ..faults.clone() });
             let played = play(&disk).await;
             let mut disk = disk.after_power_loss(step * 100 + seed);
-            // And once more, while the store is opened again.
+            // Lose power again during recovery.
             if seed > 0 {
                 disk.with(Faults { power_loss_at: Some(step % 10 + seed), ..faults.clone() });
                 drop(open(&disk));
                 disk = disk.after_power_loss(step * 100 + seed);
             }
-            if let Err(error) = holds(&disk, &played).await {
+            if let Err(error) = check_recovery(&disk, &played).await {
                 wrong.push(format!("power loss at step {step}, seed {seed}: {error}"));
             }
         }
@@ -216,7 +219,7 @@ async fn a_power_loss_at_any_step_loses_nothing_acknowledged() {
 }
 
 #[tokio::test]
-async fn a_disk_that_is_not_told_to_keep_things_is_noticed() {
+async fn the_power_loss_test_detects_missing_syncs() {
     let names = lose_power_everywhere(Faults { forgets_names: true, ..Faults::default() }).await;
     assert!(!names.is_empty(), "a rename that was never synced was never missed");
     let bytes = lose_power_everywhere(Faults { forgets_bytes: true, ..Faults::default() }).await;
@@ -231,53 +234,55 @@ async fn a_disk_that_is_full_from_any_step_on_loses_nothing_acknowledged() {
         let disk = SimulatedDisk::default();
         disk.with(Faults { full_at: Some(step), ..Faults::default() });
         let played = play(&disk).await;
-        // With room again, and the process started again.
-        if let Err(error) = holds(&disk.killed(), &played).await {
+        // Restart with free space.
+        if let Err(error) = check_recovery(&disk.killed(), &played).await {
             panic!("full at step {step}: {error}");
         }
     }
 }
 
-/// The disk of a process that was killed at the end of the script; of one that lost power, and with it the note of what it
-/// had acknowledged; and of one that ended in good order.
+/// The disk after the script, for three endings: killed, power lost (and with it the commit marker), and stopped
+/// cleanly.
 async fn endings() -> [(SimulatedDisk, &'static str); 3] {
     let killed = SimulatedDisk::default();
     let mut store = open(&killed).unwrap();
-    let mut known = Known::default();
-    for act in script() {
-        perform(&mut store, &act, &known).await.unwrap();
-        known = known.after(&act);
+    let mut known = Contents::default();
+    for operation in script() {
+        perform(&mut store, &operation, &known).await.unwrap();
+        known = known.after(&operation);
     }
     let image = killed.killed();
     drop(store);
-    let without_note = image.killed();
-    without_note.vanish(super::wal::MARKER);
-    [(image, "killed"), (without_note, POWERLESS), (killed.killed(), "ended")]
+    let without_marker = image.killed();
+    without_marker.vanish(super::wal::MARKER);
+    [(image, "killed"), (without_marker, POWER_LOST), (killed.killed(), "ended")]
 }
 
-/// Here nothing tells a last commit that has rotted from one that was torn.
-const POWERLESS: &str = "lost power";
+/// Without the marker, a corrupt last commit is indistinguishable from a torn one.
+const POWER_LOST: &str = "lost power";
 
 #[tokio::test]
-async fn a_file_that_vanished_is_missed() {
-    for (disk, how) in endings().await.into_iter().filter(|(_, how)| *how != POWERLESS) {
+async fn a_missing_file_is_reported() {
+    for (disk, how) in endings().await.into_iter().filter(|(_, how)| *how != POWER_LOST) {
         for name in [super::wal::LOG, super::snapshot::SNAPSHOT] {
-            let poorer = disk.killed();
-            poorer.vanish(name);
+            let damaged = disk.killed();
+            damaged.vanish(name);
             let error =
-                open(&poorer).err().unwrap_or_else(|| panic!("{how}: nobody misses {name}")).to_string();
+                open(&damaged).err().unwrap_or_else(|| panic!("{how}: nobody misses {name}")).to_string();
             assert!(error.contains(name) && error.contains("under a new id"), "{error}");
         }
     }
 }
 
-/// Every byte of the headers, and every so manieth of the other pages in use; `ELECTION_ROT_EVERY=1` for all (with
-/// `--release` a minute).
+/// Corrupts each of the first 512 bytes, and every 211th byte of the other pages in use. `ELECTION_ROT_EVERY=1`
+/// corrupts all of them (a minute with `--release`).
 #[tokio::test]
 async fn no_byte_rots_unseen() {
     let every: usize = std::env::var("ELECTION_ROT_EVERY").ok().and_then(|n| n.parse().ok()).unwrap_or(211);
     let script = script();
-    let after = |acts: &[Act]| acts.iter().fold(Known::default(), |known, act| known.after(act));
+    let after = |operations: &[Operation]| {
+        operations.iter().fold(Contents::default(), |known, operation| known.after(operation))
+    };
     let (known, before) = (after(&script), after(&script[..script.len() - 1]));
     for (disk, how) in endings().await {
         let (mut harmless, mut refused) = (0, 0);
@@ -293,7 +298,8 @@ async fn no_byte_rots_unseen() {
                     match open(&rotten) {
                         Ok(mut store) => {
                             let found = read(&mut store).await;
-                            let expected = if how == POWERLESS && found == before { &before } else { &known };
+                            let expected =
+                                if how == POWER_LOST && found == before { &before } else { &known };
                             assert_eq!(found, *expected, "{how}: byte {at} of {name} ^ {change:#x}");
                             harmless += 1;
                         }

@@ -1,104 +1,60 @@
-//! Why a data directory cannot be used.
+//! Errors of the data directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
+
+/// The first write error of the log or the snapshot file. After it nothing more is written.
+pub(crate) type Failure = (io::ErrorKind, String);
 
 /// Why a data directory cannot be used. Each message says which directory, what was found and what to do.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
     /// Another process has it open.
     #[error("the data directory {path:?} is in use by another process: stop it, or give this node its own")]
-    InUse {
-        /// The directory.
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// It belongs to another group.
     #[error(
         "the data directory {path:?} belongs to cluster {found:?}, not {expected:?}: give the right \
          directory or the right cluster name"
     )]
-    OtherCluster {
-        /// The directory.
-        path: PathBuf,
-        /// Whose it is.
-        found: String,
-        /// Whose it should be.
-        expected: String,
-    },
+    OtherCluster { path: PathBuf, found: String, expected: String },
     /// It belongs to another member.
     #[error(
         "the data directory {path:?} belongs to node {found}, not {expected}: give each member its own \
          directory and keep it"
     )]
-    OtherNode {
-        /// The directory.
-        path: PathBuf,
-        /// Whose it is.
-        found: u64,
-        /// Whose it should be.
-        expected: u64,
-    },
+    OtherNode { path: PathBuf, found: u64, expected: u64 },
     /// It was written by a version that this one cannot read.
     #[error("the data directory {path:?} has format {found}, this version reads format {expected}: upgrade")]
-    Format {
-        /// The directory.
-        path: PathBuf,
-        /// Its format.
-        found: u32,
-        /// Ours.
-        expected: u32,
-    },
+    Format { path: PathBuf, found: u32, expected: u32 },
     /// The disk is full.
     #[error("the disk under {path:?} is full: free some space ({error})")]
-    DiskFull {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        error: io::Error,
-    },
-    /// A file was altered behind the store's back.
+    DiskFull { path: PathBuf, error: io::Error },
+    /// A file is corrupt or missing.
     #[error(
         "{path:?} is damaged ({why}): the node may have forgotten what it acknowledged. Do not start it on this \
          directory again; let it join with an empty one, under a new id"
     )]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
+    Damaged { path: PathBuf, why: String },
     /// The log is older than what was acknowledged.
     #[error(
         "{commits} acknowledged commits are missing in the data directory {path:?}: its log is damaged, or an older copy. Do \
          not start the node on this directory again; let it join with an empty one, under a new id"
     )]
-    Lost {
-        /// The directory.
-        path: PathBuf,
-        /// How many are missing.
-        commits: u64,
-    },
-    /// There was a log, and there is none.
+    Lost { path: PathBuf, commits: u64 },
+    /// The log disappeared while this process was running.
     #[error(
-        "the data are not in {path:?} any more: mount their volume again. If they are lost, start the process anew, with an \
+        "the data in {path:?} has disappeared: mount its volume again. If it is lost, restart the process with an \
          empty directory, a new id, join=yes and replaces=<the old id>"
     )]
-    Gone {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// The system refused a read or a write.
+    Gone { path: PathBuf },
+    /// Any other I/O error.
     #[error("cannot use {path:?}: {error}")]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        error: io::Error,
-    },
+    Io { path: PathBuf, error: io::Error },
 }
 
 impl StoreError {
-    /// An error of a file.
+    /// Classifies an I/O error on `path`.
     pub(super) fn io(path: &Path, error: io::Error) -> Self {
         let path = path.to_path_buf();
         match error.kind() {

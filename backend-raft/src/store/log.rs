@@ -1,4 +1,5 @@
-//! The log as openraft sees it. One thread writes it: appends that wait at the same moment share an fsync.
+//! [`LogStore`]: openraft's log storage on the write-ahead log. One thread writes, and concurrent appends share an
+//! fsync.
 
 use std::fmt::Debug;
 use std::io;
@@ -12,47 +13,45 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use super::directory::Directory;
+use super::error::Failure;
 use super::wal::{self, Change, Contents, Wal};
 use crate::metrics;
 use crate::state_machine::Incarnation;
 use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote};
 
-/// The most bytes of entries in one message, and one entry: on a link of 10 Mbit/s they take a quarter of a second, in which
-/// heartbeats share it with them.
+/// The size of one replication batch, which may be exceeded by one entry. On a link of 10 Mbit/s a batch delays
+/// heartbeats by a quarter of a second.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// Why nothing can be written any more.
-pub(crate) type Failure = (io::ErrorKind, String);
-
-/// Vote and log of a member. Clones are the same log.
+/// A member's vote and log. Clones share them.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     memory: Arc<Mutex<Memory>>,
     jobs: UnboundedSender<Job>,
     failure: Arc<OnceLock<Failure>>,
-    /// Keeps it locked for as long as the log is in use.
+    /// Keeps the directory locked while the log is in use.
     directory: Arc<dyn Directory>,
 }
 
-/// What is known without asking the disk.
+/// The in-memory copy that serves reads. It includes appends that are not durable yet.
 struct Memory {
     contents: Contents,
     commits: u64,
-    /// When the write that is under way began.
+    /// When the current write started.
     writes_since: Option<Instant>,
-    /// How many bytes of entries were ever appended.
+    /// Approximate bytes of entries appended since the store was opened.
     appended: u64,
 }
 
 enum Job {
     /// Makes changes durable.
     Write { changes: Vec<Change>, done: Box<dyn FnOnce(io::Result<()>) + Send> },
-    /// Compares a member's data directory with the first one seen, and remembers that one for good.
-    Recognise { peer: NodeId, incarnation: Incarnation, done: oneshot::Sender<io::Result<bool>> },
+    /// See [`LogStore::check_incarnation`].
+    CheckIncarnation { peer: NodeId, incarnation: Incarnation, done: oneshot::Sender<io::Result<bool>> },
 }
 
 impl LogStore {
-    /// Starts the thread that writes.
+    /// Starts the writer thread.
     pub(super) fn start(
         wal: Wal,
         directory: Arc<dyn Directory>,
@@ -69,27 +68,27 @@ impl LogStore {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many commits were acknowledged since this data directory was made.
+    /// The number of commits acknowledged since this data directory was created.
     pub(crate) fn commits(&self) -> u64 {
         self.lock().commits
     }
 
-    /// How many bytes of entries were appended since the start, about.
+    /// Approximate bytes of entries appended since the store was opened.
     pub(crate) fn appended(&self) -> u64 {
         self.lock().appended
     }
 
-    /// When the write that is under way began, if there is one.
+    /// When the current write started, if there is one.
     pub(crate) fn writes_since(&self) -> Option<Instant> {
         self.lock().writes_since
     }
 
-    /// Why the disk, for the log or for snapshots, cannot be written any more, if that is so.
+    /// The write error that stopped the log or the snapshot file, if any.
     pub(crate) fn failure(&self) -> Option<&Failure> {
         self.failure.get()
     }
 
-    /// How long the file of the log is.
+    /// The size of the log file.
     pub(crate) fn bytes_on_disk(&self) -> io::Result<u64> {
         Ok(self.directory.len(wal::LOG)?.unwrap_or(0))
     }
@@ -99,33 +98,34 @@ impl LogStore {
         self.lock().contents.is_pristine()
     }
 
-    /// Notes, on disk, that this member was removed from its group, and an id that was free then.
+    /// Durably records that this member was removed. `free` is an id that was unused then, for the error message.
     pub(crate) async fn note_removal(&self, free: NodeId) -> io::Result<()> {
         self.write(Change::Removed(free)).await
     }
 
-    /// Whether this member was removed from its group: then, an id that was free at that time.
+    /// If this member was removed, an id that was unused then.
     pub(crate) fn removal(&self) -> Option<NodeId> {
         self.lock().contents.removed
     }
 
-    /// Notes, on disk, that so many acknowledged commits are missing here: it is an older copy, for good.
+    /// Durably records that this directory is an older copy that lacks `commits` acknowledged commits. It will never
+    /// open again.
     pub(crate) async fn note_loss(&self, commits: u64) -> io::Result<()> {
         self.write(Change::Lost(commits)).await
     }
 
-    /// Whether `incarnation` is the first one ever seen of `peer`. Remembers it, on disk, if none was.
-    pub(crate) async fn recognise(&self, peer: NodeId, incarnation: Incarnation) -> io::Result<bool> {
-        let (done, recognised) = oneshot::channel();
-        self.submit(Job::Recognise { peer, incarnation, done })?;
-        recognised.await.map_err(|_| ended())?
+    /// Whether `incarnation` matches the first one seen for `peer`. The first one is recorded durably.
+    pub(crate) async fn check_incarnation(&self, peer: NodeId, incarnation: Incarnation) -> io::Result<bool> {
+        let (done, checked) = oneshot::channel();
+        self.submit(Job::CheckIncarnation { peer, incarnation, done })?;
+        checked.await.map_err(|_| ended())?
     }
 
     fn submit(&self, job: Job) -> io::Result<()> {
         self.jobs.send(job).map_err(|_| ended())
     }
 
-    /// Waits until a change is on disk; then it counts.
+    /// Makes a change durable, and only then applies it in memory.
     async fn write(&self, change: Change) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         let done = Box::new(move |result| drop(done.send(result)));
@@ -134,7 +134,7 @@ impl LogStore {
         self.lock().contents.apply(change)
     }
 
-    /// The entries of these indices: all, or as many as fit into `limit` bytes, and at least one.
+    /// The entries in `range`, up to and including the first one that exceeds `limit` bytes.
     fn read(&self, range: &impl RangeBounds<u64>, limit: usize) -> Vec<Entry> {
         let start = match range.start_bound() {
             Bound::Included(index) => *index,
@@ -142,7 +142,7 @@ impl LogStore {
             Bound::Unbounded => 0,
         };
         let contents = &self.lock().contents;
-        let wanted = contents.entries.iter().skip(contents.place(start));
+        let wanted = contents.entries.iter().skip(contents.position(start));
         let mut bytes = 0usize;
         let fits = |entry: &&Entry| {
             let fits = bytes < limit;
@@ -213,8 +213,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }
                 memory.contents.apply(change.clone())?;
             }
-            // The commit index rides along for nothing. It only tells how far a restart may apply at once, so it is not worth an
-            // fsync of its own.
+            // Piggyback the commit index. It only tells a restart how far it may apply at once, so it is not worth its
+            // own fsync.
             changes.extend(memory.contents.committed.map(Change::Committed));
         }
         self.submit(Job::Write { changes, done: Box::new(|result| flushed.io_completed(result)) })
@@ -230,7 +230,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// What the thread owns.
+/// The state of the writer thread.
 struct Writer {
     wal: Wal,
     memory: Arc<Mutex<Memory>>,
@@ -262,7 +262,7 @@ fn start(mut writer: Writer) -> io::Result<UnboundedSender<Job>> {
 }
 
 impl Writer {
-    /// Makes a batch durable in one commit, and tells those who wait.
+    /// Makes a batch durable in one commit, and notifies the waiters.
     fn serve(&mut self, batch: &mut Vec<Job>) {
         let (mut changes, mut waiting, mut peers) = (Vec::new(), Vec::new(), Vec::new());
         for job in batch.drain(..) {
@@ -271,12 +271,12 @@ impl Writer {
                     changes.extend(more);
                     waiting.push(done);
                 }
-                Job::Recognise { peer, incarnation, done } => peers.push((peer, incarnation, done)),
+                Job::CheckIncarnation { peer, incarnation, done } => peers.push((peer, incarnation, done)),
             }
         }
         if !waiting.is_empty() {
             let result = self.write(changes, waiting.len());
-            // The newest first: it tells openraft that the others are on disk, too, and wakes it once.
+            // Newest first: its completion implies the earlier ones, so openraft wakes only once.
             for done in waiting.into_iter().rev() {
                 done(result.clone().map_err(to_io));
             }
@@ -290,9 +290,9 @@ impl Writer {
         }
     }
 
-    /// Makes the changes of so many jobs durable.
+    /// Commits `changes`. `jobs` is the batch size, for metrics.
     fn write(&mut self, changes: Vec<Change>, jobs: usize) -> Result<(), Failure> {
-        // After a failure nothing is written any more: what was not acknowledged must not be followed by what is.
+        // Write nothing after a failure: an acknowledged commit must never follow a lost one.
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
         }

@@ -1,9 +1,9 @@
-//! What a member keeps on disk: who it is, its vote, its log and its newest snapshot.
+//! A member's data directory: its identity, vote, log and newest snapshot.
 //!
 //! ```text
 //! <data>/log           identity, vote and log: see [`wal`]
 //! <data>/snapshot      the newest snapshot, replaced by rename
-//! <data>/acknowledged  the number of the last acknowledged commit: tells whether one was lost
+//! <data>/acknowledged  the commit marker: the number of the last acknowledged commit, to detect a lost one
 //! <data>/lock          held while the directory is in use
 //! ```
 
@@ -27,8 +27,8 @@ use std::sync::Arc;
 
 pub(crate) use directory::Directory;
 use directory::RealDirectory;
-pub(crate) use error::StoreError;
-pub(crate) use log::{Failure, LogStore};
+pub(crate) use error::{Failure, StoreError};
+pub(crate) use log::LogStore;
 pub(crate) use snapshot::SnapshotFile;
 pub(crate) use wal::Identity;
 use wal::Wal;
@@ -51,8 +51,8 @@ impl Store {
         Self::on(Arc::new(RealDirectory::open(path)?), cluster, node)
     }
 
-    /// Opens it again in a process that had it open before, when it had `reached` so many commits. An empty directory, because
-    /// its volume is not mounted, is an error, and so is an older copy of the data.
+    /// Reopens a directory in which this process had already `reached` that many commits. Fails if the directory is
+    /// empty (its volume is not mounted) or holds an older copy.
     pub(crate) fn reopen(path: &Path, cluster: &str, node: u64, reached: u64) -> Result<Self, StoreError> {
         let log = path.join(wal::LOG);
         if !log.try_exists().map_err(|error| StoreError::io(&log, error))? {
@@ -65,7 +65,7 @@ impl Store {
         }
     }
 
-    /// The same in a directory that is open already.
+    /// [`open`](Self::open) on a directory that is already locked.
     pub(crate) fn on(directory: Arc<dyn Directory>, cluster: &str, node: u64) -> Result<Self, StoreError> {
         let wal = Wal::open(directory.clone(), cluster, node)?;
         let failure = Arc::default();
@@ -76,7 +76,7 @@ impl Store {
             let path = directory.path().join(snapshot::SNAPSHOT);
             return Err(StoreError::Damaged { path, why: "it is missing, or older than the log".into() });
         }
-        // Another member found it out, and may not be there to say so again.
+        // Another member detected the loss earlier, and may not be up to report it again.
         if let Some(commits) = contents.lost {
             return Err(StoreError::Lost { path: directory.path().into(), commits });
         }

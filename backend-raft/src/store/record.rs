@@ -5,14 +5,14 @@ use std::io;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// How long the checksum is.
+/// The length of the checksum.
 pub(super) const CHECKSUM: usize = 4;
-/// Few are longer, and a longer one takes a second allocation.
-const USUAL: usize = 128;
+/// Initial capacity, enough for most records.
+const CAPACITY: usize = 128;
 
 /// Encodes a record.
 pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    let mut record = Vec::with_capacity(USUAL);
+    let mut record = Vec::with_capacity(CAPACITY);
     record.extend([0; CHECKSUM]);
     let mut record = postcard::to_extend(value, record).map_err(io::Error::other)?;
     let sum = crc32fast::hash(&record[CHECKSUM..]);
@@ -20,7 +20,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     Ok(record)
 }
 
-/// Decodes a record; one that was altered is an error, never another value.
+/// Decodes a record, and fails if its checksum does not match.
 pub(crate) fn decode<T: DeserializeOwned>(record: &[u8]) -> io::Result<T> {
     let damaged = |why: &str| io::Error::new(io::ErrorKind::InvalidData, format!("a damaged record: {why}"));
     let (sum, body) = record.split_first_chunk::<CHECKSUM>().ok_or_else(|| damaged("too short"))?;
@@ -39,10 +39,10 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_noticed() {
-        let row = encode(&(7u64, "seven".to_owned())).unwrap();
-        assert_eq!(decode::<(u64, String)>(&row).unwrap(), (7, "seven".into()));
-        for bit in 0..row.len() * 8 {
-            let mut damaged = row.clone();
+        let record = encode(&(7u64, "seven".to_owned())).unwrap();
+        assert_eq!(decode::<(u64, String)>(&record).unwrap(), (7, "seven".into()));
+        for bit in 0..record.len() * 8 {
+            let mut damaged = record.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert!(decode::<(u64, String)>(&damaged).is_err(), "bit {bit}");
         }

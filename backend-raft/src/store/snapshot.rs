@@ -6,32 +6,30 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 
 use super::directory::Directory;
-use super::error::StoreError;
-use super::log::Failure;
+use super::error::{Failure, StoreError};
 use super::record;
 use crate::types::{LogId, SnapshotMeta};
 
 /// The newest snapshot.
 pub(super) const SNAPSHOT: &str = "snapshot";
-/// One that is being written.
+/// The temporary file for a new snapshot.
 const UNFINISHED: &str = "snapshot.new";
 
-/// The file that holds the newest snapshot. It is replaced by rename, so that it is always whole: either the
-/// old one or the new one.
+/// The file with the newest snapshot. It is replaced by rename, so it is always complete.
 #[derive(Debug)]
 pub(crate) struct SnapshotFile {
     directory: Arc<dyn Directory>,
-    /// Keeps two writers apart: one snapshot is built here while another may arrive from the Raft leader.
+    /// Serializes writers: a snapshot may arrive from the Raft leader while a local one is being saved.
     writing: Mutex<()>,
-    /// Up to where the snapshot on disk goes. Never locked while the disk works: the thread that answers heartbeats asks, too.
+    /// The last log id in the snapshot on disk. Never locked during I/O, because the thread that answers heartbeats
+    /// reads it.
     newest: Mutex<Option<LogId>>,
-    /// Shared with the log: why the disk cannot be written any more.
+    /// Shared with the log.
     failure: Arc<OnceLock<Failure>>,
 }
 
 impl SnapshotFile {
-    /// Finds the snapshot in a data directory and reads it through once, so that damage is found at the
-    /// start and not when it is needed.
+    /// Opens the snapshot and reads it once, so that damage is detected at startup.
     pub(super) fn open(
         directory: Arc<dyn Directory>,
         failure: Arc<OnceLock<Failure>>,
@@ -41,26 +39,26 @@ impl SnapshotFile {
         directory.remove(UNFINISHED).map_err(|error| StoreError::io(&path, error))?;
         let file = Self { directory, writing: Mutex::default(), newest: Mutex::default(), failure };
         let found = file.load().map_err(|error| StoreError::io(&path, error))?;
-        file.goes_to(found.and_then(|(meta, _)| meta.last_log_id));
+        file.set_newest(found.and_then(|(meta, _)| meta.last_log_id));
         Ok(file)
     }
 
-    fn goes_to(&self, newest: Option<LogId>) {
+    fn set_newest(&self, newest: Option<LogId>) {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = newest;
     }
 
-    /// Up to where the snapshot on disk goes.
+    /// The last log id in the snapshot on disk.
     pub(crate) fn newest(&self) -> Option<LogId> {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long the file is; 0 if there is none.
+    /// The size of the file, or 0 if there is none.
     pub(crate) fn bytes_on_disk(&self) -> io::Result<u64> {
         Ok(self.directory.len(SNAPSHOT)?.unwrap_or(0))
     }
 
-    /// Replaces the snapshot; on return it is on disk. One that is no newer than what is there is passed over: of what
-    /// goes up to the same entry there is one only, and at every start Raft gives back what it was given.
+    /// Durably replaces the snapshot. Skips one that is not newer: snapshots at the same log id are equal, and openraft
+    /// installs the stored one again at every start.
     pub(crate) fn save(&self, meta: &SnapshotMeta, snapshot: &Bytes) -> io::Result<()> {
         let saved = self.replace(meta, snapshot);
         if let Err(error) = &saved {
@@ -81,13 +79,13 @@ impl SnapshotFile {
         self.directory.rename(UNFINISHED, SNAPSHOT)?;
         #[cfg(zoo)]
         if election_core::zoo::planted("raft-snapshot-name-not-synced") {
-            self.goes_to(meta.last_log_id);
+            self.set_newest(meta.last_log_id);
             return Ok(());
         }
-        // The rename itself is on disk only once the directory is.
+        // The rename is durable only after the directory is synced.
         self.directory.sync()?;
         tracing::info!(bytes = bytes.len(), upto = ?meta.last_log_id.map(|id| id.index), "a snapshot is on disk");
-        self.goes_to(meta.last_log_id);
+        self.set_newest(meta.last_log_id);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! A disk for tests: it can be filled up or hang, and it counts its fsyncs.
+//! A real directory with injectable faults: it can fill up or hang, and it counts writes and fsyncs.
 
 use std::io;
 use std::path::Path;
@@ -9,28 +9,28 @@ use std::time::Duration;
 use super::Store;
 use super::directory::{DataFile, Directory, RealDirectory};
 
-/// The switches of a disk.
+/// The faults and counters of a test directory.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
     /// While it is set every write fails with `ENOSPC`.
     pub(crate) full: Arc<AtomicBool>,
-    /// While it is held whole files are not written.
+    /// While this is locked, writes of whole files block.
     pub(crate) hangs: Arc<Mutex<()>>,
-    /// While it is set no fsync of the log ends.
+    /// While this is set, fsyncs of the log block.
     pub(crate) stalls: Arc<AtomicBool>,
-    /// How many were to be written.
+    /// The number of whole-file writes started.
     pub(crate) writes: Arc<AtomicU64>,
-    /// How many fsyncs there were.
+    /// The number of fsyncs of the log.
     pub(crate) syncs: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
-struct Switched {
+struct FaultyDirectory {
     real: RealDirectory,
     disk: Disk,
 }
 
-impl Directory for Switched {
+impl Directory for FaultyDirectory {
     fn path(&self) -> &Path {
         self.real.path()
     }
@@ -46,7 +46,7 @@ impl Directory for Switched {
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.disk.writes.fetch_add(1, Ordering::SeqCst);
         drop(self.disk.hangs.lock());
-        self.disk.room()?;
+        self.disk.check_space()?;
         self.real.write(name, bytes)
     }
 
@@ -64,13 +64,13 @@ impl Directory for Switched {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DataFile>> {
         let file = self.real.open(name)?;
-        // The marker is written without a sync, whatever the disk does.
-        Ok(if name == "log" { Box::new(OnDisk { file, disk: self.disk.clone() }) } else { file })
+        // Faults apply to the log only, not to the commit marker.
+        Ok(if name == "log" { Box::new(FaultyFile { file, disk: self.disk.clone() }) } else { file })
     }
 }
 
 #[derive(Debug)]
-struct OnDisk {
+struct FaultyFile {
     file: Box<dyn DataFile>,
     disk: Disk,
 }
@@ -81,15 +81,15 @@ impl Disk {
         Self::open_as(1, dir)
     }
 
-    /// The same for another member.
+    /// [`open`](Self::open) for another member.
     pub(crate) fn open_as(member: u64, dir: &Path) -> (Store, Self) {
         let disk = Self::default();
         let real = RealDirectory::open(dir).unwrap();
-        let directory = Arc::new(Switched { real, disk: disk.clone() });
+        let directory = Arc::new(FaultyDirectory { real, disk: disk.clone() });
         (Store::on(directory, "test", member).unwrap(), disk)
     }
 
-    fn room(&self) -> io::Result<()> {
+    fn check_space(&self) -> io::Result<()> {
         if self.full.load(Ordering::SeqCst) {
             return Err(io::Error::from_raw_os_error(28));
         }
@@ -97,14 +97,14 @@ impl Disk {
     }
 }
 
-impl DataFile for OnDisk {
+impl DataFile for FaultyFile {
     fn write(&self, offset: usize, bytes: &[u8]) -> io::Result<()> {
-        self.disk.room()?;
+        self.disk.check_space()?;
         self.file.write(offset, bytes)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.disk.room()?;
+        self.disk.check_space()?;
         self.disk.syncs.fetch_add(1, Ordering::SeqCst);
         while self.disk.stalls.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(1));

@@ -31,9 +31,9 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, TempDir> for Builde
     }
 }
 
-/// The thread that answers heartbeats asks how far the snapshot goes, once a second.
+/// The thread that answers heartbeats calls `newest` once a second.
 #[test]
-fn a_snapshot_that_takes_long_to_write_holds_up_nobody() {
+fn a_slow_snapshot_write_does_not_block_readers() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = Disk::open(dir.path());
     let file = store.snapshot;
@@ -87,7 +87,7 @@ async fn append(log: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
 }
 
 #[tokio::test]
-async fn a_creation_that_was_cut_short_is_begun_anew() {
+async fn temporary_files_of_an_interrupted_creation_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("log.new"), vec![0; 5000]).unwrap();
     std::fs::write(dir.path().join("snapshot.new"), b"half").unwrap();
@@ -96,7 +96,7 @@ async fn a_creation_that_was_cut_short_is_begun_anew() {
     assert!(!dir.path().join("log.new").exists() && !dir.path().join("snapshot.new").exists());
 }
 
-/// Waits until the writer of a store that was dropped has let go of the database.
+/// Opens the store once the previous writer thread has released the lock.
 async fn reopen(dir: &Path) -> Store {
     for _ in 0..10_000 {
         match Store::open(dir, "test", 1) {
@@ -104,7 +104,7 @@ async fn reopen(dir: &Path) -> Store {
             other => return other.unwrap(),
         }
     }
-    panic!("the database is still locked");
+    panic!("the directory is still locked");
 }
 
 #[tokio::test]
@@ -117,7 +117,7 @@ async fn vote_log_snapshot_and_peers_survive_a_restart() {
         append(&mut store.log, (1..=20).map(|index| entry(index, 10)).collect()).await.unwrap();
         store.log.truncate_after(Some(log_id(18))).await.unwrap();
         store.log.purge(log_id(5)).await.unwrap();
-        assert!(store.log.recognise(2, 77).await.unwrap());
+        assert!(store.log.check_incarnation(2, 77).await.unwrap());
         let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone());
         let meta = crate::types::SnapshotMeta { last_log_id: Some(log_id(5)), ..Default::default() };
         let state = State::default().encode().unwrap();
@@ -132,19 +132,19 @@ async fn vote_log_snapshot_and_peers_survive_a_restart() {
     assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(log_id(5)), Some(log_id(18))));
     let entries = store.log.try_get_log_entries(0..100).await.unwrap();
     assert_eq!(entries, (6..=18).map(|index| entry(index, 10)).collect::<Vec<_>>());
-    assert!(store.log.recognise(2, 77).await.unwrap());
-    assert!(!store.log.recognise(2, 78).await.unwrap(), "a second incarnation of a peer");
+    assert!(store.log.check_incarnation(2, 77).await.unwrap());
+    assert!(!store.log.check_incarnation(2, 78).await.unwrap(), "a second incarnation of a peer");
     let (meta, _) = store.snapshot.load().unwrap().unwrap();
     assert_eq!(meta.last_log_id, Some(log_id(5)));
 }
 
 #[tokio::test]
-async fn what_is_acknowledged_is_on_disk_and_not_only_on_its_way() {
+async fn an_acknowledged_write_is_already_in_the_file() {
     let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut store = Store::open(dir.path(), "test", 1).unwrap();
     store.log.save_vote(&Vote::new(3, 1)).await.unwrap();
     append(&mut store.log, vec![entry(1, 10)]).await.unwrap();
-    // The files as a crash of this moment leaves them: the store is open and has had no chance to tidy up.
+    // Copy the files while the store is open, as a crash would leave them.
     for file in ["log", "acknowledged"] {
         std::fs::copy(dir.path().join(file), crashed.path().join(file)).unwrap();
     }
@@ -153,7 +153,7 @@ async fn what_is_acknowledged_is_on_disk_and_not_only_on_its_way() {
     assert_eq!(recovered.log.get_log_state().await.unwrap().last_log_id, Some(log_id(1)));
 }
 
-/// A client knows the incarnation: it is in every greeting.
+/// Clients learn the incarnation in the handshake, so it cannot serve as the commit prefix.
 #[tokio::test]
 async fn a_value_that_looks_like_a_commit_is_none() {
     let dir = tempfile::tempdir().unwrap();
@@ -166,7 +166,7 @@ async fn a_value_that_looks_like_a_commit_is_none() {
     let (written, marked) = (std::fs::read(&log).unwrap(), std::fs::read(&marker).unwrap());
     append(&mut store.log, vec![entry_of(2, value)]).await.unwrap();
     drop(store);
-    // A crash before the second commit was acknowledged: of its first sector nothing is on disk.
+    // A crash before the second commit was acknowledged, with its first sector not written.
     let mut torn = std::fs::read(&log).unwrap();
     let begin = written.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     torn[begin..begin + 64].fill(0);
@@ -190,9 +190,9 @@ async fn a_long_log_is_read_in_batches_of_bounded_size() {
     }
 }
 
-/// Else the file would grow for ever.
+/// Otherwise the file would grow forever.
 #[tokio::test]
-async fn a_log_that_is_purged_is_written_anew() {
+async fn a_purged_log_is_rewritten() {
     let dir = tempfile::tempdir().unwrap();
     {
         let mut store = Store::open(dir.path(), "test", 1).unwrap();
@@ -238,9 +238,9 @@ async fn a_directory_of_another_cluster_node_or_process_is_refused_by_name() {
 #[test]
 fn a_directory_of_a_later_format_is_refused_with_both_numbers() {
     let dir = tempfile::tempdir().unwrap();
-    // Whatever else a later version changes.
+    // Only the magic and the format number are stable across versions.
     std::fs::write(dir.path().join("log"), b"ELRL\0\0\0\x07and so on").unwrap();
-    // Nor is it taken over at the first try.
+    // The first attempt must not overwrite it.
     for _ in 0..2 {
         let error = Store::open(dir.path(), "test", 1).map(|_| ()).unwrap_err().to_string();
         assert!(error.contains("has format 7, this version reads format 1: upgrade"), "{error}");
@@ -262,7 +262,7 @@ async fn a_damaged_snapshot_is_an_error_and_not_another_state() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_named_loses_nothing_acknowledged_and_takes_nothing_more() {
+async fn a_full_disk_stops_all_writes_and_loses_nothing_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, disk) = Disk::open(dir.path());
     append(&mut store.log, vec![entry(1, 10)]).await.unwrap();
@@ -281,7 +281,7 @@ async fn a_full_disk_is_named_loses_nothing_acknowledged_and_takes_nothing_more(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn appends_that_meet_share_an_fsync() {
+async fn concurrent_appends_share_an_fsync() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, disk) = Disk::open(dir.path());
     append(&mut store.log, vec![entry(1, 10)]).await.unwrap();

@@ -1,16 +1,16 @@
-//! [`Wal`]: the write-ahead log. All that it holds is in memory, too, so the file is read only at the start.
+//! [`Wal`]: the write-ahead log. Its whole content is also in memory, so the file is read only at startup.
 //!
 //! ```text
-//! file    "ELRL"  u32 format  Head  commits  zeros
-//! each    u32 length, then a record (see `record`)
+//! file           "ELRL"  u32 format  Head  commit*  zeros
+//! Head, commit   u32 length, then a record (see `record`)
 //! ```
 //!
-//! A commit is one write and one fsync. Purged entries stay in the file until they are more than half of it. Then the rest is written to a
-//! new file, which takes the old one's place by rename.
+//! A commit is one write and one fsync. When purged entries make up more than half of the file, the live ones are
+//! written to a new file, which replaces the old one by rename.
 //!
-//! A crash can cut the last commit short: nobody was told of that one. A commit that cannot be read although it was acknowledged
-//! was lost, and the member must not go on. Two things tell: a later commit in the file, and the commit marker, a file of its own
-//! that is written after each fsync, and not synced. The marker is never ahead of the log.
+//! A crash can tear the last commit, which is harmless because it was never acknowledged. But if an acknowledged commit
+//! is unreadable, the member must not continue. Two things reveal that: a later commit in the file, and the commit
+//! marker, a separate file that is written (without sync) after each fsync and so is never ahead of the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -29,7 +29,7 @@ use crate::types::{Entry, LogId, NodeId, Vote};
 
 /// The file of the log.
 pub(super) const LOG: &str = "log";
-/// One that is being written.
+/// The temporary file for a rewritten log.
 const UNFINISHED: &str = "log.new";
 /// The commit marker.
 pub(super) const MARKER: &str = "acknowledged";
@@ -38,12 +38,12 @@ const MAGIC: &[u8; 4] = b"ELRL";
 /// The format of the data directory. Raise it with every change that an older version cannot read, and keep reading the one
 /// before.
 pub(crate) const FORMAT: u32 = 1;
-/// The length before each record; zero at the end of the log.
+/// The size of a record's length prefix. A length of zero ends the log.
 const LENGTH: usize = 4;
-/// About how many bytes of entries one commit of a rewritten log has.
+/// Approximate bytes of entries per commit in a rewritten log.
 const REWRITTEN: usize = 256 * 1024;
 
-/// Whose data directory it is.
+/// The member that a data directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     /// The group's name.
@@ -55,7 +55,8 @@ pub(crate) struct Identity {
 #[derive(Serialize, Deserialize)]
 struct Head {
     identity: Identity,
-    /// Every commit begins with it. No client learns it, so no candidate's value can look like a commit.
+    /// A random prefix of every commit. Clients never learn it, so recovery cannot mistake a candidate's value for a
+    /// commit.
     secret: u128,
     /// The number of the last commit before this file.
     before: u64,
@@ -73,15 +74,15 @@ pub(crate) enum Change {
     Truncate(u64),
     /// Removes the entries up to and including this one.
     Purge(LogId),
-    /// Knows a member by this data directory from now on.
+    /// Records the incarnation (data directory) of a peer.
     Peer(NodeId, Incarnation),
-    /// This member was removed from its group, when this id was free.
+    /// This member was removed. The id is one that was unused then.
     Removed(NodeId),
-    /// So many acknowledged commits are missing here, as another member found out.
+    /// Another member found that this many acknowledged commits are missing here.
     Lost(u64),
 }
 
-/// What the changes come to.
+/// The state that results from applying the changes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Contents {
     pub(super) vote: Option<Vote>,
@@ -91,11 +92,11 @@ pub(super) struct Contents {
     pub(super) peers: BTreeMap<NodeId, Incarnation>,
     pub(super) removed: Option<NodeId>,
     pub(super) lost: Option<u64>,
-    /// About how many bytes the entries have.
+    /// Approximate size of the entries.
     bytes: usize,
 }
 
-/// About how many bytes an entry has on disk.
+/// Approximate size of an entry on disk.
 pub(super) fn size(entry: &Entry) -> usize {
     let command =
         if let openraft::EntryPayload::Normal(command) = &entry.payload { command.size() } else { 256 };
@@ -112,8 +113,8 @@ impl Contents {
         self.vote.is_none() && self.last().is_none()
     }
 
-    /// Where the entry of this index is, or would be.
-    pub(super) fn place(&self, index: u64) -> usize {
+    /// The position in `entries` of the entry at `index`, clamped to the ends.
+    pub(super) fn position(&self, index: u64) -> usize {
         let first = self.entries.front().map_or(index, |first| first.index());
         usize::try_from(index.saturating_sub(first)).unwrap_or(usize::MAX).min(self.entries.len())
     }
@@ -132,11 +133,11 @@ impl Contents {
                 self.entries.push_back(entry);
             }
             Change::Truncate(from) => {
-                let gone = self.entries.split_off(self.place(from));
+                let gone = self.entries.split_off(self.position(from));
                 self.bytes -= gone.iter().map(size).sum::<usize>();
             }
             Change::Purge(upto) => {
-                let gone = self.entries.drain(..self.place(upto.index + 1));
+                let gone = self.entries.drain(..self.position(upto.index + 1));
                 self.bytes -= gone.map(|entry| size(&entry)).sum::<usize>();
                 self.purged = self.purged.max(Some(upto));
             }
@@ -149,7 +150,7 @@ impl Contents {
         Ok(())
     }
 
-    /// The fewest changes that come to the same.
+    /// The shortest sequence of changes that rebuilds this state.
     fn changes(&self) -> impl Iterator<Item = Change> {
         let marks = [
             self.vote.map(Change::Vote),
@@ -169,7 +170,7 @@ pub(super) struct Wal {
     file: Box<dyn DataFile>,
     marker: Box<dyn DataFile>,
     head: Head,
-    /// How much of the file is in use, and how long it is.
+    /// The bytes in use. The rest of `length` is preallocated.
     used: usize,
     length: usize,
     /// The number of the newest commit.
@@ -189,7 +190,7 @@ impl Wal {
         let damaged = |why: &str| StoreError::Damaged { path: path.clone(), why: why.into() };
         // Left by a crash in the middle of a write, or by a full disk.
         directory.remove(UNFINISHED).map_err(io)?;
-        // A damaged marker says nothing: it may have been torn.
+        // Ignore a damaged marker: it is not synced, so it may be torn.
         let marker = directory.read(MARKER).map_err(io)?;
         let marked =
             marker.and_then(|marker| record::decode::<[u8; 8]>(&marker).ok()).map_or(0, u64::from_be_bytes);
@@ -222,7 +223,7 @@ impl Wal {
             return Err(StoreError::OtherNode { path: directory.path().into(), found: *id, expected: node });
         }
         let (mut newest, mut contents) = (head.before, Contents::default());
-        while let Some((number, changes, length)) = commit(&bytes[used..], head.secret)
+        while let Some((number, changes, length)) = read_commit(&bytes[used..], head.secret)
             && number == newest + 1
         {
             changes.into_iter().try_for_each(|change| contents.apply(change)).map_err(io)?;
@@ -306,8 +307,8 @@ impl Wal {
     pub(super) fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
         let mut bytes = frame(&(self.head.secret, self.newest + 1, &changes))?;
         let end = self.used + bytes.len();
-        // Zeros behind it: there may be the rest of a commit that was cut short. They are written ahead, so that most commits
-        // need not wait for the file system to note a new length.
+        // Follow it with zeros, to cut off the remains of a torn commit. Grow the file in large steps, so that most
+        // fsyncs need not update its length.
         let room = if end + LENGTH > self.length { self.directory.growth() } else { LENGTH };
         bytes.resize(bytes.len() + room, 0);
         self.file.write(self.used, &bytes)?;
@@ -329,41 +330,41 @@ impl Wal {
         Ok(())
     }
 
-    /// Notes that the newest commit is on disk. Before anybody is told.
+    /// Writes the commit marker. Call it after the fsync, and before acknowledging.
     fn mark(&self) -> io::Result<()> {
-        // An array, because its encoding has one length: a shorter one would leave a tail of the longer.
+        // An array has a fixed-length encoding, so it always overwrites the previous marker completely.
         self.marker.write(0, &record::encode(&self.newest.to_be_bytes())?)
     }
 }
 
-/// A record with its length.
+/// Encodes a length-prefixed record.
 fn frame(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let record = record::encode(value)?;
     let length = u32::try_from(record.len()).map_err(io::Error::other)?;
     Ok([&length.to_be_bytes(), &record[..]].concat())
 }
 
-/// The value that these bytes begin with, and how many of them it takes.
+/// Decodes the record at the start of `bytes`, and returns it with its encoded length.
 fn read<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<(T, usize)> {
     let (length, rest) = bytes.split_first_chunk::<LENGTH>()?;
     let length = u32::from_be_bytes(*length) as usize;
     Some((record::decode(rest.get(..length)?).ok()?, LENGTH + length))
 }
 
-/// The commit that these bytes begin with: its number, its changes and its length.
-fn commit(bytes: &[u8], secret: u128) -> Option<(u64, Vec<Change>, usize)> {
+/// Decodes the commit at the start of `bytes`: its number, changes and encoded length.
+fn read_commit(bytes: &[u8], secret: u128) -> Option<(u64, Vec<Change>, usize)> {
     let ((found, number, changes), length) = read::<(u128, _, _)>(bytes)?;
     (found == secret).then_some((number, changes, length))
 }
 
-/// The highest number of a commit that is anywhere in these bytes, or 0.
+/// Scans `bytes` for intact commits, and returns the highest number, or 0.
 fn highest(bytes: &[u8], secret: u128) -> io::Result<u64> {
-    // It stands behind the length and the checksum.
+    // The secret follows the length and the checksum.
     let encoded = &record::encode(&secret)?[record::CHECKSUM..];
-    let places = bytes.windows(encoded.len()).skip(LENGTH + record::CHECKSUM).enumerate();
-    let begins = places.filter(|(_, found)| *found == encoded);
+    let offsets = bytes.windows(encoded.len()).skip(LENGTH + record::CHECKSUM).enumerate();
+    let begins = offsets.filter(|(_, found)| *found == encoded);
     Ok(begins
-        .filter_map(|(at, _)| commit(&bytes[at..], secret))
+        .filter_map(|(at, _)| read_commit(&bytes[at..], secret))
         .map(|(number, ..)| number)
         .max()
         .unwrap_or(0))

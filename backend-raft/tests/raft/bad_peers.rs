@@ -186,7 +186,7 @@ async fn garbage_closes_the_connection() {
     }
     // Instead of a request: the final message gives the reason.
     for (garbage, why) in [
-        (&[0, 0, 0, 2, 0xff, 0xff][..], "malformed Raft message"),
+        (&[0, 0, 0, 2, 0xff, 0xff][..], "bytes that are no message"),
         (&[0, 0x7f, 0xff, 0xff], "a message of more than 131072 bytes"),
         (&[0xff, 0xff, 0xff, 0xff], "a message of more than 131072 bytes"),
     ] {
