@@ -26,6 +26,7 @@ use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -91,7 +92,6 @@ impl SessionService for EtcdSessions {
     type Session = Session;
 
     async fn open(&self) -> Result<Session> {
-        self.servers.renewal_is_late.send_replace(false);
         let granted = self.grant().await?;
         let wanted = Duration::from_secs(self.config.ttl_seconds().unsigned_abs());
         if *self.granted_ttl.get_or_init(|| granted.ttl) > wanted && log_due("another TTL") {
@@ -128,6 +128,8 @@ impl SessionService for EtcdSessions {
 
     /// Ends the session if its cluster is replaced, or if the servers turn out to be several clusters.
     async fn watch(&self, session: &Arc<Session>) {
+        // This future is dropped when the session ends. No renewal is late after that, even if no session follows.
+        let _clear = ClearOnDrop(&self.servers.renewal_is_late);
         let error = self.servers.cluster.lost(session.cluster, Operation::Renew).await;
         tracing::error!(%error, "etcd: the session ends");
         session.state.end(Loss::SessionExpired);
@@ -143,6 +145,15 @@ impl SessionService for EtcdSessions {
         };
         let timeouts = Timeouts { attempt: timing.attempt_timeout.min(total / 3), total };
         revoke(self.servers.clone(), timeouts, session.close()).await
+    }
+}
+
+/// Clears a flag when dropped.
+struct ClearOnDrop<'a>(&'a watch::Sender<bool>);
+
+impl Drop for ClearOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(false);
     }
 }
 

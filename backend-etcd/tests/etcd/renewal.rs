@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use election_core::clock::{BootClock, Clock};
-use election_core::{Coordinator, Loss};
+use election_core::{Coordinator, LeaderEvent, Loss};
 use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::need::{self, Tool};
 
 use crate::support::{
-    connect, cycle, log, loss, records, renewed, single, spawn_campaign, two_leases, win, within,
+    connect, cycle, event_where, log, loss, records, renewed, single, spawn_campaign, two_leases, win, within,
 };
 
 /// Holds several leaderships for longer than the TTL, while another is won and resigned repeatedly.
@@ -88,6 +88,21 @@ async fn an_idle_session_ends_and_the_next_campaign_opens_another() -> Result<()
     let leadership = win(&coordinator, "billing", "w-1").await?;
     assert_eq!(admin.leases().await?.len(), 1);
     leadership.resign().await?;
+    Ok(())
+}
+
+/// Reads yield to a late renewal for a third of the timeout. That must stop when the session ends, even if no other follows.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_session_that_ends_after_a_failed_renewal_does_not_delay_observers() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let coordinator = connect(&etcd, "ttl=6s&timeout=60s").await?;
+    // The first renewal is due after 2 s and times out. The unused session is then closed.
+    etcd.pause(0)?;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    etcd.resume(0)?;
+    let mut events = coordinator.elector("billing")?.observe();
+    let vacant = event_where(&mut events, |event| *event == LeaderEvent::Vacant);
+    tokio::time::timeout(Duration::from_secs(15), vacant).await??;
     Ok(())
 }
 
