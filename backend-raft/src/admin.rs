@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::{ElectionName, FencingToken, Operation, Result};
+use election_embedded::elector::read_queue;
 
 use crate::config::{BACKEND, RaftConfig, invalid};
 use crate::error;
@@ -244,7 +245,7 @@ impl RaftAdmin {
     /// Cancel safe: it changes nothing.
     pub async fn queue(&self, election: &ElectionName) -> Result<Vec<CandidateRecord>> {
         let candidates =
-            self.group.candidates(election, self.timeout).await.map_err(|error| error.backend(BACKEND))?;
+            read_queue(&self.group, election, self.timeout).await.map_err(|error| error.backend(BACKEND))?;
         let record = |entry: QueueEntry| CandidateRecord {
             session: entry.candidacy.session,
             number: entry.candidacy.number,

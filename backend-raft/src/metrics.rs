@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use election_core::{Error, Result};
-use election_embedded::metrics::{self, Metric, Sort, Unit};
+use election_embedded::metrics::{self, Metric, MetricType, Unit};
 pub(crate) use election_embedded::metrics::{CANDIDACIES, CONNECTIONS, ELECTIONS, SESSIONS, count, set};
 #[cfg(feature = "prometheus")]
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
@@ -12,7 +12,7 @@ macro_rules! metrics {
     ($($name:ident = $text:literal, $sort:ident, $unit:ident, $what:literal;)*) => {
         $(pub(crate) const $name: &str = concat!("election_raft_", $text);)*
         /// Every metric of this crate.
-        const ALL: &[Metric] = &[$(($name, Sort::$sort, Unit::$unit, $what)),*];
+        const ALL: &[Metric] = &[$(($name, MetricType::$sort, Unit::$unit, $what)),*];
     };
 }
 
@@ -62,7 +62,7 @@ fn with_buckets(mut exporter: PrometheusBuilder) -> Result<PrometheusBuilder, Bu
     // From 0.1 ms to 3.3 s, and from 1 to 2,048.
     let times: Vec<f64> = (0..16).map(|power| 1e-4 * f64::from(1 << power)).collect();
     let counts: Vec<f64> = (0..12).map(|power| f64::from(1 << power)).collect();
-    for (name, _, unit, _) in all().filter(|(_, sort, ..)| *sort == Sort::Histogram) {
+    for (name, _, unit, _) in all().filter(|(_, sort, ..)| *sort == MetricType::Histogram) {
         let buckets = if *unit == Unit::Seconds { &times } else { &counts };
         exporter = exporter.set_buckets_for_metric(Matcher::Full((*name).to_owned()), buckets)?;
     }
@@ -83,7 +83,7 @@ pub(crate) fn describe() {
 
 /// Records one fsync.
 pub(crate) fn fsync(took: Duration, batch_size: usize) {
-    metrics::shared(FSYNC_TIME, took, FSYNC_BATCH, batch_size);
+    metrics::record_batch(FSYNC_TIME, took, FSYNC_BATCH, batch_size);
 }
 
 #[cfg(test)]
@@ -93,9 +93,9 @@ mod tests {
     #[test]
     fn the_readme_lists_every_metric_and_no_other() {
         let sort = |sort| match sort {
-            Sort::Gauge => "gauge",
-            Sort::Counter => "counter",
-            Sort::Histogram => "histogram",
+            MetricType::Gauge => "gauge",
+            MetricType::Counter => "counter",
+            MetricType::Histogram => "histogram",
         };
         let rows = all().map(|(name, kind, unit, what)| {
             let unit = if *unit == Unit::Count { "" } else { unit.as_str() };

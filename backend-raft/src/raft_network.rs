@@ -121,7 +121,7 @@ impl Peers {
             address: self.resolve(id, address).into(),
             hello: Hello::new(&self.config.cluster, sender, id),
             security: self.config.security.clone(),
-            recognise: verify,
+            verify_peer: verify,
             runtime: Handle::current(),
         })
     }

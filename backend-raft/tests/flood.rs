@@ -1,4 +1,4 @@
-//! One host floods the group, in every way at once: the elections of the others go on.
+//! One client floods the group, and the other clients' elections carry on.
 
 mod common;
 
@@ -20,18 +20,18 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const TTL: Duration = Duration::from_secs(8);
-/// For how long.
+/// How long a flood lasts.
 const FLOOD: Duration = Duration::from_secs(12);
-/// Another host, to the nodes: without TLS a client is known by its address.
-const ELSEWHERE: [u8; 4] = [127, 0, 0, 2];
+/// The flood's source address. Without TLS, clients are told apart by address.
+const FLOOD_ADDRESS: [u8; 4] = [127, 0, 0, 2];
 
-/// Opens connections and says nothing, or nonsense.
-async fn connections(to: String, words: &'static [u8], refused: Arc<AtomicUsize>) {
+/// Opens connections in a loop and sends only `bytes` on each. Counts those that the node closes.
+async fn connections(to: String, bytes: &'static [u8], refused: Arc<AtomicUsize>) {
     loop {
         let mut held = Vec::new();
         for _ in 0..300 {
-            if let Ok(mut stream) = raw_client::connect_from(ELSEWHERE, &to).await {
-                stream.write_all(words).await.ok();
+            if let Ok(mut stream) = raw_client::connect_from(FLOOD_ADDRESS, &to).await {
+                stream.write_all(bytes).await.ok();
                 held.push(stream);
             }
         }
@@ -44,17 +44,17 @@ async fn connections(to: String, words: &'static [u8], refused: Arc<AtomicUsize>
     }
 }
 
-/// Sends requests as fast as they are taken. Counts the answers, and those of them that tell of a limit.
+/// Sends requests as fast as the node reads them. Counts the responses, and those that report the session limit.
 async fn requests(to: String, target: u64, first: u64, answers: Arc<AtomicUsize>, limited: Arc<AtomicUsize>) {
-    let mut stream = raw_client::connect_from(ELSEWHERE, &to).await.unwrap();
+    let mut stream = raw_client::connect_from(FLOOD_ADDRESS, &to).await.unwrap();
     raw_client::greet(&mut stream, &Hello::new(Sender::Client, target)).await.unwrap().unwrap();
     let (mut read, mut write) = stream.into_split();
     let sending = async {
         for id in first.. {
             let open = Request::Open { key: u128::from(id), ttl_ms: 600_000 };
-            let look = Request::Read { election: "x".repeat(100) };
+            let read = Request::Read { election: "x".repeat(100) };
             let mut both = raw_client::frame(&Up::Call { id: 2 * id, request: open });
-            both.extend(raw_client::frame(&Up::Call { id: 2 * id + 1, request: look }));
+            both.extend(raw_client::frame(&Up::Call { id: 2 * id + 1, request: read }));
             if write.write_all(&both).await.is_err() {
                 return;
             }
@@ -67,7 +67,7 @@ async fn requests(to: String, target: u64, first: u64, answers: Arc<AtomicUsize>
                 return;
             }
             answers.fetch_add(1, Ordering::Relaxed);
-            // The end of: written, refused, too many sessions of one client.
+            // The encoding of `Outcome::Refused(Refusal::ClientSessions)`.
             if frame.ends_with(&[7, 5]) {
                 limited.fetch_add(1, Ordering::Relaxed);
             }
@@ -76,12 +76,12 @@ async fn requests(to: String, target: u64, first: u64, answers: Arc<AtomicUsize>
     tokio::join!(sending, reading);
 }
 
-/// Each of them takes all that the machine has: side by side they would starve each other's groups.
-static ALONE: Mutex<()> = Mutex::const_new(());
+/// Each test saturates the machine, so they run one at a time.
+static SERIAL: Mutex<()> = Mutex::const_new(());
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_from_one_host_leaves_the_elections_of_the_others_alone() {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let cluster = Cluster::start("profile=wan");
     let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
     let leader = cluster.raft_leader();
@@ -91,16 +91,16 @@ async fn a_flood_from_one_host_leaves_the_elections_of_the_others_alone() {
     let counts: [Arc<AtomicUsize>; 4] = Default::default();
     let [silent, garbled, answers, limited] = &counts;
     let mut flood = JoinSet::new();
-    // First: of an address that has many silent connections no more are taken.
-    for place in 0..3 {
-        flood.spawn(requests(to.clone(), leader, place << 32, answers.clone(), limited.clone()));
+    // These connect first, before the silent connections use up the address's handshake slots.
+    for index in 0..3 {
+        flood.spawn(requests(to.clone(), leader, index << 32, answers.clone(), limited.clone()));
     }
     for _ in 0..3 {
         flood.spawn(connections(to.clone(), b"", silent.clone()));
     }
     flood.spawn(connections(to.clone(), &[0xff; 16], garbled.clone()));
-    // Meanwhile: others lead, resign, come and go.
-    neighbour.gets_its_share(FLOOD).await;
+    // Meanwhile another client leads and resigns, and a new one connects.
+    neighbour.assert_progress(FLOOD).await;
     let late =
         soon("a newcomer", RaftCoordinator::connect(cluster.client_config().with_ttl(TTL))).await.unwrap();
     let won =
@@ -117,7 +117,8 @@ async fn a_flood_from_one_host_leaves_the_elections_of_the_others_alone() {
     let counts = counts.map(|count| count.load(Ordering::SeqCst));
     eprintln!("refused silent, refused garbled, answers, limited: {counts:?}");
     assert!(counts[1] > 0, "no garbage was refused");
-    // Whether silent ones came faster than they are let in is the machine's affair: `network/door` tests that limit.
+    // Whether the silent connections reach their limit depends on the machine's speed. The unit tests of
+    // `connection_limits` cover it.
     steady.assert_held(&cluster).await;
 }
 
@@ -127,17 +128,17 @@ fn resident(pid: u32) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn observers_that_read_nothing_take_little_memory_and_are_told_everything_in_the_end() {
+async fn stalled_observers_take_little_memory_and_get_their_updates_later() {
     const OBSERVERS: usize = 4000;
-    /// A copy of the value for each of them is four times as much.
-    const MOST: u64 = 64 * 1024 * 1024;
-    let _alone = ALONE.lock().await;
+    /// A quarter of what one copy of the value per observer would take.
+    const MAX_GROWTH: u64 = 64 * 1024 * 1024;
+    let _serial = SERIAL.lock().await;
     let mut cluster = Cluster::start("profile=wan");
     let (owner, neighbour) = (cluster.client(TTL).await, Neighbour::of(&cluster).await);
     let leader = cluster.raft_leader();
     let pid = cluster.node(leader).pid();
     let mut stream =
-        raw_client::connect_from(ELSEWHERE, &cluster.members[leader as usize - 1]).await.unwrap();
+        raw_client::connect_from(FLOOD_ADDRESS, &cluster.members[leader as usize - 1]).await.unwrap();
     raw_client::greet(&mut stream, &Hello::new(Sender::Client, leader)).await.unwrap().unwrap();
     let (mut read, mut write) = stream.into_split();
     let asking = tokio::spawn(async move {
@@ -145,7 +146,7 @@ async fn observers_that_read_nothing_take_little_memory_and_are_told_everything_
             let request = Request::Observe { election: "large".into() };
             write.write_all(&raw_client::frame(&Up::Call { id, request })).await.unwrap();
         }
-        // It goes on to show that it lives.
+        // Keep the connection alive.
         while write.write_all(&raw_client::frame(&Up::Ping)).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
@@ -157,143 +158,145 @@ async fn observers_that_read_nothing_take_little_memory_and_are_told_everything_
                 usize::from(matches!(raw_client::read(&mut read).await.unwrap(), raw_client::Down::Item));
         }
     };
-    soon("the observers to be told that nobody leads", opened).await;
+    soon("the observers' first items", opened).await;
 
     let before = resident(pid);
     let large = Candidate::new("large").unwrap().with_value(vec![7; 64 * 1024]).unwrap();
     let observed = soon("won", owner.elector("large").unwrap().campaign(large)).await.unwrap();
-    let mut most = 0;
+    let mut growth = 0;
     let watching = async {
         loop {
             tokio::time::sleep(Duration::from_millis(250)).await;
-            most = most.max(resident(pid).saturating_sub(before));
+            growth = growth.max(resident(pid).saturating_sub(before));
         }
     };
     tokio::select! {
         () = watching => {}
-        () = neighbour.gets_its_share(Duration::from_secs(3)) => {}
+        () = neighbour.assert_progress(Duration::from_secs(3)) => {}
     }
-    eprintln!("{} KiB more of memory", most / 1024);
-    assert!(most < MOST, "{most} bytes are held for a caller that reads nothing");
+    eprintln!("{} KiB more of memory", growth / 1024);
+    assert!(growth < MAX_GROWTH, "{growth} bytes are held for a caller that reads nothing");
 
-    let told = async {
-        let mut told = 0;
-        while told < OBSERVERS {
+    let updated = async {
+        let mut updated = 0;
+        while updated < OBSERVERS {
             let frame = raw_client::read_frame(&mut read).await.unwrap();
-            // A member that was out of touch for a moment ends its streams (2, `End`): who observes would ask again.
-            told += usize::from(frame.len() > 64 * 1024 || frame[0] == 2);
+            // A leader that briefly loses its quorum ends its streams (variant 2, `End`). A real observer would reopen
+            // them.
+            updated += usize::from(frame.len() > 64 * 1024 || frame[0] == 2);
         }
     };
-    soon("every observer to be told", told).await;
+    soon("every observer's update", updated).await;
     asking.abort();
     soon("resigned", observed.resign()).await.unwrap();
 }
 
-/// Begins to speak TLS, over and over, without a certificate.
-async fn handshakes(to: String, ca: PathBuf, name: String, begun: Arc<AtomicUsize>) {
+/// Starts TLS handshakes in a loop, without a client certificate.
+async fn handshakes(to: String, ca: PathBuf, name: String, started: Arc<AtomicUsize>) {
     loop {
-        let Ok(stream) = raw_client::connect_from(ELSEWHERE, &to).await else { continue };
+        let Ok(stream) = raw_client::connect_from(FLOOD_ADDRESS, &to).await else { continue };
         if let Ok(mut stream) = raw_client::tls(stream, &ca, None, &name).await {
             raw_client::read_frame(&mut stream).await.unwrap_err();
-            begun.fetch_add(1, Ordering::Relaxed);
+            started.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_handshakes_leaves_the_elections_of_the_others_alone() {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let cluster = Cluster::start_secure("profile=wan");
     let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
     let neighbour = Neighbour::of(&cluster).await;
-    let (leader, begun) = (cluster.raft_leader(), Arc::new(AtomicUsize::new(0)));
+    let (leader, started) = (cluster.raft_leader(), Arc::new(AtomicUsize::new(0)));
     let to = cluster.members[leader as usize - 1].clone();
     let mut flood = JoinSet::new();
     for _ in 0..8 {
         let (ca, name) = (cluster.authority().ca.clone(), format!("node-{leader}.election"));
-        flood.spawn(handshakes(to.clone(), ca, name, begun.clone()));
+        flood.spawn(handshakes(to.clone(), ca, name, started.clone()));
     }
-    neighbour.gets_its_share(FLOOD).await;
+    neighbour.assert_progress(FLOOD).await;
     flood.shutdown().await;
-    eprintln!("{} handshakes begun", begun.load(Ordering::SeqCst));
-    assert!(begun.load(Ordering::SeqCst) > 0);
+    eprintln!("{} handshakes begun", started.load(Ordering::SeqCst));
+    assert!(started.load(Ordering::SeqCst) > 0);
     steady.assert_held(&cluster).await;
 }
 
-/// It asks for nothing that is forbidden, only for more than its share.
+/// The flood consists of valid requests from an authorised client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_campaigns_without_end_leaves_the_elections_of_the_others_alone() {
+async fn a_flood_of_campaigns_leaves_the_elections_of_the_others_alone() {
     const CAMPAIGNS: usize = 256;
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let cluster = Cluster::start_secure("profile=wan");
     let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
     let neighbour = Neighbour::of(&cluster).await;
-    // To the members it is another client.
+    // A separate certificate makes it a separate client.
     let files = cluster.authority().client("greedy", "election");
     let greedy = secured(cluster.client_config(), &files).with_ttl(TTL);
     let greedy = soon("a client", RaftCoordinator::connect(greedy)).await.unwrap();
 
     let (mut flood, terms) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
-    for place in 0..CAMPAIGNS {
+    for index in 0..CAMPAIGNS {
         // Also in the election that the neighbour wants to win.
-        let election = if place % 8 == 0 { "wanted".to_owned() } else { format!("greedy-{place}") };
+        let election = if index % 8 == 0 { "wanted".to_owned() } else { format!("greedy-{index}") };
         let (elector, terms) = (greedy.elector(&election).unwrap(), terms.clone());
         flood.spawn(async move {
             loop {
-                // It may be refused, or lose its session: it goes on.
+                // Keep going after a refusal or a lost session.
                 let Ok(leadership) = elector.campaign(Candidate::new("c").unwrap()).await else { continue };
                 leadership.resign().await.ok();
                 terms.fetch_add(1, Ordering::Relaxed);
             }
         });
     }
-    neighbour.gets_its_share(TTL).await;
+    neighbour.assert_progress(TTL).await;
     let wanted = neighbour.client.elector("wanted").unwrap();
     soon("its turn", wanted.campaign(Candidate::new("n").unwrap())).await.unwrap().check().unwrap();
     flood.shutdown().await;
-    assert!(terms.load(Ordering::Relaxed) > CAMPAIGNS, "the flood was none");
+    assert!(terms.load(Ordering::Relaxed) > CAMPAIGNS, "the flood was too weak to test anything");
     steady.assert_held(&cluster).await;
 }
 
-/// Leads and resigns, without an error.
+/// Wins an election and resigns.
 async fn term(elector: &dyn Elector) {
     elector.campaign(Candidate::new("c").unwrap()).await.unwrap().resign().await.unwrap();
 }
 
-/// One who does nothing but lead and resign, and knows how often a second he can when nobody else is there.
+/// A well-behaved client that leads and resigns in a loop, and knows its rate without a flood.
 struct Neighbour {
     client: RaftCoordinator,
-    in_peace: f64,
+    baseline: f64,
 }
 
 impl Neighbour {
-    /// The flood, the members and the neighbour share two processors, and the flood takes all that it can get.
+    /// The fraction of its baseline rate that it must keep. It is low because the flood saturates the two cores that
+    /// all processes share.
     const SHARE: f64 = 0.01;
 
     async fn of(cluster: &Cluster) -> Self {
-        let mut neighbour = Self { client: cluster.client(TTL).await, in_peace: 0.0 };
-        neighbour.in_peace = neighbour.terms(TTL / 4).await;
+        let mut neighbour = Self { client: cluster.client(TTL).await, baseline: 0.0 };
+        neighbour.baseline = neighbour.terms(TTL / 4).await;
         neighbour
     }
 
-    /// How many terms a second he has, for so long.
-    async fn terms(&self, lasts: Duration) -> f64 {
+    /// Runs for `duration`, and returns the leaderships per second.
+    async fn terms(&self, duration: Duration) -> f64 {
         let elector = self.client.elector("neighbour").unwrap();
-        let (begun, mut terms) = (Instant::now(), 0.0);
-        while begun.elapsed() < lasts {
+        let (started, mut terms) = (Instant::now(), 0.0);
+        while started.elapsed() < duration {
             soon("a term", term(&*elector)).await;
             terms += 1.0;
         }
-        terms / begun.elapsed().as_secs_f64()
+        terms / started.elapsed().as_secs_f64()
     }
 
-    async fn gets_its_share(&self, lasts: Duration) {
-        let terms = self.terms(lasts).await;
-        eprintln!("{terms:.1} terms a second, and {:.1} in peace", self.in_peace);
+    async fn assert_progress(&self, duration: Duration) {
+        let terms = self.terms(duration).await;
+        eprintln!("{terms:.1} terms a second, and {:.1} without the flood", self.baseline);
         assert!(
-            terms >= self.in_peace * Self::SHARE,
-            "{terms} terms a second, and {} in peace",
-            self.in_peace
+            terms >= self.baseline * Self::SHARE,
+            "{terms} terms a second, and {} without the flood",
+            self.baseline
         );
     }
 }

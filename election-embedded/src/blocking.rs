@@ -1,4 +1,4 @@
-//! Work that waits for the disk or takes long, away from the thread that answers heartbeats.
+//! Keeps disk I/O and long computations off the thread that answers heartbeats.
 
 use std::future::poll_fn;
 use std::io;
@@ -7,10 +7,10 @@ use std::pin::pin;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-/// Runs it on a thread that may wait.
+/// Runs `work` on a thread that may block.
 ///
 /// # Errors
-/// Its own; or that it panicked.
+/// If `work` fails or panics.
 pub async fn run<T, W>(work: W) -> io::Result<T>
 where
     T: Send + 'static,
@@ -25,9 +25,9 @@ where
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Finishes a future whose steps take long, such as a handshake's: what else waits for this thread goes on elsewhere
-/// meanwhile.
-pub async fn aside<F: Future>(work: F) -> F::Output {
+/// Awaits a future that is CPU-heavy to poll, such as a TLS handshake. The runtime moves this thread's other tasks to
+/// another thread during each poll.
+pub async fn in_place<F: Future>(work: F) -> F::Output {
     let mut work = pin!(work);
     let in_place = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
     poll_fn(|context| {

@@ -1,4 +1,4 @@
-//! [`ClientService`]: answers requests of clients. All but a few are for the leader.
+//! [`ClientService`]: authorises and serves the clients' requests about sessions and elections.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,30 +9,29 @@ use election_core::{CandidateId, ElectionName};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{AcquireError, Mutex, Semaphore};
 
 use crate::engine::Engine;
-use crate::metrics;
-use crate::network::{Answer, ConnectionInfo, Failure, Item, Request, Response, SessionKey, limits};
+use crate::network::limits::{MAX_PENDING_WRITES, QUOTA_WRITES};
+use crate::network::{Answer, ConnectionInfo, Failure, Item, Request, Response, SessionKey};
 use crate::read_index::ReadIndex;
-use crate::session_auth::{opens, seal};
 use crate::state_machine::{Command, MemberState, Outcome, Refusal, Replica, SessionId};
+use crate::{metrics, session_auth};
 
-/// The most elections in one answer.
-const ELECTIONS: usize = 1000;
+/// Elections per page.
+const ELECTIONS_PAGE: usize = 1000;
 
-/// What clients may ask of a member.
+/// Serves clients on one member. Requests fail with [`Failure::NotLeader`] unless the member is the leader.
 pub struct ClientService {
     engine: Arc<dyn Engine>,
     replica: Replica,
     reads: ReadIndex,
-    /// How many more writes may be under way. A renewal needs none: it finds no more than these in front of it, however many
-    /// clients there are.
-    turns: Arc<Semaphore>,
-    /// Held while something long is looked up.
-    looks: Mutex<()>,
-    /// How long a write may wait for its turn.
-    patience: Duration,
+    /// See [`MAX_PENDING_WRITES`]. Renewals need no permit.
+    writes: Arc<Semaphore>,
+    /// Held during an expensive query.
+    expensive: Mutex<()>,
+    /// How long a write may wait for its permits.
+    queue_timeout: Duration,
 }
 
 fn forbidden<T>(why: impl Into<String>) -> Result<T, Failure> {
@@ -40,63 +39,77 @@ fn forbidden<T>(why: impl Into<String>) -> Result<T, Failure> {
 }
 
 impl ClientService {
-    /// The service of one member. A write may wait for its turn for `patience`.
-    pub fn new(engine: Arc<dyn Engine>, replica: Replica, reads: ReadIndex, patience: Duration) -> Self {
-        let (turns, looks) = (Arc::new(Semaphore::new(limits::MAX_PENDING_WRITES)), Mutex::default());
-        Self { engine, replica, reads, turns, looks, patience }
+    /// Creates the service. A write is refused if it cannot be proposed within `queue_timeout`.
+    pub fn new(engine: Arc<dyn Engine>, replica: Replica, reads: ReadIndex, queue_timeout: Duration) -> Self {
+        let writes = Arc::new(Semaphore::new(MAX_PENDING_WRITES));
+        Self { engine, replica, reads, writes, expensive: Mutex::default(), queue_timeout }
     }
 
-    /// Serves a request about sessions and elections.
-    pub async fn serve(&self, caller: &ConnectionInfo, request: Request) -> Answer {
-        self.answer(caller, request).await.unwrap_or_else(|failure| Answer::Once(Err(failure)))
-    }
-
-    async fn answer(&self, caller: &ConnectionInfo, request: Request) -> Result<Answer, Failure> {
+    /// Serves a request.
+    pub async fn serve(&self, caller: &ConnectionInfo, request: Request) -> Result<Answer, Failure> {
         let response = match request {
             Request::Open { key, ttl_ms } => {
-                let nonce = seal(key, &caller.principal);
+                let nonce = session_auth::nonce(key, &caller.principal);
                 self.write(caller, Command::OpenSession { nonce, ttl_ms }).await?
             }
-            Request::Write { key, command } => self.write_own(caller, key, command).await?,
-            Request::Administer(command) => {
-                self.require_admin(caller)?;
-                match command {
-                    Command::Remove { .. } | Command::CloseSession { .. } => {
-                        self.write(caller, command).await?
+            Request::Write { key, command } => {
+                let (session, if_missing) = match &command {
+                    Command::Campaign { candidacy, .. } => (candidacy.session, Outcome::NoSession),
+                    Command::Withdraw { candidacy, .. } | Command::SetValue { candidacy, .. } => {
+                        (candidacy.session, Outcome::Absent)
                     }
-                    _ => {
-                        return forbidden("an administrator removes records and ends sessions, nothing else");
+                    Command::CloseSession { session } => (*session, Outcome::Absent),
+                    Command::OpenSession { .. }
+                    | Command::ExpireSessions { .. }
+                    | Command::Remove { .. }
+                    | Command::Enroll { .. }
+                    | Command::RaiseEpoch { .. } => {
+                        return forbidden(
+                            "a client may only campaign, set a value, withdraw, or close its own session",
+                        );
                     }
+                };
+                if self.authorize(caller, session, key).await? {
+                    self.write(caller, command).await?
+                } else {
+                    // Not proposed: another client's session could get this id before the entry is applied.
+                    Response::Written { position: 0, outcome: if_missing }
                 }
             }
-            Request::Renew { session, key } => {
-                let nonce = self.replica.nonce(session);
-                if nonce.is_some_and(|nonce| !opens(key, &caller.principal, nonce)) {
-                    return forbidden("the session belongs to somebody else");
+            Request::Administer(command) => {
+                self.require_admin(caller)?;
+                if !matches!(command, Command::Remove { .. } | Command::CloseSession { .. }) {
+                    return forbidden("an administrator may only remove candidacies and close sessions");
                 }
+                self.write(caller, command).await?
+            }
+            Request::Renew { session, key } => {
+                self.check_owner(caller, session, key)?;
                 Response::Renewed(self.reads.renew(session).await?)
             }
             Request::Read { election } => {
-                self.confirm_for(&election).await?;
+                self.confirm_read(&election).await?;
                 Response::View(self.replica.view(&election))
             }
             Request::Candidates { election, after } => {
-                self.confirm_for(&election).await?;
-                self.run_expensive(|| Response::Candidates(self.replica.candidates(&election, after))).await
+                self.confirm_read(&election).await?;
+                Response::Candidates(self.run_expensive(|| self.replica.candidates(&election, after)).await)
             }
             Request::Elections { after } => {
                 self.reads.confirm().await?;
-                self.run_expensive(|| Response::Elections(self.replica.summaries(&after, ELECTIONS))).await
+                Response::Elections(
+                    self.run_expensive(|| self.replica.summaries(&after, ELECTIONS_PAGE)).await,
+                )
             }
             Request::WatchSession { session, key } => {
-                // Of a session that this copy does not know it is only said that it has gone once a quorum has confirmed it: a
-                // leader that was paused and deposed has not heard of those that were opened since, and their leaders would stop.
-                self.is_own(caller, session, key).await?;
+                // An unknown session is reported as gone only after a quorum round. A deposed leader does not know the
+                // sessions opened since, and a false report would end their leaderships.
+                self.authorize(caller, session, key).await?;
                 let events = self.replica.watch_session(session).ok_or_else(|| self.not_leader())?;
                 return Ok(Answer::Stream(events.map(Item::Session).boxed()));
             }
             Request::Observe { election } => {
-                self.confirm_for(&election).await?;
+                self.confirm_read(&election).await?;
                 let views = self.replica.watch_election(&election).ok_or_else(|| self.not_leader())?;
                 return Ok(Answer::Stream(changes(views).map(Item::View).boxed()));
             }
@@ -111,60 +124,39 @@ impl ClientService {
         Ok(Answer::Once(Ok(response)))
     }
 
-    /// Writes something about a session, for its owner only.
-    async fn write_own(
-        &self,
-        caller: &ConnectionInfo,
-        key: SessionKey,
-        command: Command,
-    ) -> Result<Response, Failure> {
-        let (session, if_gone) = match &command {
-            Command::Campaign { candidacy, .. } => (candidacy.session, Outcome::NoSession),
-            Command::Withdraw { candidacy, .. } | Command::SetValue { candidacy, .. } => {
-                (candidacy.session, Outcome::Absent)
-            }
-            Command::CloseSession { session } => (*session, Outcome::Absent),
-            Command::OpenSession { .. }
-            | Command::ExpireSessions { .. }
-            | Command::Remove { .. }
-            | Command::Enroll { .. }
-            | Command::RaiseEpoch { .. } => {
-                return forbidden(
-                    "only a campaign, its value, a withdrawal or the end of one's own session is written so",
-                );
-            }
-        };
-        if self.is_own(caller, session, key).await? {
-            return self.write(caller, command).await;
-        }
-        // Not written: the log would apply it to a session that gets this very id meanwhile.
-        Ok(Response::Written { position: 0, outcome: if_gone })
-    }
-
-    /// False if there is no such session, or no longer; an error if it is somebody else's.
-    async fn is_own(
+    /// Whether this replica knows the session. Fails if it belongs to another client.
+    fn check_owner(
         &self,
         caller: &ConnectionInfo,
         session: SessionId,
         key: SessionKey,
     ) -> Result<bool, Failure> {
-        let look = || self.replica.nonce(session).map(|nonce| opens(key, &caller.principal, nonce));
-        let known = match look() {
-            // Known for good, whoever leads. One that this copy does not know may have been opened a moment ago, under another
-            // leader.
-            Some(known) => Some(known),
-            None => {
-                self.reads.confirm().await?;
-                look()
+        match self.replica.nonce(session) {
+            Some(nonce) if !session_auth::is_owner(key, &caller.principal, nonce) => {
+                forbidden("the session belongs to another client")
             }
-        };
-        match known {
-            Some(false) => forbidden("the session belongs to somebody else"),
-            known => Ok(known.is_some()),
+            nonce => Ok(nonce.is_some()),
         }
     }
 
-    /// Refuses callers that are no administrators. A member is one until it is removed: its key may be why it was.
+    /// Whether the session exists. Fails if it belongs to another client.
+    async fn authorize(
+        &self,
+        caller: &ConnectionInfo,
+        session: SessionId,
+        key: SessionKey,
+    ) -> Result<bool, Failure> {
+        // Ownership never changes, so even a stale replica can confirm it.
+        if self.check_owner(caller, session, key)? {
+            return Ok(true);
+        }
+        // The session may just have been opened under another leader.
+        self.reads.confirm().await?;
+        self.check_owner(caller, session, key)
+    }
+
+    /// Fails unless the caller is an administrator or a member. A removed member is refused, because its key may have
+    /// been compromised.
     pub fn require_admin(&self, caller: &ConnectionInfo) -> Result<(), Failure> {
         if !caller.principal.is_admin() {
             return forbidden("its certificate is a client's; an administrator's, or a member's, is needed");
@@ -177,55 +169,48 @@ impl ClientService {
         }
     }
 
-    /// Waits for a place among the writes under way: first among those of the same client, then among all. So a client that sends
-    /// many waits behind its own, and the others find a short queue.
-    async fn turn(&self, caller: &ConnectionInfo) -> Result<[OwnedSemaphorePermit; 2], Failure> {
-        let closed = |_| Failure::Stopped { why: "it is shutting down".into() };
-        let turn = async {
-            let own = caller.shares.turns.clone().acquire_owned().await.map_err(closed)?;
-            Ok([own, self.turns.clone().acquire_owned().await.map_err(closed)?])
-        };
-        tokio::time::timeout(self.patience, turn).await.unwrap_or_else(|_| {
-            let (one, all) = (limits::TURNS_PER_ORIGIN, limits::MAX_PENDING_WRITES);
-            let what = format!(
-                "{} has {one} requests under way, the most it may, or all together have {all}: send fewer at once",
-                caller.principal
-            );
-            metrics::refused("requests");
-            Err(Failure::LimitExceeded { what })
-        })
-    }
-
-    /// Writes to the log and waits until it is applied.
+    /// Proposes a command, and waits until it is applied.
     async fn write(&self, caller: &ConnectionInfo, command: Command) -> Result<Response, Failure> {
-        if let Err(refusal) = command.check().and_then(|()| well_named(&command)) {
+        if let Err(refusal) = command.check().and_then(|()| check_names(&command)) {
             return Ok(Response::Written { position: 0, outcome: Outcome::Refused(refusal) });
         }
-        let turn = self.turn(caller).await?;
-        let (engine, shares) = (self.engine.clone(), caller.shares.clone());
+        // The caller's own permit comes first, so a busy client queues behind itself and the shared queue stays short.
+        let acquire = async {
+            let own = caller.quota.writes.clone().acquire_owned().await?;
+            Ok::<_, AcquireError>((own, self.writes.clone().acquire_owned().await?))
+        };
+        let Ok(Ok(permits)) = tokio::time::timeout(self.queue_timeout, acquire).await else {
+            metrics::refused("requests");
+            let what = format!(
+                "{} has {QUOTA_WRITES} requests waiting for the log, or all clients together have {MAX_PENDING_WRITES}: \
+                 send fewer at once",
+                caller.principal
+            );
+            return Err(Failure::LimitExceeded { what });
+        };
+        let (engine, quota) = (self.engine.clone(), caller.quota.clone());
         let written = async move {
-            // A caller that hangs up must not get its turn back before the write is done.
-            let _held = (turn, shares);
+            // Held until the write is done, so that a client cannot reset its quota by disconnecting.
+            let _held = (permits, quota);
             engine.write(command).await
         };
-        let (index, outcome) = Finished(Some(written.boxed())).await?;
+        let (index, outcome) = SpawnOnDrop(Some(written.boxed())).await?;
         if let Outcome::Refused(refusal) = outcome {
-            metrics::refused_by_state(refusal);
+            metrics::refused(refusal.metric_label());
         }
         Ok(Response::Written { position: self.replica.position(index), outcome })
     }
 
-    /// Looks up something long. One at a time, and the network comes first: else a client that asks for many would keep this
-    /// member from its heartbeats.
-    pub async fn run_expensive<T>(&self, look: impl FnOnce() -> T) -> T {
-        let _look = self.looks.lock().await;
-        // Goes on once the runtime has looked at its sockets and timers.
+    /// Runs expensive queries one at a time, with I/O in between, so that many of them cannot delay heartbeats.
+    pub async fn run_expensive<T>(&self, query: impl FnOnce() -> T) -> T {
+        let _guard = self.expensive.lock().await;
+        // Resumes after the runtime has polled its sockets and timers.
         tokio::task::yield_now().await;
-        look()
+        query()
     }
 
-    /// Waits until this member is confirmed as leader, for the sake of `election`.
-    async fn confirm_for(&self, election: &str) -> Result<(), Failure> {
+    /// Validates the election's name, and has a quorum confirm that this replica is current.
+    async fn confirm_read(&self, election: &str) -> Result<(), Failure> {
         if let Err(error) = ElectionName::new(election) {
             return forbidden(error.to_string());
         }
@@ -237,7 +222,7 @@ impl ClientService {
     }
 }
 
-/// The present value, and every later one that is not replaced before it is read.
+/// The current value of a watch channel, then its changes. Intermediate values may be skipped.
 fn changes<T: Clone + Send + Sync + 'static>(
     values: tokio::sync::watch::Receiver<T>,
 ) -> impl stream::Stream<Item = T> + Send {
@@ -250,8 +235,9 @@ fn changes<T: Clone + Send + Sync + 'static>(
     })
 }
 
-/// Refuses names that could never be asked for again. Not where the log is applied: an earlier version may have let them in.
-fn well_named(command: &Command) -> Result<(), Refusal> {
+/// Rejects names that no query would accept. This is not checked on apply, because an earlier version may have logged
+/// such names.
+fn check_names(command: &Command) -> Result<(), Refusal> {
     match command {
         Command::Campaign { election, id, .. }
             if ElectionName::new(election).is_err() || CandidateId::new(id).is_err() =>
@@ -262,22 +248,22 @@ fn well_named(command: &Command) -> Result<(), Refusal> {
     }
 }
 
-/// A future that is finished on a task of its own if it is dropped before its end. (One task for each write would be simpler, and
-/// costs two switches where nobody hangs up.)
-struct Finished<T: Send + 'static>(Option<BoxFuture<'static, T>>);
+/// A future that is spawned to completion if it is dropped early. Spawning every write would be simpler, but would cost
+/// two task switches in the common case.
+struct SpawnOnDrop<T: Send + 'static>(Option<BoxFuture<'static, T>>);
 
-impl<T: Send + 'static> Future for Finished<T> {
+impl<T: Send + 'static> Future for SpawnOnDrop<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let future = self.0.as_mut().expect("polled after its end");
+        let future = self.0.as_mut().expect("polled after completion");
         let output = ready!(future.as_mut().poll(context));
         self.0 = None;
         Poll::Ready(output)
     }
 }
 
-impl<T: Send + 'static> Drop for Finished<T> {
+impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
     fn drop(&mut self) {
         if let (Some(rest), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
             runtime.spawn(rest.map(drop).boxed());

@@ -1,4 +1,4 @@
-//! Every message, damaged: see [`corruption`].
+//! Decodes corrupt versions of every message: see [`corruption`].
 
 use proptest::prelude::*;
 
@@ -17,18 +17,18 @@ fn kinds() -> Vec<Kind> {
 }
 
 #[test]
-fn damaged_bytes_are_errors_or_other_values() {
+fn corrupt_messages_cause_no_panic() {
     corruption::damage(kinds());
 }
 
 #[test]
-fn damaged_bytes_take_no_more_memory_than_they_are() {
-    corruption::damage_with_little_memory("corruption_tests::damaged_bytes_are_errors_or_other_values");
+fn corrupt_lengths_cause_no_large_allocation() {
+    corruption::damage_with_little_memory("corruption_tests::corrupt_messages_cause_no_panic");
 }
 
 proptest! {
     #[test]
-    fn made_up_bytes_are_errors_or_values(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         for kind in kinds() {
             (kind.decode)(&bytes).ok();
         }

@@ -6,18 +6,18 @@ use crate::network::Failure;
 use crate::state_machine::NodeId;
 use crate::state_machine::{Command, Outcome};
 
-/// What the elections need of a replicated log. Entries are applied to the [`Replica`](crate::state_machine::Replica) in the order
-/// of the log, on every member.
+/// What the elections need from a replicated log. Every member must apply the entries to its
+/// [`Replica`](crate::state_machine::Replica) in log order.
 pub trait Engine: Send + Sync {
-    /// Appends a command to the log, and waits until it is applied here: its log index, and what it came to. Dropping the future
-    /// loses the answer, and takes nothing back.
+    /// Proposes a command, and waits until it is applied locally. Returns its log index and its result. Dropping the
+    /// future does not withdraw the proposal.
     fn write(&self, command: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>>;
 
-    /// Has a quorum confirm, with messages that are sent after this call, that this member leads. Answers with the index up to
-    /// which the log was committed then.
+    /// Has a quorum confirm this member's leadership, using only messages sent after this call. Returns the commit
+    /// index at that time (the read index).
     fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>>;
 
-    /// The leader, as far as this member knows, if it is another one.
+    /// The leader, if it is known and is another member.
     fn leader(&self) -> Option<NodeId>;
 }
 

@@ -1,11 +1,10 @@
-//! The one place where errors become ours.
+//! Maps the errors of the network and the state machine to [`Error`].
 
 use election_core::{Error, Kind, Operation};
 
 use crate::network::{CallError, ClusterError, Failure, HandshakeError, TlsError};
 use crate::state_machine::Refusal;
 
-/// The kind of an answer that was none.
 fn kind(error: &CallError) -> Kind {
     match error {
         CallError::Connection(_)
@@ -48,13 +47,13 @@ fn kind(error: &CallError) -> Kind {
     }
 }
 
-/// The group's silence, or its refusal, as an error of `operation`.
+/// Converts a failed request to the cluster.
 pub fn group(error: &ClusterError, operation: Operation) -> Error {
     let kind = if error.is_transient() { Kind::Unavailable } else { kind(&error.last) };
     Error::new(kind, operation).message(error.to_string())
 }
 
-/// The kind of what the state machine refused: what is wrong in itself, and what is too much at the moment.
+/// Invalid arguments are `InvalidConfig`. Exceeded limits are `Unavailable`, because a retry may succeed.
 pub fn refusal_kind(refusal: Refusal) -> Kind {
     match refusal {
         Refusal::Name | Refusal::Value | Refusal::Ttl | Refusal::IdTaken | Refusal::IdRemoved => {
@@ -71,12 +70,12 @@ pub fn refusal_kind(refusal: Refusal) -> Kind {
     }
 }
 
-/// What the state machine refused.
+/// Converts a refusal by the state machine.
 pub fn refusal(refusal: Refusal, operation: Operation) -> Error {
     Error::new(refusal_kind(refusal), operation).message(refusal.to_string())
 }
 
-/// An answer to another question: a defect.
+/// A response of the wrong type, which is a bug.
 pub fn unexpected(operation: Operation, what: impl std::fmt::Debug) -> Error {
     Error::new(Kind::Unexpected, operation).message(format!("unexpected answer {what:?}"))
 }
@@ -88,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_error_of_a_call_has_its_kind() {
+    fn every_call_error_maps_to_its_kind() {
         let refused = |refused| CallError::Refused(refused);
         let failure = |failure| CallError::Failure(failure);
         let why = String::new;
@@ -128,17 +127,20 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_has_its_kind_and_says_what_may_be_or_what_to_do() {
+    fn every_refusal_names_its_limit_and_a_remedy() {
         for refused in crate::testing::messages::refusals() {
             let error = refusal(refused, Operation::Campaign);
-            let (text, cure) = match error.kind() {
-                // Another time it may be accepted: when somebody has made room.
+            let (text, remedy) = match error.kind() {
+                // It may succeed once there is room.
                 Kind::Unavailable => (error.to_string(), ["close some", "withdraw some", "open another"]),
-                // It never will be.
+                // It can never succeed.
                 Kind::InvalidConfig => (error.to_string(), ["must", "at most", "start it under a new id"]),
                 other => panic!("{refused:?}: {other:?}"),
             };
-            assert!(text.starts_with("campaign: ") && cure.iter().any(|cure| text.contains(cure)), "{text}");
+            assert!(
+                text.starts_with("campaign: ") && remedy.iter().any(|remedy| text.contains(remedy)),
+                "{text}"
+            );
             let names_a_limit = text.contains(|c: char| c.is_ascii_digit());
             assert!(names_a_limit || text.contains("no id is ever used twice"), "{text}");
         }

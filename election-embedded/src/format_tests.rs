@@ -1,10 +1,10 @@
-//! The protocol, byte for byte: see [`Format`].
+//! Compares the encoding of every message with a golden file: see [`Format`].
 
 use crate::testing::formats::Format;
 use crate::testing::{frames, messages};
 
 #[test]
-fn what_is_sent_is_what_the_version_of_the_protocol_says() {
+fn the_wire_format_matches_the_protocol_version() {
     let mut format = Format::default();
     format.messages(&messages::hellos());
     format.messages(&messages::senders());
@@ -27,7 +27,7 @@ fn what_is_sent_is_what_the_version_of_the_protocol_says() {
         env!("CARGO_MANIFEST_DIR"),
         "protocol",
         frames::VERSION.into(),
-        "VERSION in network/wire.rs",
+        "VERSION in network/protocol.rs",
     );
 }
 

@@ -1,16 +1,17 @@
-//! What embedded backends of `election` share: replicated sessions and elections, their protocol, server and client.
+//! What the embedded backends of `election` share: replicated sessions and elections, their protocol, server and
+//! client.
 //!
-//! An embedded backend brings a replicated log, the [`Engine`]. It applies committed commands to the [`Replica`] of each member, in
-//! the order of the log, and says when its member begins and ceases to lead. Everything else is here:
+//! An embedded backend supplies a replicated log, the [`Engine`]. It applies committed commands to each member's
+//! [`Replica`] in log order, and reports when its member starts and stops leading. Everything else is here:
 //!
-//! | module | what it does |
+//! | module | role |
 //! | --- | --- |
-//! | [`state_machine`] | sessions and elections, as pure functions of the log; each member's copy, and who watches it |
+//! | [`state_machine`] | sessions and elections as a pure function of the log; each member's replica and its watchers |
 //! | [`elector`] | the client side: sessions, campaigns and observers |
-//! | [`client_service`] | answers requests of clients |
-//! | [`read_index`] | proves renewals and reads: one quorum round for all that wait |
-//! | [`session_auth`] | to whom a session belongs |
-//! | [`network`] | connections between members and clients, TLS, limits, and a client's view of the group |
+//! | [`client_service`] | the server side: authorises and serves the clients' requests |
+//! | [`read_index`] | proves renewals and reads, with one quorum round per batch |
+//! | [`session_auth`] | session ownership |
+//! | [`network`] | protocol, server, clients, TLS and limits |
 //!
 //! [`Replica`]: state_machine::Replica
 
@@ -23,6 +24,7 @@ mod engine;
 pub mod error;
 #[cfg(test)]
 mod format_tests;
+pub mod host;
 pub mod metrics;
 pub mod network;
 pub mod read_index;
@@ -40,7 +42,8 @@ use tokio::task::JoinHandle;
 
 pub use engine::{Backend, Engine};
 
-/// Spawns a task on the present runtime. Boxed, so that tokio's part of it is compiled once, and not for every task.
+/// Spawns a task on the current runtime. It is boxed, so that tokio's task code is compiled once rather than per task
+/// type.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(task.boxed())
 }

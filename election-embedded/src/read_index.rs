@@ -1,8 +1,10 @@
-//! [`ReadIndex`]: renewals and reads. One quorum round proves all that arrived before it began.
+//! [`ReadIndex`]: batches renewals and reads, and confirms the leadership with one quorum round per batch (Raft thesis,
+//! 6.4).
 //!
-//! The proof of a renewal: the round's messages are sent after every arrival in the batch, and a quorum acknowledges them. A later
-//! leader needs the vote of one of those who did, given after its acknowledgement. So its first commit comes after each arrival,
-//! and the full TTL that it then gives every session ends after what is promised here.
+//! Why this proves a renewal: the round's messages are sent after every request in the batch has arrived, and a quorum
+//! acknowledges them. Any later leader needs a vote from that quorum, cast after the acknowledgement. Its first commit
+//! is therefore later than each arrival, and the full TTL that it then grants every session ends after the deadline
+//! promised here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,53 +23,52 @@ use crate::state_machine::{Replica, SessionId};
 /// How many renewals and reads may wait for the next round.
 const BACKLOG: usize = 64 * 1024;
 
-struct Question {
-    /// The session to renew; none for a read.
+struct Pending {
+    /// The session to renew; `None` for a read.
     session: Option<SessionId>,
-    /// When it arrived: before the round that confirms it.
+    /// Always before the start of the round that confirms it.
     arrival: Instant,
-    answer: oneshot::Sender<Result<Answer, Failure>>,
+    answer: oneshot::Sender<Result<Confirmation, Failure>>,
 }
 
 #[derive(Clone)]
-struct Answer {
+struct Confirmation {
     /// Whether the session was renewed; true if there was none to renew.
     renewed: bool,
-    /// Waits until all that was committed before is applied. One wait for all who read.
+    /// Completes when the read index is applied. Shared by all reads of the batch.
     applied: Shared<BoxFuture<'static, Result<(), Failure>>>,
 }
 
-/// Hands renewals and reads to the task that confirms them.
+/// A handle to the task that confirms renewals and reads.
 #[derive(Clone)]
-pub struct ReadIndex(mpsc::Sender<Question>);
+pub struct ReadIndex(mpsc::Sender<Pending>);
 
 impl ReadIndex {
-    /// Starts the task.
-    pub fn start(engine: Arc<dyn Engine>, replica: Replica, patience: Duration) -> Self {
+    /// Starts the task. A read waits up to `apply_timeout` for its index to be applied.
+    pub fn start(engine: Arc<dyn Engine>, replica: Replica, apply_timeout: Duration) -> Self {
         let (sender, queue) = mpsc::channel(BACKLOG);
-        spawn(run(engine, replica, patience, queue));
+        spawn(run(engine, replica, apply_timeout, queue));
         Self(sender)
     }
 
-    /// Renews a session. True if it lives until now + TTL at least, false if it is gone or about to go.
+    /// Renews a session. True if it now lives for at least one more TTL; false if it has ended or is expiring.
     ///
-    /// It does not wait for what is committed and not applied yet: the owner of a session learned of it when it was there, and one
-    /// that is to end is marked before that is proposed.
+    /// It need not wait for committed entries to be applied: the owner learned of the session only after it was
+    /// applied, and an expiring session is marked before its expiry is proposed.
     pub async fn renew(&self, session: SessionId) -> Result<bool, Failure> {
-        self.ask(Some(session)).await.map(|answer| answer.renewed)
+        self.enqueue(Some(session)).await.map(|answer| answer.renewed)
     }
 
-    /// Confirms that this member leads now, and has applied all that was committed before. However many ask, a round answers them
-    /// all.
+    /// Confirms that this member is the leader now, and has applied everything committed before the call.
     pub async fn confirm(&self) -> Result<(), Failure> {
-        self.ask(None).await?.applied.await
+        self.enqueue(None).await?.applied.await
     }
 
-    async fn ask(&self, session: Option<SessionId>) -> Result<Answer, Failure> {
+    async fn enqueue(&self, session: Option<SessionId>) -> Result<Confirmation, Failure> {
         let (answer, confirmed) = oneshot::channel();
-        let question = Question { session, arrival: Instant::now(), answer };
+        let pending = Pending { session, arrival: Instant::now(), answer };
         let stopped = || Failure::Stopped { why: "the node is shutting down".into() };
-        self.0.send(question).await.map_err(|_| stopped())?;
+        self.0.send(pending).await.map_err(|_| stopped())?;
         confirmed.await.map_err(|_| stopped())?
     }
 }
@@ -75,18 +76,20 @@ impl ReadIndex {
 async fn run(
     engine: Arc<dyn Engine>,
     replica: Replica,
-    patience: Duration,
-    mut queue: mpsc::Receiver<Question>,
+    apply_timeout: Duration,
+    mut queue: mpsc::Receiver<Pending>,
 ) {
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, BACKLOG).await > 0 {
-        let answers = confirm(&*engine, &replica, patience, &batch).await;
-        for (place, question) in batch.drain(..).enumerate() {
+        let answers = confirm(&*engine, &replica, apply_timeout, &batch).await;
+        for (index, pending) in batch.drain(..).enumerate() {
             let answer = match &answers {
-                Ok((renewed, applied)) => Ok(Answer { renewed: renewed[place], applied: applied.clone() }),
+                Ok((renewed, applied)) => {
+                    Ok(Confirmation { renewed: renewed[index], applied: applied.clone() })
+                }
                 Err(failure) => Err(failure.clone()),
             };
-            question.answer.send(answer).ok();
+            pending.answer.send(answer).ok();
         }
     }
 }
@@ -94,20 +97,21 @@ async fn run(
 async fn confirm(
     engine: &dyn Engine,
     replica: &Replica,
-    patience: Duration,
-    batch: &[Question],
+    apply_timeout: Duration,
+    batch: &[Pending],
 ) -> Result<(Vec<bool>, Shared<BoxFuture<'static, Result<(), Failure>>>), Failure> {
     let leadership = replica.serving().ok_or_else(|| Failure::NotLeader { leader: engine.leader() })?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let index = engine.confirm().await?;
-    metrics::round(Instant::now().saturating_duration_since(begun), batch.len());
-    // Under the same leadership as before the round: its deadlines are the ones that count. Each session is looked at again under
-    // the lock, because its expiry may have been proposed while the round was under way.
-    let arrivals = batch.iter().map(|question| (question.session, question.arrival));
+    let took = Instant::now().saturating_duration_since(started);
+    metrics::record_batch(metrics::QUORUM_ROUND, took, metrics::QUORUM_BATCH, batch.len());
+    // `renew` checks under the lock that the leadership is still the one from before the round, and that no session was
+    // marked as expiring during it.
+    let arrivals = batch.iter().map(|pending| (pending.session, pending.arrival));
     let renewed = replica.renew(leadership, arrivals).ok_or(Failure::NotLeader { leader: None })?;
     let replica = replica.clone();
     let applied = async move {
-        let applied = tokio::time::timeout(patience, replica.applied(index)).await;
+        let applied = tokio::time::timeout(apply_timeout, replica.applied(index)).await;
         applied.map_err(|_| Failure::NoQuorum)
     };
     Ok((renewed, applied.boxed().shared()))

@@ -1,35 +1,34 @@
-//! To whom a session belongs.
+//! Session ownership: only the client that opened a session may use it.
 
 use ring::digest::{Context, SHA256};
 
 use crate::network::{Principal, SessionKey};
 use crate::state_machine::KEY_BITS;
 
-/// What tells the session.
-const KEY: u128 = (1 << KEY_BITS) - 1;
+/// Selects the key's digest from a nonce.
+const KEY_MASK: u128 = (1 << KEY_BITS) - 1;
 
-/// What the group remembers of a session's key. It is written to the log in place of the key, so whoever can
-/// read a member's disk cannot use what it finds there; and it says who opened the session, so that one client
-/// cannot take the places of all.
+/// The nonce that the log stores in place of the session key, so that reading a member's disk reveals no usable key.
+/// Its high bits identify the client, for the per-client quotas.
 ///
-/// With certificates the client's name is a part of it: the key alone, stolen, is worth nothing.
-pub fn seal(key: SessionKey, origin: &Principal) -> u128 {
-    let opener = digest(b"opener", &[origin.to_string().as_bytes()]);
-    opener << KEY_BITS | session(key, origin)
+/// With TLS the digest covers the client's certificate name, so a stolen key is useless on its own.
+pub fn nonce(key: SessionKey, principal: &Principal) -> u128 {
+    let opener = digest(b"opener", &[principal.to_string().as_bytes()]);
+    opener << KEY_BITS | key_digest(key, principal)
 }
 
-/// Whether a seal is of this key in the hands of this origin, wherever it was used.
-pub fn opens(key: SessionKey, origin: &Principal, seal: u128) -> bool {
-    session(key, origin) == seal & KEY
+/// Whether `principal` with `key` owns the session that has this nonce.
+pub fn is_owner(key: SessionKey, principal: &Principal, nonce: u128) -> bool {
+    key_digest(key, principal) == nonce & KEY_MASK
 }
 
-fn session(key: SessionKey, origin: &Principal) -> u128 {
-    let name = match origin {
+fn key_digest(key: SessionKey, principal: &Principal) -> u128 {
+    let name = match principal {
         Principal::Certificate(identity) => identity.to_string(),
-        // An address may change while a session lives.
+        // A client's address may change during a session.
         Principal::Address(_) => String::new(),
     };
-    digest(b"session", &[&key.to_bytes(), name.as_bytes()]) & KEY
+    digest(b"session", &[&key.to_bytes(), name.as_bytes()]) & KEY_MASK
 }
 
 fn digest(of: &[u8], parts: &[&[u8]]) -> u128 {
@@ -47,19 +46,19 @@ mod tests {
     use crate::network::Identity;
 
     #[test]
-    fn only_the_same_key_in_the_same_hands_opens_it() {
+    fn ownership_needs_the_same_key_and_certificate_name() {
         let key = SessionKey::of;
         let named = |name: &str| Principal::Certificate(Identity::Client(name.into()));
         let at = |last| Principal::Address([10, 0, 0, last].into());
-        let sealed = seal(key(7), &named("a"));
-        assert!(opens(key(7), &named("a"), sealed));
-        assert!(!opens(key(8), &named("a"), sealed));
-        assert!(!opens(key(7), &named("b"), sealed));
-        assert!(!opens(key(7), &at(1), sealed));
-        // A client that moves to another address keeps its session; it counts where it was opened.
-        assert!(opens(key(7), &at(1), seal(key(7), &at(2))));
-        let opener = |seal: u128| seal >> KEY_BITS;
-        assert_ne!(opener(seal(key(7), &at(1))), opener(seal(key(7), &at(2))));
-        assert_eq!(opener(seal(key(7), &at(1))), opener(seal(key(9), &at(1))));
+        let stored = nonce(key(7), &named("a"));
+        assert!(is_owner(key(7), &named("a"), stored));
+        assert!(!is_owner(key(8), &named("a"), stored));
+        assert!(!is_owner(key(7), &named("b"), stored));
+        assert!(!is_owner(key(7), &at(1), stored));
+        // A client that changes its address keeps its session, which stays charged to the old address.
+        assert!(is_owner(key(7), &at(1), nonce(key(7), &at(2))));
+        let opener = |nonce: u128| nonce >> KEY_BITS;
+        assert_ne!(opener(nonce(key(7), &at(1))), opener(nonce(key(7), &at(2))));
+        assert_eq!(opener(nonce(key(7), &at(1))), opener(nonce(key(9), &at(1))));
     }
 }

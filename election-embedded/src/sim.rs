@@ -11,18 +11,23 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-/// Both directions of a connection.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+use crate::host::{Listener, Socket};
 
 /// A connection.
-pub type Stream = Box<dyn Io>;
+pub type Stream = Socket;
 
 /// The connections that arrive where a member listens, and where each comes from.
 pub type Arrivals = mpsc::UnboundedReceiver<(Stream, IpAddr)>;
+
+/// Listens on a simulated port.
+pub fn listener(mut arrivals: Arrivals) -> Listener {
+    let incoming = futures::stream::poll_fn(move |context| {
+        arrivals.poll_recv(context).map(|next| next.map(|(socket, from)| Ok((socket, (from, 0).into()))))
+    });
+    Listener { is_loopback: false, incoming: Box::pin(incoming) }
+}
 
 /// A connection that is being made.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;

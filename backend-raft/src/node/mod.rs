@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::clock::Instant;
+use election_embedded::host::Listener;
 use election_embedded::read_index::ReadIndex;
 use election_embedded::spawn;
 use futures::FutureExt;
@@ -51,10 +52,9 @@ use self::membership::MembershipChanger;
 use self::raft_service::RaftService;
 use crate::config::{self, Join, NodeConfig, RaftConfig, RaftTiming};
 use crate::error::NodeError;
-use crate::network::limits::{self, ConnectionLimits};
 use crate::network::{
-    BootInfo, BootTracker, ConnectionLimiter, HandshakeError, Listener, Security, Sender, ServerContext,
-    serve,
+    BootInfo, BootTracker, ConnectionLimiter, ConnectionLimits, HandshakeError, Security, Sender,
+    ServerContext, limits, serve,
 };
 use crate::raft_adapter::{Raft, StateMachineAdapter};
 use crate::raft_network::{Peers, PeersConfig};
@@ -246,7 +246,7 @@ async fn listen(config: &RaftConfig, own: &NodeConfig) -> Result<Listener, NodeE
     let failed = |error| NodeError::Listen { address: address.clone(), error };
     let listener = bind(&address, port).await.map_err(|error| failed(error.to_string()))?;
     // Debian, for one, maps the host's own name to a loopback address in /etc/hosts.
-    let resolved_to_loopback = listener.is_loopback() && !config::is_loopback(&address);
+    let resolved_to_loopback = listener.is_loopback && !config::is_loopback(&address);
     let has_remote_members = members.values().any(|other| config::host(other) != host);
     if own.listen.is_none() && resolved_to_loopback && has_remote_members {
         return Err(failed(format!(
@@ -262,7 +262,7 @@ async fn listen(config: &RaftConfig, own: &NodeConfig) -> Result<Listener, NodeE
 async fn bind(address: &str, port: &str) -> io::Result<Listener> {
     #[cfg(feature = "sim")]
     if let Some(host) = crate::sim::host() {
-        return host.listen(address).map(Listener::Simulated);
+        return host.listen(address).map(election_embedded::sim::listener);
     }
     let slow_from = Instant::now() + RELEASE_TIMEOUT;
     loop {

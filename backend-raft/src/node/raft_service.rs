@@ -80,7 +80,10 @@ impl RaftService {
                 Ok(()) => self.changer.change(change).await.map(Response::Members),
                 Err(failure) => Err(failure),
             },
-            request => return self.clients.serve(caller, request).await,
+            request => match self.clients.serve(caller, request).await {
+                Ok(answer) => return answer,
+                Err(failure) => Err(failure),
+            },
         })
     }
 
@@ -235,8 +238,9 @@ async fn check_directory(
     }
 }
 
+#[async_trait::async_trait]
 impl Handler for RaftService {
-    async fn greet(
+    async fn authenticate(
         &self,
         hello: &Hello,
         origin: &Result<Principal, String>,

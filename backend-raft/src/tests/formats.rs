@@ -16,7 +16,12 @@ fn raft_messages_match_the_fixture_of_the_protocol_version() {
     format.messages(&samples::append_responses());
     format.messages(&samples::transfer_errors());
     format.messages(&samples::payloads());
-    format.compare(env!("CARGO_MANIFEST_DIR"), "raft", frames::VERSION.into(), "VERSION in network/wire.rs");
+    format.compare(
+        env!("CARGO_MANIFEST_DIR"),
+        "raft",
+        frames::VERSION.into(),
+        "VERSION in network/protocol.rs",
+    );
 }
 
 #[test]

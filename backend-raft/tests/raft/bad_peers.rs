@@ -120,7 +120,7 @@ async fn certificates_for_another_identity_are_refused() {
         (authority.admin("ops", "election"), "ops.admin.election"),
         (three.clone(), "node-3.election"),
         (authority.node(2, "other"), "node-2.other"),
-        (authority.issue("all", &["*.election"], VALID), "no DNS name, wildcards apart"),
+        (authority.issue("all", &["*.election"], VALID), "no DNS name other than wildcards"),
         (
             authority.issue("both", &["node-2.election", "node-3.election"], VALID),
             "node-2.election, node-3.election",
@@ -186,7 +186,7 @@ async fn garbage_closes_the_connection() {
     }
     // Instead of a request: the final message gives the reason.
     for (garbage, why) in [
-        (&[0, 0, 0, 2, 0xff, 0xff][..], "bytes that are no message"),
+        (&[0, 0, 0, 2, 0xff, 0xff][..], "malformed message"),
         (&[0, 0x7f, 0xff, 0xff], "a message of more than 131072 bytes"),
         (&[0xff, 0xff, 0xff, 0xff], "a message of more than 131072 bytes"),
     ] {
@@ -221,13 +221,13 @@ async fn silent_and_slow_connections_are_closed() {
     // Silence before the TLS handshake, and after it.
     let mut silent = TcpStream::connect(&cluster.members[0]).await.unwrap();
     raw_client::read_until_closed(&mut silent, SOON).await;
-    cluster.node(1).logs("it did not say who it is in time").await;
+    cluster.node(1).logs("the handshake timed out").await;
     let mut silent = to_node_1(&cluster, &client).await;
     raw_client::read_until_closed(&mut silent, SOON).await;
     // Silence after `Hello`, as if the host had died.
     let mut silent = accepted(&cluster, &client).await;
     raw_client::read_until_closed(&mut silent, SOON).await;
-    cluster.node(1).logs("the other side has fallen silent").await;
+    cluster.node(1).logs("read timed out: the peer is silent").await;
     // Slowloris: trickling a TLS handshake or a `Hello` does not keep the connection open.
     let mut hand = TcpStream::connect(&cluster.members[0]).await.unwrap();
     trickle(&mut hand, &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]).await;

@@ -66,7 +66,10 @@ async fn certificates_and_their_authority_rotate_without_disruption() {
     for id in 1..=3 {
         let log = cluster.node(id).log();
         // Connections were replaced before they had to be closed.
-        assert!(log.contains("a connection was made anew") && !log.contains("no longer accepted"), "{log}");
+        assert!(
+            log.contains("reconnected to rotate a certificate") && !log.contains("no longer accepted"),
+            "{log}"
+        );
     }
 }
 

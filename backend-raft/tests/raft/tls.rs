@@ -137,14 +137,14 @@ async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
     let error = RaftCoordinator::connect(plain).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("the node accepts TLS only: give rafts://"), "{error}");
-    secure.node(1).logs("it begins without TLS, and this node was started with (rafts://)").await;
+    secure.node(1).logs("the peer does not use TLS, but this node requires it (rafts://)").await;
 
     let mut plain = Cluster::start("profile=wan");
     let files = secure.authority().client("test", "election");
     let error = RaftCoordinator::connect(secured(plain.client_config(), &files)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("the node answers without TLS: start it with rafts://"), "{error}");
-    plain.node(1).logs("it begins with TLS, and this node was started without (raft://)").await;
+    plain.node(1).logs("the peer uses TLS, but this node was started without it (raft://)").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,6 +10,7 @@
 mod campaign;
 mod candidacies;
 mod observe;
+mod queue;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,7 @@ use tokio::sync::{Semaphore, watch};
 
 use self::campaign::Record;
 use self::observe::LeaderWatch;
+pub use self::queue::read_queue;
 use self::session::SessionClient;
 use crate::Backend;
 use crate::network::ClusterClient;
@@ -157,7 +159,7 @@ impl<B: Backend> Coordinator for EmbeddedCoordinator<B> {
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
         let election = ElectionName::new(name).map_err(|error| error.backend(B::NAME))?;
         self.0.sessions.check_open(Operation::Observe).map_err(|error| error.election(&election))?;
-        let queue = self.0.group.candidates(&election, self.0.timeouts.request).await;
+        let queue = read_queue(&self.0.group, &election, self.0.timeouts.request).await;
         let status = |entry: QueueEntry| CandidateStatus {
             id: entry.id,
             value: entry.value,

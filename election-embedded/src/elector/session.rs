@@ -123,7 +123,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
             };
             let failure = match answered {
                 (sent, Ok(Response::Renewed(true))) => {
-                    metrics::proof(Instant::now().saturating_duration_since(sent));
+                    metrics::record_renewal(Instant::now().saturating_duration_since(sent));
                     return session.state.prove(sent).map(drop).map_err(|loss| loss.during(Operation::Renew));
                 }
                 (_, Ok(Response::Renewed(false))) => {

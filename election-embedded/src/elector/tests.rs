@@ -13,8 +13,9 @@ use tokio::sync::mpsc;
 use super::campaign::Record;
 use super::observe::LeaderWatch;
 use super::session::{Session, SessionClient};
-use crate::network::{ClusterClient, Failure, HandshakeError, Request, Response, Security, testing};
+use crate::network::{ClusterClient, Failure, HandshakeError, Request, Response, Security};
 use crate::state_machine::{Command, Outcome, Refusal, View};
+use crate::testing::members as testing;
 
 struct Fake;
 

@@ -1,4 +1,4 @@
-//! Frames: reading them with a bound, writing those that are ready in one go.
+//! Length-prefixed frames: reads with a size limit, batched writes.
 
 use std::io;
 use std::time::Duration;
@@ -8,69 +8,36 @@ use futures::StreamExt;
 use postcard::ser_flavors::Size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LengthDelimitedCodecError};
 
-use super::limits::{BACKLOG, GATHERED, WRITE_TIMEOUT};
-use super::wire::Sender;
+use super::limits::WRITE_TIMEOUT;
+use super::protocol::Sender;
+use crate::host::Socket;
 
-/// Reads frames of a bounded length.
-pub(crate) struct FrameReader<R>(FramedRead<R, LengthDelimitedCodec>);
-
-impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// A reader that refuses longer frames than `max` without reading them.
-    pub(crate) fn new(io: R, max: usize) -> Self {
-        Self(FramedRead::new(io, LengthDelimitedCodec::builder().max_frame_length(max).new_codec()))
-    }
-
-    /// Changes the bound for the frames to come.
-    pub(crate) fn set_max(&mut self, max: usize) {
-        self.0.decoder_mut().set_max_frame_length(max);
-    }
-
-    /// The next frame; `None` at the end of the connection, an error if none is complete within `patience`.
-    pub(crate) async fn next_frame(&mut self, patience: Duration) -> io::Result<Option<BytesMut>> {
-        let frame = tokio::time::timeout(patience, self.0.next())
-            .await
-            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the other side has fallen silent"))?;
-        frame.transpose().map_err(|error| {
-            match error.get_ref().is_some_and(|inner| inner.is::<LengthDelimitedCodecError>()) {
-                true => {
-                    invalid(format!("a message of more than {} bytes", self.0.decoder().max_frame_length()))
-                }
-                false => error,
-            }
-        })
-    }
-
-    /// The next message; `None` at the end of the connection, an error if none is complete within `patience`.
-    pub(crate) async fn next<T: DeserializeOwned>(&mut self, patience: Duration) -> io::Result<Option<T>> {
-        self.next_frame(patience).await?.as_deref().map(decode).transpose()
-    }
-}
-
-/// The other end sent what it must not.
-pub(crate) fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
-}
-
-/// Decodes a message.
-pub(crate) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(frame).map_err(|error| invalid(format!("bytes that are no message: {error}")))
-}
-
-/// Decodes what a message begins with.
-pub(crate) fn decode_first<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
-    let first = postcard::take_from_bytes(frame).map(|(first, _)| first);
-    first.map_err(|error| invalid(format!("bytes that are no message: {error}")))
-}
-
-/// What every frame begins with: how long the rest is.
+/// The size of the length prefix.
 const HEADER: usize = size_of::<u32>();
+/// The capacity of a connection's send queue, in frames.
+pub(super) const SEND_QUEUE: usize = 1024;
+/// Small frames are batched into writes of up to this many bytes.
+const BATCH_BYTES: usize = 16 * 1024;
+/// An idle connection sends a keepalive this often.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the frame of a message is.
-pub(crate) fn length(message: &impl Serialize) -> io::Result<usize> {
+/// The error for a peer that violates the protocol.
+pub(super) fn invalid(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
+}
+
+/// Decodes a message from the start of a frame.
+pub(crate) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
+    postcard::from_bytes(frame).map_err(|error| invalid(format!("malformed message: {error}")))
+}
+
+/// The length of a message's frame, without encoding it.
+pub(super) fn length(message: &impl Serialize) -> io::Result<usize> {
     let length = postcard::serialize_with_flavor(message, Size::default()).map_err(io::Error::other)?;
     Ok(HEADER + length)
 }
@@ -83,77 +50,101 @@ pub(crate) fn encode(message: &impl Serialize) -> io::Result<Bytes> {
     Ok(postcard::to_extend(message, frame).map_err(io::Error::other)?.into())
 }
 
-/// Writes a message at once; for greetings.
-pub(crate) async fn write_now<W: AsyncWrite + Unpin>(io: &mut W, message: &impl Serialize) -> io::Result<()> {
-    io.write_all(&encode(message)?).await?;
-    io.flush().await
+/// Splits a socket. The reader rejects frames longer than `max_length` without buffering them.
+pub(crate) fn split(socket: Socket, max_length: usize) -> (FrameReader, FrameWriter) {
+    let (read, write) = tokio::io::split(socket);
+    let codec = LengthDelimitedCodec::builder().max_frame_length(max_length).new_codec();
+    (FrameReader(FramedRead::new(read, codec)), FrameWriter(write))
 }
 
-/// Writes frames until `frames` is closed. Those that are ready leave together, [`GATHERED`] bytes in one write; a longer
-/// one is written as it is. With `idle`, sends that frame whenever nothing else was sent for so long.
-///
-/// Between members one at a time has something to say. With clients it is many, who share a write: that is dear, at both ends.
-pub(crate) async fn write_all<W: AsyncWrite + Unpin>(
-    mut io: W,
-    sender: Sender,
-    mut frames: mpsc::Receiver<impl AsRef<[u8]>>,
-    idle: Option<(Duration, Bytes)>,
-) -> io::Result<()> {
-    let mut ready = Vec::new();
-    let mut gathered = Vec::new();
-    loop {
-        let received = match &idle {
-            None => frames.recv_many(&mut ready, BACKLOG).await,
-            Some((after, frame)) => {
-                match tokio::time::timeout(*after, frames.recv_many(&mut ready, BACKLOG)).await {
-                    Ok(received) => received,
-                    Err(_) => {
-                        write(&mut io, frame).await?;
-                        continue;
-                    }
+pub(crate) struct FrameReader(FramedRead<ReadHalf<Socket>, LengthDelimitedCodec>);
+
+impl FrameReader {
+    pub(super) fn set_max_length(&mut self, max_length: usize) {
+        self.0.decoder_mut().set_max_frame_length(max_length);
+    }
+
+    /// The next frame, which must be complete `within` this time. `None` at the end of the stream.
+    pub(super) async fn next_frame(&mut self, within: Duration) -> io::Result<Option<BytesMut>> {
+        let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "read timed out: the peer is silent");
+        timeout(within, self.0.next()).await.map_err(silent)?.transpose().map_err(|error| {
+            match error.get_ref().is_some_and(|inner| inner.is::<LengthDelimitedCodecError>()) {
+                true => {
+                    invalid(format!("a message of more than {} bytes", self.0.decoder().max_frame_length()))
+                }
+                false => error,
+            }
+        })
+    }
+
+    /// Like [`next_frame`](Self::next_frame), but decodes the frame.
+    pub(crate) async fn next<T: DeserializeOwned>(&mut self, within: Duration) -> io::Result<Option<T>> {
+        self.next_frame(within).await?.as_deref().map(decode).transpose()
+    }
+
+    /// Discards all input until the peer closes the connection.
+    pub(super) async fn drain(&mut self) {
+        tokio::io::copy(self.0.get_mut(), &mut tokio::io::sink()).await.ok();
+    }
+}
+
+pub(crate) struct FrameWriter(WriteHalf<Socket>);
+
+impl FrameWriter {
+    /// Writes and flushes encoded frames.
+    pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let write = async {
+            self.0.write_all(bytes).await?;
+            // TLS buffers what the socket did not accept at once.
+            self.0.flush().await
+        };
+        let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, "write timed out: the peer is not reading");
+        timeout(WRITE_TIMEOUT, write).await.map_err(stalled)?
+    }
+
+    pub(super) async fn shutdown(&mut self) -> io::Result<()> {
+        self.0.shutdown().await
+    }
+
+    /// Writes the frames of `queue` in batches until it is closed, and `keepalive` when idle. `opened_by` is the side
+    /// that opened the connection.
+    pub(super) async fn run(
+        mut self,
+        mut queue: mpsc::Receiver<Bytes>,
+        keepalive: Bytes,
+        opened_by: Sender,
+    ) -> io::Result<()> {
+        let (mut ready, mut batch) = (Vec::new(), Vec::new());
+        loop {
+            match timeout(KEEPALIVE_INTERVAL, queue.recv_many(&mut ready, SEND_QUEUE)).await {
+                Ok(0) => return self.shutdown().await,
+                // Many tasks share a client's connection, and a write is expensive at both ends. Let the runnable ones
+                // join this batch. Members send one message at a time, so yielding would only add latency.
+                Ok(_) if opened_by == Sender::Client => tokio::task::yield_now().await,
+                Ok(_) => {}
+                Err(_) => ready.push(keepalive.clone()),
+            }
+            while ready.len() < SEND_QUEUE
+                && let Ok(frame) = queue.try_recv()
+            {
+                ready.push(frame);
+            }
+            for frame in ready.drain(..) {
+                if batch.len() + frame.len() > BATCH_BYTES {
+                    self.write(&batch).await?;
+                    batch.clear();
+                }
+                if frame.len() > BATCH_BYTES {
+                    self.write(&frame).await?;
+                } else {
+                    batch.extend_from_slice(&frame);
                 }
             }
-        };
-        if received == 0 {
-            return io.shutdown().await;
+            self.write(&batch).await?;
+            batch.clear();
         }
-        if sender == Sender::Client {
-            // Tasks run one after the other: whoever else is about to say something does so now.
-            tokio::task::yield_now().await;
-        }
-        while ready.len() < BACKLOG
-            && let Ok(frame) = frames.try_recv()
-        {
-            ready.push(frame);
-        }
-        for frame in ready.drain(..) {
-            let bytes = frame.as_ref();
-            if gathered.len() + bytes.len() > GATHERED {
-                write(&mut io, &gathered).await?;
-                gathered.clear();
-            }
-            if bytes.len() > GATHERED {
-                write(&mut io, bytes).await?;
-            } else {
-                gathered.extend_from_slice(bytes);
-            }
-        }
-        write(&mut io, &gathered).await?;
-        gathered.clear();
     }
-}
-
-/// Writes bytes, if there are any, unless the other end takes none.
-async fn write<W: AsyncWrite + Unpin>(io: &mut W, bytes: &[u8]) -> io::Result<()> {
-    if bytes.is_empty() {
-        return Ok(());
-    }
-    let written = async {
-        io.write_all(bytes).await?;
-        // TLS keeps what the socket did not take at once.
-        io.flush().await
-    };
-    tokio::time::timeout(WRITE_TIMEOUT, written).await.map_err(|_| {
-        io::Error::new(io::ErrorKind::TimedOut, "the other side takes nothing of what is sent to it")
-    })?
 }

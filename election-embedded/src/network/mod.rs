@@ -1,54 +1,52 @@
-//! How nodes and clients talk: length-prefixed frames over TCP, many requests at once on one connection.
+//! The transport between clients and members, and between members: length-prefixed frames over TCP, with many
+//! concurrent requests on one connection.
 //!
 //! ```text
-//! frame    u32 length (big endian), then one message in postcard's encoding
-//! client → Hello · (Call | Cancel | Ping)*          server → Welcome or Refused · (Reply | Item | End | Pong)*
+//! frame    u32 length (big endian), then one postcard-encoded message
+//! client → Hello · (Call | Cancel | Ping)*          server → Welcome or HandshakeError · (Reply | Item | End | Pong)*
 //! ```
 //!
-//! The first message of a connection says who speaks to whom in which group; everything after it is bound to
-//! that. With [`tls`] the speaker's certificate must say the same, and the listener's too. What one caller can
-//! take is bounded ([`limits`]), so that it takes nothing from the others. Frames that are ready at the same moment leave in one write, which is what makes a thousand small
-//! requests cheap; a gRPC stack costs several times as much per request and would need `protoc`.
+//! A request passes through these modules:
+//!
+//! | module | role |
+//! | --- | --- |
+//! | `cluster_client` | finds the leader among the `member_list`, and retries |
+//! | `client` | talks to one node; reconnects (`connect`, `handshake`, `tls`) |
+//! | `connection` | matches responses to requests on one socket |
+//! | `frame`, `protocol` | the bytes and the messages |
+//! | `server` | accepts connections, enforces `connection_limits` and [`limits`], calls the [`Handler`] |
+//!
+//! Frames that are ready together are sent in one write, which makes many small requests cheap. gRPC would cost several
+//! times as much per request, and would need `protoc`.
 
-mod boots;
-mod budget;
-mod caller;
-mod channel;
-#[cfg(test)]
-mod crowded;
-mod dial;
-mod door;
+mod boot_tracker;
+mod client;
+mod cluster_client;
+mod connect;
+mod connection;
+mod connection_limits;
+mod error;
 pub(crate) mod frame;
-mod greeting;
-mod group;
-mod key;
+mod handshake;
 pub mod limits;
-mod link;
-mod listener;
-mod outbox;
-mod refusal;
-mod roster;
-mod seen;
+mod member_list;
+mod principal;
+pub mod protocol;
 mod server;
-mod tls;
-pub mod wire;
-
 #[cfg(test)]
 mod tests;
+mod tls;
 
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub use crate::testing::members as testing;
-pub use boots::BootTracker;
-pub use caller::{ConnectionInfo, Principal};
-pub use channel::CallError;
-pub use door::ConnectionLimiter;
-pub use group::{ClusterClient, ClusterError, LocalNode};
-pub use key::SessionKey;
-pub use limits::ConnectionLimits;
-pub use link::{NodeClient, NodeClientConfig, VerifyPeer};
-pub use listener::Listener;
-pub use refusal::{Failure, HandshakeError};
-pub use server::{Answer, Handler, ServerContext, serve};
-pub use tls::{Credentials, Identity, Security, TlsError, TlsFiles};
-pub use wire::{BootInfo, Hello, Item, MembershipChange, Request, Response, Sender, Status};
+pub use boot_tracker::BootTracker;
+pub use client::{NodeClient, NodeClientConfig, VerifyPeer};
+pub use cluster_client::{ClusterClient, LocalNode};
+pub use connection::Subscription;
+pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
+pub use error::{CallError, ClusterError, TlsError};
+pub use principal::{Identity, Principal};
+pub use protocol::{
+    BootInfo, Failure, HandshakeError, Hello, Item, MembershipChange, Request, Response, Sender, SessionKey,
+    Status,
+};
+pub use server::{Answer, ConnectionInfo, Handler, ServerContext, serve};
+pub use tls::{Credentials, Security, TlsFiles};

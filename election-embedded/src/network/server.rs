@@ -1,373 +1,379 @@
-//! The listening end of a connection.
+//! The server: accepts connections, admits requests within the [`limits`], and passes them to a [`Handler`].
 
 use std::collections::HashMap;
-use std::future::Future;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::consume_budget;
-use tokio::task::{self, AbortHandle, JoinSet};
-use tokio::time::{Instant as Moment, timeout, timeout_at};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::budget::{Budget, Taken};
-use super::caller::{ConnectionInfo, Principal};
-use super::door::{ConnectionLimiter, Line, PendingConnection};
+use super::connection_limits::{ConnectionLimiter, ConnectionPermit};
 use super::frame::{self, FrameReader};
-use super::greeting::{Proof, expect_plaintext, expect_tls, hear};
-use super::limits::{self, GREETING, SILENCE};
-use super::listener::Listener;
-use super::outbox::Outbox;
-use super::refusal::{Failure, HandshakeError};
-use super::tls::{Held, LOOK_AGAIN, Security, Verdict};
-use super::wire::BootInfo;
-use super::wire::{ClientMessage, Hello, Item, Request, Response, Sender, ServerMessage};
+use super::handshake::{self, Transport};
+use super::limits::{self, Quota};
+use super::principal::Principal;
+use super::protocol::{
+    BootInfo, ClientMessage, Failure, HandshakeError, Hello, Item, Request, Response, Sender, ServerMessage,
+};
+use super::tls::{PeerCertificates, REVALIDATE_INTERVAL, Security, Verdict};
+use crate::host::{Listener, Socket};
 use crate::metrics;
+use crate::state_machine::Command;
 
-/// How long the last word of a connection may take to be sent.
-const LAST_WORD: Duration = Duration::from_millis(500);
-/// How often a quiet connection is shown to live, also while its requests have to wait.
-const PONG_EVERY: Duration = Duration::from_millis(500);
+/// How long a closing connection gets to flush its send queue.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Frames up to this size skip the limits on queued bytes. They are no larger than the task that sends them, and the
+/// response to a renewal must not wait behind large ones.
+pub(super) const SMALL_FRAME: usize = 1024;
 
-/// The items of a stream, as the handler produces them.
-pub(super) type ItemStream = BoxStream<'static, Item>;
-
-/// What a handler answers.
-pub enum Answer {
-    /// One answer.
-    Once(Result<Response, Failure>),
-    /// A stream.
-    Stream(ItemStream),
-}
-
-/// Who decides what is answered.
+/// The application behind a server.
+#[async_trait]
 pub trait Handler: Send + Sync + 'static {
-    /// Whether to talk to whoever says `hello`, and by what it is known. `origin` is what it has shown; or, in
-    /// words, what its certificate shows instead of an identity.
-    fn greet(
+    /// Decides whether to accept the peer that sent `hello`. `principal` is the peer's, or the names in its certificate
+    /// if that has no identity in this cluster.
+    async fn authenticate(
         &self,
         hello: &Hello,
-        origin: &Result<Principal, String>,
-    ) -> impl Future<Output = Result<Principal, HandshakeError>> + Send;
+        principal: &Result<Principal, String>,
+    ) -> Result<Principal, HandshakeError>;
 
-    /// This process, as it introduces itself.
+    /// Identifies this process to its peers.
     fn boot(&self) -> BootInfo;
 
-    /// Serves a request.
-    fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> impl Future<Output = Answer> + Send;
+    /// Serves a request. The future is dropped if the connection closes.
+    async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer;
 }
 
-/// Where callers arrive.
-pub struct ServerContext<H> {
-    /// What answers.
-    pub handler: Arc<H>,
-    /// How connections are protected.
+/// The result of handling a request.
+pub enum Answer {
+    /// A single response.
+    Once(Result<Response, Failure>),
+    /// A stream of items.
+    Stream(BoxStream<'static, Item>),
+}
+
+/// The authenticated peer of a connection.
+#[derive(Debug, Clone)]
+pub struct ConnectionInfo {
+    /// Whether it connected as a member or as a client.
+    pub sender: Sender,
+    /// Its authenticated name.
+    pub principal: Principal,
+    /// Shared with the principal's other connections.
+    pub quota: Arc<Quota>,
+}
+
+impl ConnectionInfo {
+    /// A peer with a quota of its own.
+    pub fn new(sender: Sender, principal: Principal) -> Self {
+        Self { sender, principal, quota: Arc::default() }
+    }
+}
+
+/// What all connections of a server share.
+pub struct ServerContext {
+    /// Serves the requests.
+    pub handler: Arc<dyn Handler>,
+    /// TLS or plaintext.
     pub security: Security,
-    /// How many there may be.
+    /// Limits the number of connections.
     pub limiter: Arc<ConnectionLimiter>,
 }
 
-/// Accepts connections until `stop` is cancelled, then ends them all.
-pub async fn serve<H: Handler>(
-    listener: impl Into<Listener> + Send,
-    context: Arc<ServerContext<H>>,
-    stop: CancellationToken,
-) {
-    #[cfg_attr(
-        not(feature = "sim"),
-        expect(clippy::infallible_destructuring_match, reason = "there is a second kind in a simulation")
-    )]
-    let listener = match listener.into() {
-        Listener::Tcp(listener) => listener,
-        #[cfg(feature = "sim")]
-        Listener::Simulated(arrivals) => return super::listener::serve(arrivals, context, stop).await,
-    };
+/// Accepts connections until `stop` is cancelled, then closes them all.
+pub async fn serve(mut listener: Listener, context: Arc<ServerContext>, stop: CancellationToken) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
+            Some(accepted) = listener.incoming.next() => accepted,
         };
         while connections.try_join_next().is_some() {}
-        match accepted {
-            // Always accepted, and closed if need be: what waits in the kernel's queue keeps others out of it.
-            Ok((stream, from)) => match context.limiter.knock(from.ip()) {
-                Some(knock) => {
-                    connections.spawn(welcome(stream, from.ip(), knock, context.clone()).boxed());
-                }
-                None => {
-                    if context.limiter.may_log(Line::Closed, from.ip()) {
-                        tracing::warn!(%from, "too many new connections: some are closed unheard");
-                    }
-                }
-            },
+        let (socket, from) = match accepted {
+            Ok((socket, from)) => (socket, from.ip()),
             Err(error) => {
-                // Too many open files, most likely: let some of them be closed.
-                if context.limiter.may_log(Line::Refused, Ipv4Addr::UNSPECIFIED.into()) {
+                if context.limiter.may_warn() {
                     tracing::warn!(%error, "cannot accept a connection");
                 }
+                // Most likely out of file descriptors. Give other connections time to close.
                 tokio::time::sleep(Duration::from_millis(50)).await;
+                continue;
             }
-        }
+        };
+        // An excess connection is accepted and closed. Left in the kernel's backlog, it would block everyone else's.
+        let Some(permit) = context.limiter.begin_handshake(from) else {
+            if context.limiter.may_warn() {
+                tracing::warn!(%from, "too many handshakes in progress: closing a new connection");
+            }
+            continue;
+        };
+        let context = context.clone();
+        let task = async move {
+            use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+            let Err(error) = serve_connection(socket, from, permit, &context).await else { return };
+            // A process that exits just closes its socket, which deserves no warning.
+            if !matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+                && context.limiter.may_warn()
+            {
+                tracing::warn!(%from, %error, "a connection was refused or ended");
+            } else {
+                tracing::debug!(%from, %error, "a connection ended");
+            }
+        };
+        connections.spawn(task.boxed());
     }
 }
 
-/// Serves one connection until it ends, and logs why if that was not in good order.
-async fn welcome<H: Handler>(
-    stream: TcpStream,
+/// Serves one connection, from the handshake to its end.
+pub(super) async fn serve_connection(
+    socket: Socket,
     from: IpAddr,
-    knock: PendingConnection,
-    context: Arc<ServerContext<H>>,
-) {
-    stream.set_nodelay(true).ok();
-    let until = Moment::now() + GREETING;
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "it did not say who it is in time");
-    let served = async {
-        match &context.security {
-            Security::Plaintext => {
-                let stream = timeout_at(until, expect_plaintext(stream)).await.map_err(late)??;
-                connection(stream, Proof::address(from), knock, until, &context).await
-            }
-            Security::Tls(credentials) => {
-                let begun = timeout_at(until, expect_tls(stream, credentials)).await.map_err(late)?;
-                let (stream, proof) = begun?;
-                connection(stream, proof, knock, until, &context).await
-            }
-        }
+    handshake_permit: ConnectionPermit,
+    context: &ServerContext,
+) -> io::Result<()> {
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out");
+    let (Transport { mut reader, writer, certificates }, caller, _permit) =
+        timeout(limits::HANDSHAKE_TIMEOUT, admit(socket, from, context)).await.map_err(timed_out)??;
+    drop(handshake_permit);
+    reader.set_max_length(match caller.sender {
+        Sender::Member { .. } => limits::MAX_MEMBER_FRAME,
+        Sender::Client => limits::MAX_CLIENT_FRAME,
+    });
+    let (queue, frames) = SendQueue::new(&caller.quota);
+    let mut writing = JoinSet::new();
+    writing.spawn(writer.run(frames, frame::encode(&ServerMessage::Pong)?, caller.sender));
+    let result = tokio::select! {
+        result = read_requests(reader, &caller, &context.handler, &queue) => result,
+        error = certificate_invalidated(certificates) => Err(error),
+        Some(written) = writing.join_next() => return written.map_err(io::Error::other)?,
     };
-    if let Err(error) = served.await {
-        // A process that ends just hangs up; anything else is worth a line.
-        let hung_up = matches!(
-            error.kind(),
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
-        );
-        if !hung_up && context.limiter.may_log(Line::Refused, from) {
-            tracing::warn!(%from, %error, "a connection was refused or ended");
-        } else {
-            tracing::debug!(%from, %error, "a connection ended");
-        }
+    if let Err(error) = &result {
+        queue.try_send(&ServerMessage::Bye { why: error.to_string() })?;
     }
+    drop(queue);
+    // `caller` keeps the quota alive during the flush, so a peer cannot reset it by reconnecting.
+    timeout(FLUSH_TIMEOUT, writing.join_next()).await.ok();
+    result
 }
 
-/// Serves one connection until it ends. It must have greeted by `until`.
-pub(super) async fn connection<IO, H>(
-    io: IO,
-    proof: Proof,
-    knock: PendingConnection,
-    until: Moment,
-    context: &ServerContext<H>,
-) -> io::Result<()>
-where
-    IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    H: Handler,
-{
-    let (read, mut write) = tokio::io::split(io);
-    let mut reader = FrameReader::new(read, limits::MAX_HELLO);
-    let heard = timeout_at(until, hear(&mut reader, &mut write, &proof.origin, context)).await;
-    let heard = heard.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "it did not greet in time"))?;
-    let Some((_place, caller)) = heard? else { return Ok(()) };
-    drop(knock);
-    reader.set_max(match caller.sender {
-        Sender::Member { .. } => limits::MAX_MEMBER,
-        Sender::Client => limits::MAX_CLIENT,
-    });
-    let (outbox, outgoing) = Outbox::new(match caller.sender {
-        Sender::Client => caller.shares.answers(),
-        Sender::Member { .. } => Budget::new(limits::ANSWER_BYTES, None),
-    });
-    // Until the last answer is written: whoever comes back at once finds the limits as he left them.
-    let _shares = caller.shares.clone();
-    let pong = frame::encode(&ServerMessage::Pong)?;
-    let mut writer = JoinSet::new();
-    writer.spawn(frame::write_all(write, caller.sender, outgoing, Some((PONG_EVERY, pong))));
-    // Dropping the set ends every request of this connection.
-    let mut tasks = JoinSet::new();
-    let ended = tokio::select! {
-        ended = read_requests(reader, Arc::new(caller), &context.handler, &outbox, &mut tasks) => ended,
-        error = distrust(proof.held) => Err(error),
-        Some(written) = writer.join_next() => return written.map_err(io::Error::other)?,
+/// Runs the handshake: authenticates the peer, and checks the connection limits.
+async fn admit(
+    socket: Socket,
+    from: IpAddr,
+    ServerContext { handler, security, limiter }: &ServerContext,
+) -> io::Result<(Transport, Arc<ConnectionInfo>, ConnectionPermit)> {
+    let (mut transport, hello, principal) = handshake::accept(socket, from, security).await?;
+    let (sender, principal) = (hello.sender, handler.authenticate(&hello, &principal).await);
+    let (permit, principal) =
+        match principal.and_then(|principal| Ok((limiter.admit(sender, &principal)?, principal))) {
+            Ok(admitted) => admitted,
+            Err(error) => return Err(transport.reject(error).await),
+        };
+    transport.welcome(handler.boot()).await?;
+    let quota = match sender {
+        Sender::Client => limiter.quota(&principal),
+        // Without TLS a member has the same principal as the clients on its host, and must not wait behind them.
+        Sender::Member { .. } => Arc::default(),
     };
-    drop(tasks);
-    if let Err(error) = &ended {
-        outbox.try_send(&ServerMessage::Bye { why: error.to_string() })?;
-    }
-    drop(outbox);
-    timeout(LAST_WORD, writer.join_next()).await.ok();
-    ended
+    Ok((transport, Arc::new(ConnectionInfo { sender, principal, quota }), permit))
 }
 
-/// Waits until the caller's certificate is no reason any more to believe it.
-async fn distrust(held: Option<Held>) -> io::Error {
-    let Some(mut held) = held else { return std::future::pending().await };
+/// Completes when the peer's certificate is no longer valid.
+async fn certificate_invalidated(certificates: Option<PeerCertificates>) -> io::Error {
+    let Some(mut certificates) = certificates else { return std::future::pending().await };
     loop {
-        tokio::time::sleep(LOOK_AGAIN).await;
-        if let Verdict::Bad(why) = held.look().await {
+        tokio::time::sleep(REVALIDATE_INTERVAL).await;
+        if let Verdict::Invalid(why) = certificates.revalidate().await {
             let why = format!("the certificate of this connection is no longer accepted: {why}");
             return io::Error::new(io::ErrorKind::PermissionDenied, why);
         }
     }
 }
 
-/// The streams of a connection, to end them by name.
-#[derive(Default)]
-struct Streams {
-    open: HashMap<u64, AbortHandle>,
-    /// By their tasks.
-    ids: HashMap<task::Id, u64>,
-}
-
-impl Streams {
-    fn add(&mut self, id: u64, stream: AbortHandle) {
-        self.ids.insert(stream.id(), id);
-        self.open.insert(id, stream);
-    }
-
-    fn cancel(&mut self, id: u64) {
-        if let Some(stream) = self.open.get(&id) {
-            stream.abort();
-        }
-    }
-
-    /// Forgets those that have ended, one task after the other: whoever is refused a place may ask again and again.
-    fn forget_ended(&mut self, tasks: &mut JoinSet<()>) {
-        while let Some(ended) = tasks.try_join_next_with_id() {
-            let task = ended.map_or_else(|error| error.id(), |(task, ())| task);
-            if let Some(id) = self.ids.remove(&task) {
-                self.open.remove(&id);
+/// Reads requests until the connection ends, and spawns a task for each. Dropping the future aborts those tasks.
+async fn read_requests(
+    mut reader: FrameReader,
+    caller: &Arc<ConnectionInfo>,
+    handler: &Arc<dyn Handler>,
+    queue: &SendQueue,
+) -> io::Result<()> {
+    let in_flight = Arc::new(Semaphore::new(limits::MAX_IN_FLIGHT));
+    let mut tasks = JoinSet::new();
+    let mut streams = HashMap::<u64, AbortHandle>::new();
+    while let Some(frame) = reader.next_frame(limits::READ_TIMEOUT).await? {
+        while let Some(finished) = tasks.try_join_next() {
+            // An aborted stream was removed when it was cancelled.
+            if let Ok(id) = finished {
+                streams.remove(&id);
             }
         }
-    }
-}
-
-async fn read_requests<R, H>(
-    mut reader: FrameReader<R>,
-    caller: Arc<ConnectionInfo>,
-    handler: &Arc<H>,
-    outbox: &Outbox,
-    tasks: &mut JoinSet<()>,
-) -> io::Result<()>
-where
-    R: AsyncRead + Unpin,
-    H: Handler,
-{
-    let places = Budget::new(limits::REQUESTS, None);
-    let bytes = Budget::new(limits::REQUEST_BYTES, None);
-    let lists = caller.shares.lists();
-    let mut streams = Streams::default();
-    while let Some(frame) = reader.next_frame(SILENCE).await? {
-        streams.forget_ended(tasks);
-        // Many short messages may be in the buffer, and they are not to hold up what else this member does.
+        // The buffer may hold many small frames. Yield now and then, so that they do not delay heartbeats.
         consume_budget().await;
-        match frame::decode(&frame)? {
+        let (id, request) = match frame::decode(&frame)? {
+            ClientMessage::Call { id, request } => (id, request),
+            ClientMessage::Cancel { id } => {
+                streams.remove(&id).inspect(|stream| stream.abort());
+                continue;
+            }
             ClientMessage::Ping => {
-                // A full queue shows by itself that the connection lives.
-                outbox.try_send(&ServerMessage::Pong)?;
+                // If the queue is full, its frames serve as keepalives.
+                queue.try_send(&ServerMessage::Pong)?;
+                continue;
             }
-            ClientMessage::Cancel { id } => streams.cancel(id),
-            ClientMessage::Call { id, request } => {
-                let is_stream = matches!(
-                    request,
-                    Request::WatchSession { .. } | Request::Observe { .. } | Request::WatchMembers
-                );
-                let is_list = match request {
-                    Request::Candidates { .. } | Request::Elections { .. } | Request::WatchSession { .. } => {
-                        true
-                    }
-                    Request::Status => matches!(caller.sender, Sender::Client),
-                    _ => false,
-                };
-                // A session has two watches at most, and who could not hear what became of his candidacies would wait for ever.
-                let is_counted = is_stream && !matches!(request, Request::WatchSession { .. });
-                if is_counted && streams.open.len() >= limits::STREAMS {
-                    let most = limits::STREAMS;
-                    let what = format!("a connection has {most} streams, the most it may: end some");
-                    refuse(id, "streams", what, outbox).await?;
-                    continue;
-                }
-                let stream = is_counted.then(|| caller.shares.stream());
-                if let Some(None) = stream {
-                    let (origin, most) = (&caller.principal, limits::STREAMS_PER_ORIGIN);
-                    let what = format!("{origin} has {most} streams, the most it may: end some");
-                    refuse(id, "streams", what, outbox).await?;
-                    continue;
-                }
-                // What is beyond the bounds waits here, and so in the caller's own socket.
-                let place = places.take(1).await;
-                let room = match caller.sender {
-                    Sender::Client => Some(bytes.take(frame.len()).await),
-                    // One batch of entries at a time, by Raft's own rules.
-                    Sender::Member { .. } => None,
-                };
-                let is_renewal = matches!(request, Request::Renew { .. });
-                let share = match &room {
-                    None => None,
-                    Some(_) if is_renewal => Some(caller.shares.renewal()),
-                    Some(_) => Some(caller.shares.request(frame.len() + limits::TASK)),
-                };
-                if let Some(None) = share {
-                    let (limit, what) = if is_renewal {
-                        ("renewals", format!("{} renewals", limits::RENEWALS_PER_ORIGIN))
-                    } else {
-                        let most = limits::REQUEST_BYTES_PER_ORIGIN;
-                        ("request_bytes", format!("{most} bytes of requests, and a KiB for each counted,"))
-                    };
-                    let what = format!(
-                        "{} has {what} under way, the most it may: send fewer at once",
-                        caller.principal
-                    );
-                    refuse(id, limit, what, outbox).await?;
-                    continue;
-                }
-                let (handler, outbox, caller) = (handler.clone(), outbox.clone(), caller.clone());
-                let lists = is_list.then(|| lists.clone());
-                let task = async move {
-                    let _stream = stream;
-                    let list = match lists {
-                        Some(lists) => Some(lists.take(1).await),
-                        None => None,
-                    };
-                    let answered = handler.handle(caller, request).await;
-                    // Held until an answer is sent. A stream lives long, and has its own limit.
-                    let _held = Some((place, room, share)).filter(|_| matches!(answered, Answer::Once(_)));
-                    // Only fails when the connection is gone, and then nobody is left to be told.
-                    answer(id, answered, list, &outbox).await.ok();
-                };
-                let task = tasks.spawn(task.boxed());
-                if is_stream {
-                    streams.add(id, task);
-                }
+        };
+        // Backpressure: further requests wait in the socket.
+        let slot = in_flight.clone().acquire_owned().await.map_err(io::Error::other)?;
+        let memory = match charge(caller, &request, frame.len(), streams.len()) {
+            Ok(memory) => memory,
+            Err(failure) => {
+                queue.send(ServerMessage::Reply { id, result: Err(failure) }).await?;
+                continue;
             }
+        };
+        let is_stream = request.is_stream();
+        let (handler, caller, queue) = (handler.clone(), caller.clone(), queue.clone());
+        let task = async move {
+            let _memory = memory;
+            // Fails only if the connection is gone.
+            respond(id, request, slot, &*handler, &caller, &queue).await.ok();
+            id
+        };
+        let task = tasks.spawn(task.boxed());
+        if is_stream {
+            streams.insert(id, task);
         }
     }
     Ok(())
 }
 
-/// Answers that a limit is reached.
-async fn refuse(id: u64, limit: &'static str, what: String, outbox: &Outbox) -> io::Result<()> {
-    metrics::refused(limit);
-    answer(id, Answer::Once(Err(Failure::LimitExceeded { what })), None, outbox).await
+/// Charges a request of `bytes` to the caller's quota, or refuses it. Members are exempt: Raft has its own flow control.
+fn charge(
+    caller: &ConnectionInfo,
+    request: &Request,
+    bytes: usize,
+    open_streams: usize,
+) -> Result<Option<OwnedSemaphorePermit>, Failure> {
+    let refuse = |limit, what| {
+        metrics::refused(limit);
+        Failure::LimitExceeded { what }
+    };
+    // Without these a client would lose its sessions, miss its grants, or block an election that it wants to leave.
+    let essential = matches!(
+        request,
+        Request::Renew { .. }
+            | Request::WatchSession { .. }
+            | Request::Write { command: Command::Withdraw { .. } | Command::CloseSession { .. }, .. }
+    );
+    if request.is_stream() && !essential && open_streams >= limits::MAX_STREAMS {
+        return Err(refuse(
+            "streams",
+            format!("a connection may have {} streams: end some", limits::MAX_STREAMS),
+        ));
+    }
+    if caller.sender != Sender::Client {
+        return Ok(None);
+    }
+    caller.quota.try_charge(bytes, essential).map(Some).ok_or_else(|| {
+        let (principal, mib) = (&caller.principal, limits::QUOTA_MEMORY >> 20);
+        refuse(
+            "request_bytes",
+            format!("{principal} may have {mib} MiB of requests and streams: send fewer at once"),
+        )
+    })
 }
 
-/// Sends an answer, and gives `list` back once all of a list, which is the answer or a stream's first item, is on its way.
-async fn answer(id: u64, answer: Answer, list: Option<Taken>, outbox: &Outbox) -> io::Result<()> {
-    match answer {
-        Answer::Once(result) => outbox.send(ServerMessage::Reply { id, result }).await,
-        Answer::Stream(mut items) => {
-            outbox.send(ServerMessage::Reply { id, result: Ok(Response::Done) }).await?;
-            if let Some(item) = items.next().await {
-                outbox.send(ServerMessage::Item { id, item }).await?;
+/// Handles a request, and sends its response or its stream.
+async fn respond(
+    id: u64,
+    request: Request,
+    slot: OwnedSemaphorePermit,
+    handler: &dyn Handler,
+    caller: &Arc<ConnectionInfo>,
+    queue: &SendQueue,
+) -> io::Result<()> {
+    // Held until the list is queued. The list is the response, or the first item of a session's watch.
+    let list_permit = match request {
+        Request::Candidates { .. }
+        | Request::Elections { .. }
+        | Request::WatchSession { .. }
+        | Request::Status => caller.quota.lists.acquire().await.ok(),
+        _ => None,
+    };
+    let mut items = match handler.handle(caller.clone(), request).await {
+        Answer::Once(result) => return queue.send(ServerMessage::Reply { id, result }).await,
+        Answer::Stream(items) => items.fuse(),
+    };
+    // An open stream does not count as a request in flight.
+    drop(slot);
+    queue.send(ServerMessage::Reply { id, result: Ok(Response::Done) }).await?;
+    if let Some(item) = items.next().await {
+        queue.send(ServerMessage::Item { id, item }).await?;
+    }
+    drop(list_permit);
+    while let Some(item) = items.next().await {
+        queue.send(ServerMessage::Item { id, item }).await?;
+    }
+    queue.send(ServerMessage::End { id }).await
+}
+
+/// A connection's outgoing frames, bounded in number and in bytes.
+#[derive(Clone)]
+pub(super) struct SendQueue {
+    frames: mpsc::Sender<Bytes>,
+    /// The connection's budget, then its principal's. Acquired in this order, so that a stalled connection holds no more
+    /// of the shared budget than its own.
+    budgets: [Arc<Semaphore>; 2],
+}
+
+/// A large frame, which releases its permits when it has been written and dropped.
+struct ChargedFrame {
+    frame: Bytes,
+    _permits: Vec<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for ChargedFrame {
+    fn as_ref(&self) -> &[u8] {
+        &self.frame
+    }
+}
+
+impl SendQueue {
+    pub(super) fn new(quota: &Quota) -> (Self, mpsc::Receiver<Bytes>) {
+        let (frames, receiver) = mpsc::channel(frame::SEND_QUEUE);
+        let budgets = [Arc::new(Semaphore::new(limits::MAX_QUEUED_BYTES)), quota.queued_bytes.clone()];
+        (Self { frames, budgets }, receiver)
+    }
+
+    /// Queues a message when there is room. Fails if the connection is gone.
+    pub(super) async fn send(&self, message: ServerMessage) -> io::Result<()> {
+        let length = frame::length(&message)?;
+        let frame = if length <= SMALL_FRAME {
+            frame::encode(&message)?
+        } else {
+            // Wait before encoding: the message shares its values with the state machine, whereas a frame copies them.
+            // A frame larger than the whole budget takes all of it.
+            let bytes = u32::try_from(length.min(limits::MAX_QUEUED_BYTES)).map_err(io::Error::other)?;
+            let mut permits = Vec::new();
+            for budget in &self.budgets {
+                permits.push(budget.clone().acquire_many_owned(bytes).await.map_err(io::Error::other)?);
             }
-            drop(list);
-            while let Some(item) = items.next().await {
-                outbox.send(ServerMessage::Item { id, item }).await?;
-            }
-            outbox.send(ServerMessage::End { id }).await
-        }
+            Bytes::from_owner(ChargedFrame { frame: frame::encode(&message)?, _permits: permits })
+        };
+        self.frames.send(frame).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    /// Queues a small message, or drops it if the queue is full.
+    fn try_send(&self, message: &ServerMessage) -> io::Result<()> {
+        self.frames.try_send(frame::encode(message)?).ok();
+        Ok(())
     }
 }

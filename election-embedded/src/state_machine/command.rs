@@ -1,4 +1,4 @@
-//! What is written into the Raft log, and what comes back once it is applied.
+//! The commands in the replicated log, and the results of applying them.
 
 use std::fmt;
 
@@ -6,16 +6,20 @@ use bytes::Bytes;
 use election_core::{MAX_NAME_BYTES, MAX_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
 
-use super::members::Incarnation;
-use super::members::NodeId;
+/// A member's id. Never reused.
+pub type NodeId = u64;
 
-/// A session: the position of the log entry that opened it. Never reused.
+/// Identifies a data directory; drawn at random when the directory is created. A member that lost its disk comes back
+/// with a new incarnation and is refused, because it may have forgotten a vote.
+pub type Incarnation = u128;
+
+/// A session's id: the position of the log entry that opened it. Never reused.
 pub type SessionId = u64;
 
-/// A candidacy: the session it belongs to and a number that the session's owner counts up.
+/// Identifies a candidacy by its session and a sequence number.
 ///
-/// The number is chosen by the client *before* its first request, so that a request whose answer was lost can
-/// be repeated, and withdrawn, under the same name.
+/// The client picks the number *before* its first request, so that it can retry or withdraw a request whose response
+/// was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CandidacyId {
     /// The session.
@@ -30,32 +34,31 @@ impl fmt::Display for CandidacyId {
     }
 }
 
-/// One entry of the log. Applying it twice, or late, does no harm: see each variant.
+/// An entry of the log. Every command is safe to apply twice, or late.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Opens a session. Repeated with the same nonce it answers with the session that exists.
+    /// Opens a session. A retry with the same nonce returns the existing session.
     OpenSession {
-        /// Chosen at random by the client.
+        /// Derived from the client's session key: see [`session_auth`](crate::session_auth).
         nonce: u128,
         /// How long the session lives without a proven renewal, in milliseconds.
         ttl_ms: u64,
     },
-    /// Ends a session and all its candidacies at its owner's wish.
+    /// Closes a session at its owner's request, and removes its candidacies.
     CloseSession {
         /// The session.
         session: SessionId,
     },
-    /// Ends sessions whose time has passed on the Raft leader's clock.
+    /// Ends sessions whose deadline has passed on the leader's clock.
     ExpireSessions {
-        /// The sessions; those that have gone already are passed over.
+        /// Sessions that no longer exist are skipped.
         sessions: Vec<SessionId>,
     },
-    /// Queues a candidacy. Repeated, it answers with the present state of the one that exists.
+    /// Queues a candidacy. A retry returns the current state of the existing one.
     Campaign {
         /// The candidacy.
         candidacy: CandidacyId,
-        /// Every number below this one is settled: the client will not ask for it again, and an entry that
-        /// does so is a duplicate from the past.
+        /// The client will send no more campaigns with a lower number, so any that arrives is a stale duplicate.
         floor: u64,
         /// The election.
         election: String,
@@ -64,8 +67,8 @@ pub enum Command {
         /// The candidate's value.
         value: Bytes,
     },
-    /// Takes a candidacy out of the queue, whether it waits or leads. It names the candidacy and not the
-    /// election's present leader, so a late duplicate never harms a successor.
+    /// Removes a waiting or leading candidacy. It names the candidacy rather than the current leader, so a late
+    /// duplicate cannot remove a successor.
     Withdraw {
         /// The candidacy.
         candidacy: CandidacyId,
@@ -74,30 +77,31 @@ pub enum Command {
         /// The election.
         election: String,
     },
-    /// An administrator's removal of a candidacy's record. Its owner is told.
+    /// Removes a candidacy at an administrator's request, and notifies its owner.
     Remove {
         /// The candidacy.
         candidacy: CandidacyId,
         /// The election.
         election: String,
     },
-    /// Gives a member's id to a data directory, for good. Repeated for the same one it answers the same.
+    /// Binds a member id to a data directory permanently. Idempotent.
     Enroll {
         /// The id.
         node: NodeId,
         /// The data directory.
         incarnation: Incarnation,
     },
-    /// The group was formed anew, without its old data: from now on all tokens are higher than before.
+    /// Makes all future tokens higher than those of earlier epochs. Used after a cluster has been recreated without its
+    /// data.
     RaiseEpoch {
-        /// How often that has happened.
+        /// The new epoch.
         epoch: u64,
     },
     /// Changes the value of a candidacy.
     SetValue {
         /// The candidacy.
         candidacy: CandidacyId,
-        /// The client counts its changes up from 1. One that arrives after a later one is not applied.
+        /// The client's sequence number for this value, from 1. An update that arrives after a newer one is ignored.
         change: u64,
         /// The election.
         election: String,
@@ -110,8 +114,8 @@ pub enum Command {
 pub const TTL_BOUNDS_MS: std::ops::RangeInclusive<u64> = 20..=3_600_000;
 
 impl Command {
-    /// Whether it is within bounds in itself, whatever the state. Asked before it is written to the log, which
-    /// nonsense must not fill, and when it is applied: the log may be of an earlier version.
+    /// Validates the command's arguments. Called before it is proposed, to keep garbage out of the log, and again when
+    /// it is applied, because an earlier version may have written the log.
     pub fn check(&self) -> Result<(), Refusal> {
         let names: &[&str] = match self {
             Self::OpenSession { ttl_ms, .. } if !TTL_BOUNDS_MS.contains(ttl_ms) => return Err(Refusal::Ttl),
@@ -131,10 +135,8 @@ impl Command {
         let good = |name: &&str| (1..=MAX_NAME_BYTES).contains(&name.len());
         if names.iter().all(good) { Ok(()) } else { Err(Refusal::Name) }
     }
-}
 
-impl Command {
-    /// About how many bytes it has.
+    /// The approximate encoded size, in bytes.
     pub fn size(&self) -> usize {
         32 + match self {
             Self::Campaign { election, id, value, .. } => election.len() + id.len() + value.len(),
@@ -165,41 +167,41 @@ impl fmt::Display for Command {
     }
 }
 
-/// What applying a [`Command`] answered.
+/// The result of applying a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The entry asked for nothing (blank and membership entries).
+    /// The entry has no result.
     Nothing,
     /// The session is open.
     Opened {
         /// Its id.
         session: SessionId,
     },
-    /// The candidacy is in the queue; with a token it leads.
+    /// The candidacy is in the queue.
     Queued {
         /// Position of the log entry that queued it.
         position: u64,
         /// The token, if it leads.
         token: Option<u64>,
     },
-    /// The candidacy was withdrawn before; this is a late duplicate.
+    /// The candidacy was already withdrawn; this campaign is a late duplicate.
     Withdrawn,
-    /// What was to be removed was there and is gone.
+    /// The candidacy or session was removed.
     Removed,
-    /// What was to be removed or changed is not there.
+    /// The candidacy or session does not exist.
     Absent,
-    /// The session does not exist, or no longer.
+    /// The campaign's session does not exist.
     NoSession,
-    /// A limit of the state machine was hit; nothing changed.
+    /// The command was refused, and changed nothing.
     Refused(Refusal),
-    /// The id belongs to the data directory.
+    /// The id is bound to the data directory.
     Enrolled,
 }
 
 /// Why a command was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// A name has 0 or more than 128 bytes, or others than names are made of.
+    /// A name is empty, longer than 128 bytes, or contains invalid characters.
     Name,
     /// The value has more than 64 KiB.
     Value,
@@ -211,20 +213,36 @@ pub enum Refusal {
     Candidacies,
     /// One client has too many sessions.
     ClientSessions,
-    /// There are too many records.
+    /// There are too many candidacies in the cluster.
     Records,
-    /// One client has too many records.
+    /// One client has too many candidacies.
     ClientRecords,
     /// There are too many candidates in one election.
     Candidates,
-    /// The records are too long, taken together.
+    /// The candidacies of the cluster take too many bytes.
     Bytes,
-    /// The records of one client are too long, taken together.
+    /// The candidacies of one client take too many bytes.
     ClientBytes,
     /// The id belongs to another data directory.
     IdTaken,
-    /// The id was a member's that was removed.
+    /// The id belonged to a member that was removed.
     IdRemoved,
+}
+
+impl Refusal {
+    /// The `limit` label of the metric that counts refusals.
+    pub fn metric_label(self) -> &'static str {
+        match self {
+            Self::Sessions => "sessions",
+            Self::ClientSessions => "client_sessions",
+            Self::Candidacies | Self::ClientRecords => "client_candidacies",
+            Self::Candidates => "candidates",
+            Self::Records => "candidacies",
+            Self::Bytes => "bytes",
+            Self::ClientBytes => "client_bytes",
+            _ => "other",
+        }
+    }
 }
 
 impl fmt::Display for Refusal {
@@ -233,39 +251,38 @@ impl fmt::Display for Refusal {
             Self::Name => "a name must have 1 to 128 bytes of [A-Za-z0-9._-], and not start with '.'",
             Self::Value => "a value may have at most 64 KiB",
             Self::Ttl => "a session's TTL must lie between 20 ms and 1 h",
-            Self::Sessions => "the group holds the most sessions it may (100,000): close some",
-            Self::Candidacies => "the session holds the most candidacies it may (100,000): open another",
+            Self::Sessions => "the group is at its limit of 100,000 sessions: close some",
+            Self::Candidacies => "the session is at its limit of 100,000 candidacies: open another",
             Self::ClientSessions => {
-                "this client (its certificate's name, or its address) has the most sessions it may (4,096): close \
-                 some, or let the coordinators of a process share one"
+                "this client (by certificate name or address) is at its limit of 4,096 sessions: close some, \
+                 or let the coordinators of a process share one"
             }
-            Self::Records => "the group holds the most candidacies it may (200,000): withdraw some",
+            Self::Records => "the group is at its limit of 200,000 candidacies: withdraw some",
             Self::ClientRecords => {
-                "this client (its certificate's name, or its address) has the most candidacies it may (100,000): \
-                 withdraw some"
+                "this client (by certificate name or address) is at its limit of 100,000 candidacies: withdraw some"
             }
             Self::Candidates => {
-                "the election has the most candidates it may (10,000): withdraw some"
+                "the election is at its limit of 10,000 candidates: withdraw some"
             }
             Self::Bytes => {
-                "the group's records hold the most bytes they may (256 MiB): give shorter values, or withdraw some"
+                "the group's candidacies are at their limit of 256 MiB: use shorter values, or withdraw some"
             }
             Self::IdTaken => {
                 "its id belongs to another data directory, and no id is ever used twice (a node that lost its disk may \
                  have forgotten a vote): start it under a new id"
             }
             Self::IdRemoved => {
-                "its id was that of a member that was removed, and no id is ever used twice: start it under a new id, \
+                "its id belonged to a member that was removed, and no id is ever used twice: start it under a new id, \
                  with an empty data directory"
             }
             Self::ClientBytes => {
-                "this client's records hold the most bytes they may (128 MiB): give shorter values, or withdraw some"
+                "this client's candidacies are at their limit of 128 MiB: use shorter values, or withdraw some"
             }
         })
     }
 }
 
-/// What an entry changed, for those who wait for it. Told to the watchers of the node that applied it.
+/// A change made by applying an entry. The leader passes it on to its watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// A session was opened.
@@ -275,29 +292,29 @@ pub enum Effect {
         /// Its TTL in milliseconds.
         ttl_ms: u64,
     },
-    /// A session, and every candidacy of it, is gone.
+    /// A session has ended, and its candidacies with it.
     SessionGone {
         /// The session.
         session: SessionId,
     },
-    /// A candidacy leads now.
+    /// A candidacy has become the leader.
     Granted {
         /// The candidacy.
         candidacy: CandidacyId,
         /// Its token.
         token: u64,
     },
-    /// A candidacy was removed without its owner having asked for it.
+    /// An administrator has removed a candidacy.
     Deposed {
         /// The candidacy.
         candidacy: CandidacyId,
     },
-    /// An election has another leader, or none.
+    /// An election has a new leader, or none.
     LeaderChanged {
         /// The election.
         election: String,
     },
-    /// A candidate has another value.
+    /// A candidate's value has changed.
     ValueChanged {
         /// The election.
         election: String,

@@ -1,5 +1,5 @@
-//! A snapshot that was damaged and still can be read: whatever it says, nothing that is done with it panics.
-//! (On disk a checksum tells; between members TLS does. This is for the member that is itself mistaken.)
+//! A corrupt snapshot that still decodes must never cause a panic. Checksums protect the disk and TLS the network; this
+//! guards against a faulty member.
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
@@ -15,7 +15,7 @@ fn finish(work: impl Future) {
     while work.as_mut().now_or_never().is_none() {}
 }
 
-/// Does with a state all that a node does.
+/// Runs every operation that a node runs on a state.
 fn live_with(state: State) {
     let replica = Replica::default();
     replica.install(state, 100, Vec::new());
@@ -48,7 +48,7 @@ fn live_with(state: State) {
 }
 
 #[test]
-fn a_flipped_bit_or_a_lost_end_leads_to_no_panic() {
+fn a_bit_flip_or_truncation_causes_no_panic() {
     let good = state().encode().unwrap();
     live_with(State::decode(&good).unwrap());
     let mut read = 0;
@@ -60,7 +60,7 @@ fn a_flipped_bit_or_a_lost_end_leads_to_no_panic() {
             live_with(state);
         }
     }
-    assert!(read > 0, "every one was noticed: then this shows nothing");
+    assert!(read > 0, "no corrupt snapshot decoded, so nothing was tested");
     for end in 0..good.len() {
         assert!(State::decode(&good[..end]).is_err(), "cut at {end}");
     }
@@ -68,7 +68,7 @@ fn a_flipped_bit_or_a_lost_end_leads_to_no_panic() {
 
 proptest! {
     #[test]
-    fn several_damages_lead_to_no_panic(
+    fn multiple_corruptions_cause_no_panic(
         damages in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8)
     ) {
         let mut bytes = state().encode().unwrap();

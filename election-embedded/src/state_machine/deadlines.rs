@@ -1,8 +1,7 @@
-//! When each session expires: the Raft leader's private knowledge, in memory, on the boot clock.
+//! Session deadlines. They exist only in the leader's memory, on the boot clock.
 //!
-//! It is built anew by each leader, which gives every session one full TTL (see [`Deadlines::new`]), and
-//! thrown away when the leadership ends. It lives under the same lock as the state machine: so a session is
-//! either marked as expiring or renewed, never both.
+//! Each leader builds them from scratch (see [`Deadlines::new`]) and discards them when it steps down. They share the
+//! state machine's lock, so a session is either marked as expiring or renewed, never both.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -15,8 +14,8 @@ use super::command::SessionId;
 struct Deadline {
     ttl: Duration,
     expires: Instant,
-    /// Its expiry was, or is being, proposed. From then on no renewal is accepted: the entry may commit even
-    /// if the proposal's answer is lost, and a renewal answered in between would be a false proof.
+    /// Its expiry has been, or is being, proposed. Renewals are refused from then on: the entry may commit even if the
+    /// proposal seems to fail, and a renewal accepted in between would be a false proof.
     expiring: bool,
 }
 
@@ -24,13 +23,13 @@ struct Deadline {
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
     sessions: HashMap<SessionId, Deadline>,
-    /// The same, in order of time; without those that are expiring.
+    /// The sessions that are not expiring, ordered by deadline.
     order: BTreeSet<(Instant, SessionId)>,
 }
 
 impl Deadlines {
-    /// Gives each session one full TTL from `now`, which lies after the first commit of this leadership. Any
-    /// renewal that an earlier leader proved was proved before that commit, so no promise is broken.
+    /// Gives each session a full TTL from `now`, which must be after this leadership's first commit. Every renewal by
+    /// an earlier leader was proven before that commit, so no session ends earlier than promised.
     pub(super) fn new(sessions: impl Iterator<Item = (SessionId, u64)>, now: Instant) -> Self {
         let mut deadlines = Self::default();
         for (session, ttl_ms) in sessions {
@@ -39,7 +38,6 @@ impl Deadlines {
         deadlines
     }
 
-    /// Adds a session.
     pub(super) fn open(&mut self, session: SessionId, ttl_ms: u64, now: Instant) {
         let ttl = Duration::from_millis(ttl_ms);
         let expires = now + ttl;
@@ -47,14 +45,13 @@ impl Deadlines {
         self.order.insert((expires, session));
     }
 
-    /// Forgets a session.
     pub(super) fn close(&mut self, session: SessionId) {
         if let Some(deadline) = self.sessions.remove(&session) {
             self.order.remove(&(deadline.expires, session));
         }
     }
 
-    /// Lets the session live until `arrival` + TTL; false if it is unknown or expiring.
+    /// Extends the session to `arrival` + TTL. False if it is unknown or expiring.
     pub(super) fn renew(&mut self, session: SessionId, arrival: Instant) -> bool {
         let Some(deadline) = self.sessions.get_mut(&session) else { return false };
         if deadline.expiring {
@@ -69,7 +66,7 @@ impl Deadlines {
         true
     }
 
-    /// Marks the sessions whose time has passed as expiring, and names them.
+    /// Marks overdue sessions as expiring, and returns them.
     pub(super) fn mark_due(&mut self, now: Instant) -> Vec<SessionId> {
         let mut due = Vec::new();
         while let Some((expires, session)) = self.order.first().copied() {
@@ -90,7 +87,6 @@ impl Deadlines {
         self.order.first().map(|(expires, _)| *expires)
     }
 
-    /// How many sessions there are.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.sessions.len()
@@ -108,19 +104,19 @@ mod tests {
     fn a_renewal_counts_from_its_arrival_and_never_shortens() {
         let mut deadlines = Deadlines::new([(1, 100)].into_iter(), START);
         assert!(deadlines.renew(1, START + 50 * MS));
-        assert!(deadlines.renew(1, START + 20 * MS), "a late answer to an early renewal is still a renewal");
+        assert!(deadlines.renew(1, START + 20 * MS), "an out-of-order renewal still succeeds");
         assert_eq!(deadlines.next(), Some(START + 150 * MS));
         assert!(deadlines.mark_due(START + 149 * MS).is_empty());
         assert_eq!(deadlines.mark_due(START + 150 * MS), [1]);
     }
 
     #[test]
-    fn an_expiring_session_is_not_renewed_whatever_became_of_the_proposal() {
+    fn an_expiring_session_is_never_renewed() {
         let mut deadlines = Deadlines::new([(1, 100), (2, 200)].into_iter(), START);
         assert_eq!(deadlines.mark_due(START + 100 * MS), [1]);
         assert!(!deadlines.renew(1, START + 99 * MS), "it arrived in time, but its proof comes too late");
         assert!(deadlines.renew(2, START + 99 * MS));
-        assert!(deadlines.mark_due(START + 150 * MS).is_empty(), "each session is named once");
+        assert!(deadlines.mark_due(START + 150 * MS).is_empty(), "each session is returned once");
         deadlines.close(1);
         assert_eq!(deadlines.len(), 1);
     }

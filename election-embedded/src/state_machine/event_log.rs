@@ -1,8 +1,8 @@
-//! [`EventLog`]: what the Raft leader logs about the entries that it applies, and its metrics.
+//! [`EventLog`]: the leader's log lines and metrics for the entries that it applies.
 //!
-//! Level info: what nobody asked for (a session expired, an administrator removed a record) and the leaderships that changed by
-//! it, so that a takeover can be read from the log. Level debug: what happens thousands of times a second. No value of a candidate
-//! is logged, and no key of a session.
+//! Expiries, removals by an administrator, and the leader changes that they cause are logged at info level, so that a
+//! failover can be traced. Routine changes, which happen thousands of times a second, are logged at debug level.
+//! Candidates' values and session keys are never logged.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use super::command::{Command, Effect};
 use super::state::State;
 use crate::metrics;
 
-/// The most lines at level info in a second about sessions that ended, and as many about elections that changed. While the Raft
-/// leader logs, it answers nobody, and a process can lead a hundred thousand elections.
-const LINES: usize = 16;
+/// Info lines per second, for sessions and for elections each. Logging blocks the leader, and one session may lead
+/// 100,000 elections.
+const LINES_PER_SECOND: usize = 16;
 
-/// What was logged in this second.
+/// Counts the lines logged in the current second.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
     since: Option<Instant>,
@@ -28,21 +28,21 @@ impl EventLog {
     /// Logs what an entry changed.
     pub(super) fn write(&mut self, command: &Command, effects: &[Effect], state: &State) {
         let expired = matches!(command, Command::ExpireSessions { .. });
-        let unasked = expired || matches!(command, Command::Remove { .. });
-        if unasked {
+        let involuntary = expired || matches!(command, Command::Remove { .. });
+        if involuntary {
             let now = Instant::now();
             if self.since.is_none_or(|since| now.saturating_duration_since(since) > Duration::from_secs(1)) {
                 *self = Self { since: Some(now), ..Self::default() };
             }
         }
         let Self { sessions, elections, .. } = self;
-        macro_rules! say {
+        macro_rules! log_event {
             ($count:expr, $($rest:tt)*) => {
-                if !unasked || *$count > LINES {
+                if !involuntary || *$count > LINES_PER_SECOND {
                     tracing::debug!($($rest)*);
-                } else if *$count == LINES {
+                } else if *$count == LINES_PER_SECOND {
                     *$count += 1;
-                    tracing::info!("there is more of the same in this second, at level debug");
+                    tracing::info!("further events of this second are logged at debug level");
                 } else {
                     *$count += 1;
                     tracing::info!($($rest)*);
@@ -52,30 +52,31 @@ impl EventLog {
         for effect in effects {
             match effect {
                 Effect::SessionOpened { session, ttl_ms } => {
-                    metrics::count(metrics::OPENED);
-                    tracing::debug!(session, ttl_ms, "a session is opened");
+                    metrics::count(metrics::SESSIONS_OPENED);
+                    tracing::debug!(session, ttl_ms, "a session was opened");
                 }
                 Effect::SessionGone { session } => {
                     let why = if expired { "expired" } else { "closed" };
-                    metrics::gone(why);
-                    say!(sessions, session, why, "a session has ended");
+                    metrics::session_ended(why);
+                    log_event!(sessions, session, why, "a session has ended");
                 }
                 Effect::Granted { .. } => metrics::count(metrics::GRANTED),
                 Effect::Deposed { candidacy } => {
                     metrics::count(metrics::DEPOSED);
-                    say!(elections, %candidacy, "a candidacy was removed by an administrator");
+                    log_event!(elections, %candidacy, "a candidacy was removed by an administrator");
                 }
-                // Looking up who leads takes a moment: only if somebody listens.
+                // Skip the leader lookup if the line would be discarded.
                 Effect::LeaderChanged { .. }
-                    if (!unasked || *elections > LINES) && !tracing::enabled!(tracing::Level::DEBUG) => {}
+                    if (!involuntary || *elections > LINES_PER_SECOND)
+                        && !tracing::enabled!(tracing::Level::DEBUG) => {}
                 Effect::ValueChanged { election } => tracing::debug!(election, "a value has changed"),
                 Effect::LeaderChanged { election } => match state.leader(election) {
                     Some(leader) => {
                         let (leader, token) = (leader.id, leader.token);
-                        say!(elections, election, leader, token, "an election has a new leader");
+                        log_event!(elections, election, leader, token, "an election has a new leader");
                     }
                     None => {
-                        say!(elections, election, "an election has no leader");
+                        log_event!(elections, election, "an election has no leader");
                     }
                 },
             }
@@ -88,9 +89,9 @@ mod tests {
     use super::super::tests::Machine;
     use super::*;
 
-    /// While it logs, a Raft leader does nothing else: its log may be slow, and the others would elect another one.
+    /// A slow log sink blocks the leader, and the other members would elect a new one.
     #[test]
-    fn the_end_of_a_thousand_leaderships_is_told_in_a_few_lines() {
+    fn a_thousand_expired_leaderships_log_few_lines() {
         let mut machine = Machine::default();
         let (leading, waiting) = (machine.open(), machine.open());
         for number in 0..1000 {
@@ -106,7 +107,9 @@ mod tests {
         });
         let log = std::fs::read_to_string(log.path()).unwrap();
         assert!(
-            log.contains("why=\"expired\"") && log.contains("leader=\"c0\"") && log.contains("there is more"),
+            log.contains("why=\"expired\"")
+                && log.contains("leader=\"c0\"")
+                && log.contains("further events"),
             "{log}"
         );
         assert_eq!(log.lines().count(), 1 + 16 + 1, "{log}");

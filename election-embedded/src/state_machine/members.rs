@@ -1,36 +1,29 @@
 //! [`MemberIds`]: every member id that was ever used, and the data directory of each.
 //!
-//! It is replicated, so all members know the same, also after restarts and by way of snapshots: an id belongs to one data
-//! directory for good, and is never given out again. A member that lost its disk may have forgotten a vote.
+//! This is replicated state, so it is the same on all members and survives restarts and snapshots. An id is bound to
+//! one data directory forever, because a member that lost its disk may have forgotten a vote.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::command::Refusal;
+use super::command::{Incarnation, NodeId, Refusal};
 
-/// A member's id. Never used twice.
-pub type NodeId = u64;
-
-/// Names one life of a data directory. Drawn at random when the directory is created: a member that lost its disk comes back with
-/// another one, and is refused, because it may have forgotten a vote.
-pub type Incarnation = u128;
-
-/// The state of an id.
+/// The state of a member id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It has a data directory, and is not a member's yet.
+    /// Bound to a data directory, but not a member yet.
     Enrolled,
-    /// It is a member's.
+    /// A current member.
     Member,
-    /// It was a member's.
+    /// A former member.
     Removed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberId {
     state: MemberState,
-    /// The data directory, once it is known. Those who form a group are listed before they are enrolled.
+    /// `None` for a founding member that has not been enrolled yet.
     incarnation: Option<Incarnation>,
 }
 
@@ -39,7 +32,7 @@ struct MemberId {
 pub struct MemberIds(BTreeMap<NodeId, MemberId>);
 
 impl MemberIds {
-    /// Gives an id to a data directory, for good.
+    /// Binds an id to a data directory permanently.
     pub(super) fn enroll(&mut self, id: NodeId, incarnation: Incarnation) -> Result<(), Refusal> {
         let entry = self.0.entry(id).or_insert(MemberId { state: MemberState::Enrolled, incarnation: None });
         match (entry.state, entry.incarnation) {
@@ -52,7 +45,7 @@ impl MemberIds {
         }
     }
 
-    /// Takes in who the members are now.
+    /// Records the current members. Former members become `Removed`.
     pub(super) fn set(&mut self, ids: impl IntoIterator<Item = NodeId>) {
         let now: Vec<NodeId> = ids.into_iter().collect();
         for (id, entry) in &mut self.0 {
@@ -63,7 +56,7 @@ impl MemberIds {
         for id in now {
             let entry =
                 self.0.entry(id).or_insert(MemberId { state: MemberState::Member, incarnation: None });
-            // A removed member never comes back: a membership that says so is a defect.
+            // A removed id stays removed, even if a faulty membership entry lists it again.
             if entry.state == MemberState::Enrolled {
                 entry.state = MemberState::Member;
             }
@@ -95,16 +88,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_belongs_to_one_directory_and_is_never_given_out_again() {
+    fn an_id_is_bound_to_one_directory_and_never_reused() {
         let mut ids = MemberIds::default();
         ids.set([1, 2, 3]);
         assert_eq!((ids.state(2), ids.incarnation(2), ids.free()), (Some(MemberState::Member), None, 4));
         assert_eq!(ids.enroll(2, 20), Ok(()));
-        assert_eq!(ids.enroll(2, 20), Ok(()), "asked twice");
+        assert_eq!(ids.enroll(2, 20), Ok(()), "enrolling is idempotent");
         assert_eq!(ids.enroll(2, 21), Err(Refusal::IdTaken));
         assert_eq!(ids.enroll(4, 40), Ok(()));
         assert_eq!((ids.state(4), ids.enroll(4, 41)), (Some(MemberState::Enrolled), Err(Refusal::IdTaken)));
-        // Enrolled, but not a member yet: a change of the others does not remove it.
+        // A membership change does not remove an id that is only enrolled.
         ids.set([1, 3]);
         assert_eq!((ids.state(2), ids.state(4)), (Some(MemberState::Removed), Some(MemberState::Enrolled)));
         assert_eq!(ids.enroll(2, 20), Err(Refusal::IdRemoved), "not even with its own directory");

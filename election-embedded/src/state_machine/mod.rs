@@ -1,7 +1,6 @@
 //! The replicated state machine: sessions and elections.
 //!
-//! [`State`] is pure and deterministic; [`Replica`] is this node's copy of it together with those who watch
-//! it.
+//! [`State`] is pure and deterministic. [`Replica`] is this node's copy of it, with its watchers and session deadlines.
 
 mod command;
 #[cfg(test)]
@@ -17,8 +16,8 @@ mod state;
 mod tests;
 mod watchers;
 
-pub use command::{CandidacyId, Command, Outcome, Refusal, SessionId, TTL_BOUNDS_MS};
-pub use members::{Incarnation, MemberState, NodeId};
+pub use command::{CandidacyId, Command, Incarnation, NodeId, Outcome, Refusal, SessionId, TTL_BOUNDS_MS};
+pub use members::MemberState;
 pub use queries::{CandidacyState, ElectionSummary, LeaderRecord, Member};
 pub use replica::{Replica, Term};
 pub use state::{KEY_BITS, MAX_EPOCH, QueueEntry, State};

@@ -1,4 +1,4 @@
-//! What the state tells: to observers, to the owners of sessions, to administrators.
+//! Read-only queries of the state, for observers, session owners and administrators.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use super::command::{CandidacyId, SessionId};
 use super::quotas::record_bytes;
 use super::state::{Queue, QueueEntry, State};
 
-/// An answer holds at most this many bytes of records, or one record more.
+/// The size of a page of candidates, in bytes. The last record may exceed it.
 const CANDIDATES_BYTES: usize = 1024 * 1024;
-/// So many candidacies of a session are looked up at once: about a millisecond.
-const STANDINGS_AT_ONCE: usize = 500;
+/// How many of a session's candidacies are read under one lock, which takes about a millisecond.
+const CANDIDACY_BATCH: usize = 500;
 
 /// The leader of an election as observers see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct CandidacyState {
     pub token: Option<u64>,
 }
 
-/// How much there is of everything.
+/// The numbers of sessions, elections and candidacies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     pub sessions: u64,
@@ -45,7 +45,7 @@ pub struct Totals {
     pub candidacies: u64,
 }
 
-/// An election in a list of them.
+/// An entry in the list of elections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ElectionSummary {
     /// Its name.
@@ -61,20 +61,20 @@ pub struct ElectionSummary {
 pub struct Member {
     /// Its id.
     pub id: u64,
-    /// `host:port`, as it was given when it became one.
+    /// `host:port`, as given when it joined.
     pub address: String,
-    /// Whether it votes; else it is still learning.
+    /// False for a learner.
     pub votes: bool,
 }
 
 impl State {
-    /// The present leader of an election.
+    /// The current leader of an election.
     pub fn leader(&self, election: &str) -> Option<LeaderRecord> {
         let leader = self.elections.get(election)?.leader()?;
         Some(LeaderRecord { id: leader.id.clone(), value: leader.value.clone(), token: leader.token? })
     }
 
-    /// How much there is of everything.
+    /// The numbers of sessions, elections and candidacies.
     pub fn totals(&self) -> Totals {
         Totals {
             sessions: self.sessions.len() as u64,
@@ -83,7 +83,7 @@ impl State {
         }
     }
 
-    /// The next candidates of an election after this position: as many as one answer may hold.
+    /// One page of an election's queue, starting after position `after`.
     pub fn candidates(&self, election: &str, after: u64) -> Vec<QueueEntry> {
         let queue = self.elections.get(election).into_iter();
         let rest = queue.flat_map(|queue| queue.entries.range((Bound::Excluded(after), Bound::Unbounded)));
@@ -96,15 +96,15 @@ impl State {
         rest.map(|(_, entry)| &**entry).take_while(fits).cloned().collect()
     }
 
-    /// Elections by name, those after `after`, and no more than `most` of them.
-    pub fn summaries(&self, after: &str, most: usize) -> Vec<ElectionSummary> {
+    /// Up to `limit` elections whose names sort after `after`.
+    pub fn summaries(&self, after: &str, limit: usize) -> Vec<ElectionSummary> {
         let from = (Bound::Excluded(after), Bound::Unbounded);
         let summary = |(name, queue): (&Arc<str>, &Arc<Queue>)| ElectionSummary {
             election: name.to_string(),
             leader: queue.leader().and_then(|leader| Some((leader.id.clone(), leader.token?))),
             candidates: queue.entries.len() as u64,
         };
-        self.elections.range::<str, _>(from).take(most).map(summary).collect()
+        self.elections.range::<str, _>(from).take(limit).map(summary).collect()
     }
 
     /// Every session and its TTL in milliseconds.
@@ -112,24 +112,25 @@ impl State {
         self.sessions.iter().map(|(id, session)| (*id, session.ttl_ms))
     }
 
-    /// What opened a session.
+    /// A session's nonce.
     pub fn nonce(&self, id: SessionId) -> Option<u128> {
         self.sessions.get(&id).map(|session| session.nonce)
     }
 
-    /// Adds the next candidacies of a session, from this number on, and tells where to go on; `None` if that was all.
+    /// Appends one batch of a session's candidacies, starting at number `from`. Returns the start of the next batch, if
+    /// any.
     pub(super) fn candidacies(
         &self,
         id: SessionId,
         from: u64,
         candidacies: &mut Vec<CandidacyState>,
     ) -> Option<u64> {
-        let standing = |(number, election): (&u64, &Arc<str>)| {
+        let state = |(number, election): (&u64, &Arc<str>)| {
             let entry = self.elections.get(election)?.get(CandidacyId { session: id, number: *number })?;
             Some(CandidacyState { number: *number, token: entry.token })
         };
         let mut rest = self.sessions.get(&id)?.candidacies.range(from..);
-        candidacies.extend(rest.by_ref().take(STANDINGS_AT_ONCE).filter_map(standing));
+        candidacies.extend(rest.by_ref().take(CANDIDACY_BATCH).filter_map(state));
         rest.next().map(|(number, _)| *number)
     }
 }

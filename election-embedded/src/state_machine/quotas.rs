@@ -1,21 +1,21 @@
-//! [`Quotas`]: how much there is of everything, in all and of each client.
+//! [`Quotas`]: limits on sessions and candidacies, for the cluster and for each client.
 //!
-//! Every member counts the same, because every member applies the same entries: what one refuses, all refuse.
+//! All members apply the same entries and therefore count alike, so they all refuse the same commands.
 
 use std::collections::HashMap;
 
 use super::command::Refusal;
 
-/// The most sessions of a group, and of one client.
+/// Sessions per cluster, and per client.
 const SESSIONS: (usize, usize) = (100_000, 4_096);
-/// The most candidacies of a group, and of one client.
+/// Candidacies (records) per cluster, and per client.
 const RECORDS: (usize, usize) = (200_000, 100_000);
-/// The most bytes in the records of a group, and of one client.
+/// Bytes of records per cluster, and per client.
 const BYTES: (usize, usize) = (256 * 1024 * 1024, 128 * 1024 * 1024);
-/// What a record takes beside its candidate's id and value.
+/// The overhead of a record, beyond the candidate's id and value.
 const RECORD_BYTES: usize = 128;
 
-/// A client, as a part of the nonces of its sessions tells it.
+/// Identifies a client: the high bits of its sessions' nonces.
 pub(super) type Client = u64;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,14 +25,14 @@ struct Usage {
     bytes: usize,
 }
 
-/// What there is.
+/// The current usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Quotas {
     all: Usage,
     by_client: HashMap<Client, Usage>,
 }
 
-/// What a record takes.
+/// The size that a record is charged.
 pub(super) fn record_bytes(id: &str, value: &[u8]) -> usize {
     RECORD_BYTES + id.len() + value.len()
 }
@@ -42,12 +42,11 @@ impl Quotas {
         self.by_client.get(&client).copied().unwrap_or_default()
     }
 
-    /// How many records there are in all.
     pub(super) fn records(&self) -> usize {
         self.all.records
     }
 
-    pub(super) fn room_for_session(&self, client: Client) -> Result<(), Refusal> {
+    pub(super) fn check_session(&self, client: Client) -> Result<(), Refusal> {
         if self.all.sessions >= SESSIONS.0 {
             return Err(Refusal::Sessions);
         }
@@ -57,7 +56,7 @@ impl Quotas {
         Ok(())
     }
 
-    pub(super) fn room_for_record(&self, client: Client, id: &str, value: &[u8]) -> Result<(), Refusal> {
+    pub(super) fn check_record(&self, client: Client, id: &str, value: &[u8]) -> Result<(), Refusal> {
         let (own, more) = (self.of(client), record_bytes(id, value));
         if self.all.records >= RECORDS.0 {
             return Err(Refusal::Records);
@@ -114,10 +113,10 @@ mod tests {
 
     static LARGE: [u8; 64 * 1024] = [0; 64 * 1024];
 
-    /// How many records of this size the client can add, and why no more.
+    /// Adds records until one is refused. Returns how many were added, and the refusal.
     fn fill(quotas: &mut Quotas, client: Client, value: &[u8]) -> (usize, Refusal) {
         for count in 0.. {
-            match quotas.room_for_record(client, "c", value) {
+            match quotas.check_record(client, "c", value) {
                 Ok(()) => quotas.add_record(client, "c", value),
                 Err(refusal) => return (count, refusal),
             }
@@ -129,23 +128,23 @@ mod tests {
     fn one_client_leaves_room_for_the_others() {
         let mut quotas = Quotas::default();
         (0..SESSIONS.1).for_each(|_| quotas.add_session(1));
-        assert_eq!(quotas.room_for_session(1), Err(Refusal::ClientSessions));
-        assert_eq!(quotas.room_for_session(2), Ok(()));
+        assert_eq!(quotas.check_session(1), Err(Refusal::ClientSessions));
+        assert_eq!(quotas.check_session(2), Ok(()));
         quotas.drop_session(1);
-        assert_eq!(quotas.room_for_session(1), Ok(()));
+        assert_eq!(quotas.check_session(1), Ok(()));
         assert_eq!(fill(&mut quotas, 1, &LARGE).1, Refusal::ClientBytes);
         assert_eq!(fill(&mut quotas, 2, &[]), (RECORDS.1, Refusal::ClientRecords));
-        assert_eq!(quotas.room_for_record(3, "c", &[]), Ok(()));
+        assert_eq!(quotas.check_record(3, "c", &[]), Ok(()));
     }
 
     #[test]
-    fn the_group_has_limits_too_and_what_is_given_back_is_forgotten() {
+    fn cluster_limits_apply_and_released_usage_leaves_no_state() {
         let mut quotas = Quotas::default();
         for client in 0.. {
-            while quotas.room_for_session(client).is_ok() {
+            while quotas.check_session(client).is_ok() {
                 quotas.add_session(client);
             }
-            if quotas.room_for_session(client) == Err(Refusal::Sessions) {
+            if quotas.check_session(client) == Err(Refusal::Sessions) {
                 break;
             }
         }

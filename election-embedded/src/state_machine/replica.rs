@@ -1,4 +1,4 @@
-//! This node's copy of the state, and those who watch it.
+//! [`Replica`]: this node's copy of the state, with its watchers and session deadlines.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,18 +7,16 @@ use election_core::clock::Instant;
 use futures::{Stream, StreamExt, stream};
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::command::{Command, Effect, Outcome, SessionId};
+use super::command::{Command, Effect, Incarnation, NodeId, Outcome, SessionId};
 use super::deadlines::Deadlines;
 use super::event_log::EventLog;
-use super::members::Incarnation;
 use super::members::MemberState;
-use super::members::NodeId;
 use super::queries::{ElectionSummary, Member, Totals};
 use super::state::{QueueEntry, State};
 use super::watchers::{SessionEvent, View, Watchers};
 
-/// What one lock protects. The deadlines are in here, and not beside it, because marking a session as
-/// expiring, renewing it and applying its end must exclude each other.
+/// The deadlines share the state's lock, because marking a session as expiring, renewing it, and applying its end must
+/// be mutually exclusive.
 #[derive(Debug, Default)]
 pub(super) struct Inner {
     pub(super) state: State,
@@ -30,13 +28,12 @@ pub(super) struct Inner {
     effects: Vec<Effect>,
 }
 
-/// One leadership of this member over the group; its number is this copy's own.
+/// Identifies one leadership of this member. It is a local counter, not the Raft term.
 pub type Term = u64;
 
 #[derive(Debug)]
 struct Leading {
     term: Term,
-    /// Until when sessions live.
     deadlines: Deadlines,
     log: EventLog,
 }
@@ -56,24 +53,23 @@ impl Inner {
 #[derive(Debug, Clone, Default)]
 pub struct Replica {
     inner: Arc<Mutex<Inner>>,
-    /// Rung when the earliest deadline may have changed.
+    /// Notified when the earliest deadline may have changed.
     changed: Arc<Notify>,
-    /// The members, as far as applied: none before the group is formed.
+    /// The applied membership. Empty until the cluster is formed.
     members: Arc<watch::Sender<Vec<Member>>>,
-    /// The index of the last entry applied, for those who wait for one.
+    /// Publishes the index of the last entry applied.
     applied: Arc<watch::Sender<u64>>,
-    /// How often this member has led.
+    /// The next [`Term`].
     terms: Arc<AtomicU64>,
 }
 
 impl Replica {
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Nothing in here panics halfway through a change, and a node that cannot read its state is of no
-        // use to anybody: go on rather than take the process down.
+        // No update panics halfway, so a poisoned lock still guards a consistent state.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies the command at log index `index`, and tells the watchers.
+    /// Applies the command at log index `index`, and notifies the watchers.
     pub fn apply(&self, index: u64, command: &Command) -> Outcome {
         let mut guard = self.lock();
         let inner = &mut *guard;
@@ -106,21 +102,21 @@ impl Replica {
         outcome
     }
 
-    /// Passes over a log entry without a command.
+    /// Skips a log entry that has no command.
     pub fn skip(&self, index: u64) {
         self.lock().index = index;
         self.applied.send_replace(index);
     }
 
-    /// Applies the entry at `index`, which changes the members.
+    /// Applies the membership entry at `index`.
     pub fn set_members(&self, index: u64, members: Vec<Member>) {
         self.lock().state.set_members(members.iter().map(|member| member.id));
         self.skip(index);
-        // Without the lock: a reader of the members that wants the state next would deadlock.
+        // Notify without holding the lock: a reader of the members that then locks the state would deadlock.
         self.members.send_replace(members);
     }
 
-    /// Replaces the state by a snapshot as of the entry at `index`. Watchers are cut off: they read the state anew.
+    /// Replaces the state with a snapshot taken at `index`. Ends all watches, so that clients read the state again.
     pub fn install(&self, state: State, index: u64, members: Vec<Member>) {
         {
             let mut inner = self.lock();
@@ -142,7 +138,7 @@ impl Replica {
         show(&self.lock().state)
     }
 
-    /// Begins to lead. Call it after the first commit of this leadership.
+    /// Starts serving as leader. Call it only after this leadership's first entry is committed.
     pub fn start_leading(&self) -> Term {
         let term = self.terms.fetch_add(1, Ordering::Relaxed);
         let mut guard = self.lock();
@@ -153,21 +149,21 @@ impl Replica {
         term
     }
 
-    /// Stops leading: every stream ends, no session is renewed or expired.
+    /// Stops serving as leader: ends all watches, and stops renewing and expiring sessions.
     pub fn stop_leading(&self) {
         let mut inner = self.lock();
         inner.leading = None;
         inner.watchers.clear();
     }
 
-    /// Under which leadership this member serves, if it does.
+    /// The current leadership, if this member serves as leader.
     pub fn serving(&self) -> Option<Term> {
         self.lock().leading.as_ref().map(|leading| leading.term)
     }
 
-    /// Renews sessions after a quorum has confirmed this member later than each arrival. Tells, one by one,
-    /// whether it worked; `None` if this member no longer serves under that leadership. Where there is no session
-    /// to renew, the confirmation itself is all that was asked for.
+    /// Renews sessions. A quorum must have confirmed this member's leadership after each arrival time. Returns whether
+    /// each renewal succeeded, or `None` if the leadership `term` is over. An item without a session (a read) always
+    /// succeeds.
     pub fn renew(
         &self,
         term: Term,
@@ -181,7 +177,7 @@ impl Replica {
         Some(arrivals.map(renew).collect())
     }
 
-    /// Marks the sessions whose time has passed, and says when the next one is due.
+    /// Marks overdue sessions as expiring. Returns them, and the next deadline.
     pub fn mark_due(&self, term: Term) -> (Vec<SessionId>, Option<Instant>) {
         let mut inner = self.lock();
         let Some(leading) = inner.leading(term) else { return (Vec::new(), None) };
@@ -193,15 +189,15 @@ impl Replica {
         self.changed.notified().await;
     }
 
-    /// Watches a session: first its state, in which there may be a part of what has changed since the watch began, then what
-    /// changes. The stream ends with the session, with this node's leadership, or when it lags. `None` if this node does not serve
-    /// as leader.
+    /// Watches a session: first its state, then its changes. The state may already include some of those changes. The
+    /// stream ends with the session, with this node's leadership, or when its reader lags. `None` if this node does not
+    /// serve as leader.
     pub fn watch_session(&self, session: SessionId) -> Option<impl Stream<Item = SessionEvent> + use<>> {
         let mut inner = self.lock();
         inner.leading.as_ref()?;
-        // Nothing will ever happen to one that is gone, and ids are easy to make up: nothing is kept of it.
-        let is_there = inner.state.nonce(session).is_some();
-        let events = if is_there { inner.watchers.watch_session(session) } else { mpsc::channel(1).1 };
+        // Register no watcher for an unknown session. It would never fire, and clients can invent ids.
+        let exists = inner.state.nonce(session).is_some();
+        let events = if exists { inner.watchers.watch_session(session) } else { mpsc::channel(1).1 };
         let (replica, at) = (self.clone(), inner.at());
         let first = stream::once(async move { replica.session(session, at).await });
         let events = stream::unfold(events, |mut events| async {
@@ -211,9 +207,9 @@ impl Replica {
         Some(first.chain(events))
     }
 
-    /// What a session has, as of the entry at `at` or later.
+    /// The state of a session, as of position `at` or later.
     async fn session(&self, session: SessionId, at: u64) -> SessionEvent {
-        // A few at a time: there may be a hundred thousand. What changes meanwhile is among the events as well.
+        // Read in batches, since there may be 100,000 candidacies. Concurrent changes also arrive as events.
         let mut candidacies = Vec::new();
         let mut next = Some(0);
         while let Some(from) = next {
@@ -222,9 +218,9 @@ impl Replica {
                 tokio::task::yield_now().await;
             }
         }
-        // What is left of one that has ended meanwhile says nothing about the rest.
-        let is_there = self.nonce(session).is_some();
-        if is_there { SessionEvent::State { at, candidacies } } else { SessionEvent::Gone }
+        // If the session ended meanwhile, the list may be incomplete.
+        let exists = self.nonce(session).is_some();
+        if exists { SessionEvent::State { at, candidacies } } else { SessionEvent::Gone }
     }
 
     /// Watches an election. `None` if this node does not serve as leader.
@@ -236,7 +232,7 @@ impl Replica {
         Some(inner.watchers.watch_election(election, view))
     }
 
-    /// How much there is of everything.
+    /// The numbers of sessions, elections and candidacies.
     pub fn totals(&self) -> Totals {
         self.lock().state.totals()
     }
@@ -246,7 +242,7 @@ impl Replica {
         self.lock().state.clone()
     }
 
-    /// Whether ended sessions have candidacies left: see [`State::has_leftovers`].
+    /// See [`State::has_leftovers`].
     pub fn has_leftovers(&self) -> bool {
         self.lock().state.has_leftovers()
     }
@@ -261,13 +257,13 @@ impl Replica {
         self.lock().state.epoch()
     }
 
-    /// An election as this copy knows it. True only after leadership was confirmed.
+    /// An election's state in this replica. It may be stale unless a quorum has just confirmed the leadership.
     pub fn view(&self, election: &str) -> View {
         let inner = self.lock();
         View { at: inner.at(), leader: inner.state.leader(election) }
     }
 
-    /// The members, as far as this copy knows, and their changes.
+    /// Watches the applied membership.
     pub fn members(&self) -> watch::Receiver<Vec<Member>> {
         self.members.subscribe()
     }
@@ -277,33 +273,33 @@ impl Replica {
         self.lock().state.members().state(id)
     }
 
-    /// The data directory that a member's id belongs to, if this copy knows.
+    /// The data directory that a member id is bound to, if known.
     pub fn incarnation(&self, id: NodeId) -> Option<Incarnation> {
         self.lock().state.members().incarnation(id)
     }
 
-    /// An id that was never used, and all that were.
+    /// An unused member id, and all used ones.
     pub fn used_ids(&self) -> (NodeId, Vec<NodeId>) {
         let inner = self.lock();
         (inner.state.members().free(), inner.state.members().used().collect())
     }
 
-    /// Elections by name, those after `after`, and no more than `most` of them.
-    pub fn summaries(&self, after: &str, most: usize) -> Vec<ElectionSummary> {
-        self.lock().state.summaries(after, most)
+    /// Up to `limit` elections whose names sort after `after`.
+    pub fn summaries(&self, after: &str, limit: usize) -> Vec<ElectionSummary> {
+        self.lock().state.summaries(after, limit)
     }
 
-    /// How many observers this node serves.
+    /// The number of observers that this node serves.
     pub fn observers(&self) -> u64 {
         self.lock().watchers.observers() as u64
     }
 
-    /// What opened a session that this copy knows.
+    /// A session's nonce, if this replica knows the session.
     pub fn nonce(&self, session: SessionId) -> Option<u128> {
         self.lock().state.nonce(session)
     }
 
-    /// The next candidates of an election after this position, with their values: as many as one answer may hold.
+    /// One page of an election's queue, starting after position `after`.
     pub fn candidates(&self, election: &str, after: u64) -> Vec<QueueEntry> {
         self.lock().state.candidates(election, after)
     }
@@ -316,23 +312,23 @@ mod tests {
 
     use super::*;
 
-    /// A node's status read the members and, with them in hand, the ids that were used; a change of the members at
-    /// that moment stopped the node for good.
+    /// Regression test: a status query held the members while it locked the state, and deadlocked with a concurrent
+    /// membership change.
     #[test]
-    fn who_reads_the_members_may_read_the_state_while_they_change() {
+    fn reading_the_state_during_a_membership_change_does_not_deadlock() {
         let replica = Replica::default();
         let members = replica.members();
         let read = members.borrow();
         let changing = replica.clone();
         std::thread::spawn(move || changing.set_members(1, Vec::new()));
-        // Until the change is there, or is stuck.
+        // Let the change complete, or block.
         std::thread::sleep(Duration::from_millis(100));
-        let (told, answer) = channel();
+        let (sender, answer) = channel();
         let reading = replica.clone();
-        std::thread::spawn(move || told.send(reading.used_ids()));
+        std::thread::spawn(move || sender.send(reading.used_ids()));
         assert!(
             answer.recv_timeout(Duration::from_secs(10)).is_ok(),
-            "the state is locked while somebody reads"
+            "the state stays locked while the members are borrowed"
         );
         drop(read);
     }

@@ -1,7 +1,8 @@
 //! The replicated state: sessions, elections and their queues.
 //!
-//! To apply an entry is a pure function of the state and that entry. It reads no clock and draws no random number, so all members
-//! that apply the same log have the same state. Time enters only as entries: the Raft leader *proposes* that a session has expired.
+//! Applying an entry is a pure function of the state and the entry. It reads no clock and draws no random number, so
+//! members that apply the same log have the same state. Time enters only through entries: the leader *proposes* that a
+//! session has expired.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,38 +10,39 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{CandidacyId, Command, Effect, Outcome, Refusal, SessionId};
+use super::command::{CandidacyId, Command, Effect, NodeId, Outcome, Refusal, SessionId};
 use super::members::MemberIds;
-use super::members::NodeId;
+
 use super::quotas::{Client, Quotas};
 
-/// The most candidacies of a session, and the most candidates of an election. What there may be of everything is in [`Quotas`].
+/// The limits of candidacies per session and of candidates per election. [`Quotas`] has the others.
 pub(super) const MAX_CANDIDACIES: usize = 100_000;
 pub(super) const MAX_CANDIDATES: usize = 10_000;
 
-/// So many candidacies of ended sessions are removed by one entry: a few milliseconds. While a member applies an entry it answers
-/// no heartbeat.
-pub(super) const REMOVED_AT_ONCE: usize = 1000;
+/// One entry removes at most this many candidacies of ended sessions, which takes a few milliseconds. A member cannot
+/// answer heartbeats while it applies an entry.
+pub(super) const CLEANUP_BATCH: usize = 1000;
 
-/// So many low bits of a token count the entries of one epoch: a group that commits 70,000 entries a second for seven years.
+/// The low bits of a token hold the log index. 44 bits last seven years at 70,000 entries a second.
 const EPOCH_BITS: u32 = 44;
-/// The last epoch whose tokens fit into a database's signed column.
+/// The highest epoch whose tokens fit into a signed 64-bit database column.
 pub const MAX_EPOCH: u64 = (1 << (63 - EPOCH_BITS)) - 1;
 
-/// So many low bits of a session's nonce are its key's digest. Those above them tell its client.
+/// The low bits of a session's nonce hold the digest of its key. The high bits identify its client.
 pub const KEY_BITS: u32 = 80;
 
 /// Sessions and elections.
 ///
-/// Clones share them until they are changed: snapshots are made of clones, while renewals wait for the lock.
+/// Sessions and queues are copy-on-write. A snapshot clones the state while renewals wait for the lock, so cloning must
+/// be cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// How often the group was formed anew. It is in the high bits of every token, see [`position`](Self::position).
+    /// The high bits of every token: see [`position`](Self::position).
     epoch: u64,
     pub(super) sessions: BTreeMap<SessionId, Arc<Session>>,
-    /// Which session a nonce opened, so that a repeated request finds it.
+    /// Lets a retried `OpenSession` find its session.
     nonces: BTreeMap<u128, SessionId>,
-    /// Sessions that have ended, with those of their candidacies that are still in a queue.
+    /// Ended sessions whose candidacies have not all been removed yet.
     ended: BTreeMap<SessionId, Arc<Session>>,
     /// Elections with at least one candidate.
     pub(super) elections: BTreeMap<Arc<str>, Arc<Queue>>,
@@ -50,17 +52,15 @@ pub struct State {
     quotas: Quotas,
 }
 
-/// A session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Session {
     pub(super) nonce: u128,
-    /// How long it lives without a renewal, in milliseconds.
     pub(super) ttl_ms: u64,
-    /// Every candidacy in a queue, by number, and its election.
+    /// The election of each queued candidacy, by number.
     pub(super) candidacies: BTreeMap<u64, Arc<str>>,
-    /// Tombstones: numbers that were withdrawn or removed, and for which a duplicate request may still arrive. Only numbers from
-    /// `floor` on need one.
-    buried: BTreeSet<u64>,
+    /// Numbers that were withdrawn or removed, and for which a duplicate campaign may still arrive. Numbers below
+    /// `floor` need none.
+    tombstones: BTreeSet<u64>,
     floor: u64,
 }
 
@@ -72,15 +72,15 @@ impl Session {
     fn raise_floor(&mut self, floor: u64) {
         if floor > self.floor {
             self.floor = floor;
-            self.buried = self.buried.split_off(&floor);
+            self.tombstones = self.tombstones.split_off(&floor);
         }
     }
 
-    /// Makes sure that a duplicate of this campaign comes to nothing.
-    fn bury(&mut self, number: u64) {
+    /// Removes a candidacy, and makes sure that a duplicate campaign cannot bring it back.
+    fn add_tombstone(&mut self, number: u64) {
         self.candidacies.remove(&number);
         if number >= self.floor {
-            self.buried.insert(number);
+            self.tombstones.insert(number);
         }
     }
 }
@@ -89,20 +89,20 @@ fn client(nonce: u128) -> Client {
     (nonce >> KEY_BITS) as Client
 }
 
-/// A place in a queue.
+/// A candidacy in an election's queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueEntry {
     /// Position of the log entry that queued it.
     pub position: u64,
-    /// Whose it is.
+    /// The candidacy's id.
     pub candidacy: CandidacyId,
     /// The candidate's id.
     pub id: String,
     /// Its value.
     pub value: Bytes,
-    /// The token, if it leads. Only the first in a queue ever does.
+    /// The token, if it leads. Only the head of a queue does.
     pub token: Option<u64>,
-    /// The last change of its value, see [`Command::SetValue`].
+    /// The sequence number of its value: see [`Command::SetValue`].
     pub change: u64,
 }
 
@@ -110,7 +110,7 @@ pub struct QueueEntry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<QueueEntry>", into = "Vec<QueueEntry>")]
 pub(super) struct Queue {
-    /// Boxed: a node of the map has room for eleven, and most queues hold one.
+    /// Boxed, because a B-tree node has room for eleven entries and most queues hold one.
     pub(super) entries: BTreeMap<u64, Box<QueueEntry>>,
     /// Derived. Never iterated, so its random order cannot reach the replicated state.
     positions: HashMap<CandidacyId, u64>,
@@ -150,7 +150,7 @@ impl Queue {
 }
 
 impl State {
-    /// Writes a snapshot.
+    /// Encodes a snapshot.
     pub fn encode(&self) -> postcard::Result<Vec<u8>> {
         #[cfg(zoo)]
         if election_core::zoo::planted("raft-snapshot-forgets-used-ids") {
@@ -159,7 +159,7 @@ impl State {
         postcard::to_stdvec(self)
     }
 
-    /// Reads a snapshot.
+    /// Decodes a snapshot.
     pub fn decode(snapshot: &[u8]) -> postcard::Result<Self> {
         let (mut state, rest) = postcard::take_from_bytes::<Self>(snapshot)?;
         if !rest.is_empty() {
@@ -176,8 +176,8 @@ impl State {
         Ok(state)
     }
 
-    /// The place of the log entry `index` in everything that the group ever logged. Tokens and the ids of sessions are positions:
-    /// they grow also when the group lost all its disks and was formed anew, with a higher epoch.
+    /// The position of a log entry: the epoch in the high bits, its index in the low bits. Tokens and session ids are
+    /// positions, so they keep growing when a cluster that lost all its disks is recreated with a higher epoch.
     pub fn position(&self, index: u64) -> u64 {
         self.epoch << EPOCH_BITS | index
     }
@@ -187,12 +187,12 @@ impl State {
         position >> EPOCH_BITS
     }
 
-    /// How often the group was formed anew because its data were lost.
+    /// The epoch, which the operator raises when the cluster is recreated without its data.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Applies the log entry `index`, which grows from call to call. Appends what changed to `effects`.
+    /// Applies the log entry at `index`, which must grow from call to call. Appends the changes to `effects`.
     pub fn apply(&mut self, index: u64, command: &Command, effects: &mut Vec<Effect>) -> Outcome {
         if let Err(refusal) = command.check() {
             return Outcome::Refused(refusal);
@@ -201,12 +201,13 @@ impl State {
         match command {
             Command::OpenSession { nonce, ttl_ms } => self.open(position, *nonce, *ttl_ms, effects),
             Command::CloseSession { session } => {
-                let is_there = self.end(*session, effects);
+                let existed = self.end(*session, effects);
                 self.clean_up(position, effects);
-                if is_there { Outcome::Removed } else { Outcome::Absent }
+                if existed { Outcome::Removed } else { Outcome::Absent }
             }
             Command::ExpireSessions { sessions } => {
-                // All of them first: none may be the next leader of an election that another one has left.
+                // End all of them before the clean-up, so that none is granted an election that another has just
+                // vacated.
                 for session in sessions {
                     self.end(*session, effects);
                 }
@@ -221,7 +222,7 @@ impl State {
             }
             Command::Remove { candidacy, election } => {
                 let first = effects.len();
-                if !self.take_out(position, *candidacy, election, effects) {
+                if !self.remove_candidacy(position, *candidacy, election, effects) {
                     return Outcome::Absent;
                 }
                 effects.insert(first, Effect::Deposed { candidacy: *candidacy });
@@ -244,18 +245,19 @@ impl State {
         if let Some(session) = self.nonces.get(&nonce) {
             return Outcome::Opened { session: *session };
         }
-        if let Err(refusal) = self.quotas.room_for_session(client(nonce)) {
+        if let Err(refusal) = self.quotas.check_session(client(nonce)) {
             return Outcome::Refused(refusal);
         }
         self.quotas.add_session(client(nonce));
-        let (candidacies, buried) = (BTreeMap::new(), BTreeSet::new());
-        self.sessions.insert(position, Arc::new(Session { nonce, ttl_ms, candidacies, buried, floor: 0 }));
+        let (candidacies, tombstones) = (BTreeMap::new(), BTreeSet::new());
+        self.sessions
+            .insert(position, Arc::new(Session { nonce, ttl_ms, candidacies, tombstones, floor: 0 }));
         self.nonces.insert(nonce, position);
         effects.push(Effect::SessionOpened { session: position, ttl_ms });
         Outcome::Opened { session: position }
     }
 
-    /// Ends a session; false if there is none. Its candidacies go with [`clean_up`](Self::clean_up).
+    /// Ends a session; false if it does not exist. [`clean_up`](Self::clean_up) removes its candidacies.
     fn end(&mut self, id: SessionId, effects: &mut Vec<Effect>) -> bool {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.nonces.remove(&session.nonce);
@@ -265,26 +267,27 @@ impl State {
         true
     }
 
-    /// Whether ended sessions have candidacies left. Then the Raft leader goes on with an entry that expires no session.
+    /// Whether ended sessions still have candidacies. If so, the leader continues the clean-up by proposing an empty
+    /// `ExpireSessions`.
     pub fn has_leftovers(&self) -> bool {
         !self.ended.is_empty()
     }
 
-    /// Removes the candidacies of ended sessions, but no more than [`REMOVED_AT_ONCE`].
+    /// Removes up to [`CLEANUP_BATCH`] candidacies of ended sessions.
     fn clean_up(&mut self, position: u64, effects: &mut Vec<Effect>) {
-        for _ in 0..REMOVED_AT_ONCE {
+        for _ in 0..CLEANUP_BATCH {
             let Some(mut ended) = self.ended.first_entry() else { return };
             let session = *ended.key();
             match Arc::make_mut(ended.get_mut()).candidacies.pop_first() {
                 Some((number, election)) => {
-                    self.take_out(position, CandidacyId { session, number }, &election, effects);
+                    self.remove_candidacy(position, CandidacyId { session, number }, &election, effects);
                 }
                 None => drop(ended.remove()),
             }
         }
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the fields of one command, taken apart once")]
+    #[expect(clippy::too_many_arguments, reason = "the fields of one command")]
     fn campaign(
         &mut self,
         position: u64,
@@ -299,8 +302,8 @@ impl State {
         let Some(session) = session else { return Outcome::NoSession };
         session.raise_floor(floor);
         if let Some(known) = session.candidacies.get(&candidacy.number) {
-            // Only a repetition of the very same request is one. A number that is used twice is a defect of the client, and must
-            // not look like success.
+            // A retry names the same election. A number reused for another election is a client bug, and must not look
+            // like success.
             let entry = self.elections.get(known).and_then(|queue| queue.get(candidacy));
             return match entry {
                 Some(entry) if **known == *election => {
@@ -309,7 +312,7 @@ impl State {
                 _ => Outcome::Withdrawn,
             };
         }
-        if candidacy.number < session.floor || session.buried.contains(&candidacy.number) {
+        if candidacy.number < session.floor || session.tombstones.contains(&candidacy.number) {
             return Outcome::Withdrawn;
         }
         if session.candidacies.len() >= MAX_CANDIDACIES {
@@ -323,7 +326,7 @@ impl State {
             None => election.into(),
         };
         let client = session.client();
-        if let Err(refusal) = self.quotas.room_for_record(client, id, value) {
+        if let Err(refusal) = self.quotas.check_record(client, id, value) {
             return Outcome::Refused(refusal);
         }
         self.quotas.add_record(client, id, value);
@@ -343,21 +346,23 @@ impl State {
         election: &str,
         effects: &mut Vec<Effect>,
     ) -> Outcome {
-        // A session that has ended took its candidacies along, and ids are never reused.
+        // The candidacies of an ended session are already being removed, and its id is never reused.
         let session = self.sessions.get_mut(&candidacy.session).map(Arc::make_mut);
         let Some(session) = session else { return Outcome::Absent };
         session.raise_floor(floor);
         match session.candidacies.get(&candidacy.number) {
             Some(known) if **known == *election => {}
             Some(_) => return Outcome::Absent,
-            None if session.buried.len() >= MAX_CANDIDACIES => return Outcome::Refused(Refusal::Candidacies),
+            None if session.tombstones.len() >= MAX_CANDIDACIES => {
+                return Outcome::Refused(Refusal::Candidacies);
+            }
             None => {
-                session.bury(candidacy.number);
+                session.add_tombstone(candidacy.number);
                 return Outcome::Absent;
             }
         }
-        let was_there = self.take_out(position, candidacy, election, effects);
-        if was_there { Outcome::Removed } else { Outcome::Absent }
+        let existed = self.remove_candidacy(position, candidacy, election, effects);
+        if existed { Outcome::Removed } else { Outcome::Absent }
     }
 
     fn set_value(
@@ -370,13 +375,13 @@ impl State {
     ) -> Outcome {
         let client = self.sessions.get(&candidacy.session).map_or(0, |session| session.client());
         let Some(queue) = self.elections.get_mut(election).map(Arc::make_mut) else { return Outcome::Absent };
-        let place = queue.positions.get(&candidacy);
-        let Some(entry) = place.and_then(|place| queue.entries.get_mut(place)) else {
+        let position = queue.positions.get(&candidacy);
+        let Some(entry) = position.and_then(|position| queue.entries.get_mut(position)) else {
             return Outcome::Absent;
         };
         if change > entry.change {
             self.quotas.drop_record(client, &entry.id, &entry.value);
-            let room = self.quotas.room_for_record(client, &entry.id, value);
+            let room = self.quotas.check_record(client, &entry.id, value);
             if room.is_ok() {
                 (entry.value, entry.change) = (value.clone(), change);
                 effects.push(Effect::ValueChanged { election: election.to_owned() });
@@ -389,8 +394,9 @@ impl State {
         Outcome::Queued { position: entry.position, token: entry.token }
     }
 
-    /// Takes a candidacy out of its queue, for good, and grants the leadership to the next one if it led. False if it is not there.
-    fn take_out(
+    /// Removes a candidacy permanently and, if it led, grants the leadership to the next one. False if it is not
+    /// queued.
+    fn remove_candidacy(
         &mut self,
         position: u64,
         candidacy: CandidacyId,
@@ -401,7 +407,7 @@ impl State {
         let Some(entry) = queue.and_then(|queue| queue.take(candidacy)) else { return false };
         let mut session = self.sessions.get_mut(&candidacy.session).map(Arc::make_mut);
         if let Some(session) = &mut session {
-            session.bury(candidacy.number);
+            session.add_tombstone(candidacy.number);
         }
         let ended = self.ended.get(&candidacy.session).map(|session| session.client());
         let client = session.map(|session| session.client()).or(ended);
@@ -412,14 +418,14 @@ impl State {
         true
     }
 
-    /// Grants the leadership to the first in the queue, if nobody leads, and answers with it; drops an empty queue. Called at most
-    /// once per log entry and election: that makes its position a token.
+    /// If the election has no leader, grants the leadership to the head of the queue and returns it. Drops an empty
+    /// queue. It is called at most once per log entry and election, which makes the entry's position a unique token.
     fn grant(&mut self, position: u64, election: &str, effects: &mut Vec<Effect>) -> Option<CandidacyId> {
         #[cfg(zoo)]
         // A term stays what it is from one grant to the next.
         let position = if election_core::zoo::planted("raft-term-as-token") { 1 } else { position };
         let queue = Arc::make_mut(self.elections.get_mut(election)?);
-        // Those whose session has ended do not lead.
+        // Skip candidacies whose session has ended.
         while let Some(first) = queue.entries.values().next().map(|first| first.candidacy)
             && let Some(session) = self.ended.get(&first.session)
             && let Some(gone) = queue.take(first)
@@ -441,12 +447,12 @@ impl State {
         granted
     }
 
-    /// Takes in who the members are now.
+    /// Records the current members.
     pub fn set_members(&mut self, ids: impl IntoIterator<Item = NodeId>) {
         self.members.set(ids);
     }
 
-    /// How many candidates there are in all queues.
+    /// The number of candidacies in all queues.
     pub(super) fn records(&self) -> usize {
         self.quotas.records()
     }

@@ -1,4 +1,4 @@
-//! The state machine alone: what each command does, and what no sequence of commands can break.
+//! Tests of each command, and invariants over random sequences of commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::command::{CandidacyId, Command, Effect, Outcome, Refusal};
-use super::state::{KEY_BITS, MAX_CANDIDACIES, MAX_CANDIDATES, REMOVED_AT_ONCE, State};
+use super::state::{CLEANUP_BATCH, KEY_BITS, MAX_CANDIDACIES, MAX_CANDIDATES, State};
 
 /// A state machine and the log index it has reached.
 #[derive(Default)]
@@ -61,7 +61,7 @@ pub(super) fn campaign(session: u64, number: u64, floor: u64, election: &str) ->
 }
 
 #[test]
-fn a_session_has_so_many_candidacies_and_no_more() {
+fn candidacies_per_session_are_limited() {
     let mut machine = Machine::default();
     let session = machine.open();
     let most = MAX_CANDIDACIES as u64;
@@ -91,7 +91,7 @@ fn the_first_leads_and_the_others_wait_in_order() {
 }
 
 #[test]
-fn what_is_beyond_a_limit_is_refused_and_changes_nothing() {
+fn a_command_beyond_a_limit_is_refused_and_changes_nothing() {
     let mut machine = Machine::default();
     let session = machine.open();
     let most = MAX_CANDIDATES as u64;
@@ -101,31 +101,35 @@ fn what_is_beyond_a_limit_is_refused_and_changes_nothing() {
     let before = machine.state.clone();
     assert_eq!(machine.campaign(session, most, "e"), Outcome::Refused(Refusal::Candidates));
     assert_eq!(machine.state, before);
-    // Room for one is made by one that goes, and the number that was refused is as good as before.
+    // A withdrawal frees a slot, and the refused number can still be used.
     assert_eq!(machine.withdraw(session, 5_000, "e"), Outcome::Removed);
     assert!(matches!(machine.campaign(session, most, "e"), Outcome::Queued { .. }));
-    // What was never there can be withdrawn only so often: each number is remembered.
+    // Withdrawals of unknown numbers are limited too, because each leaves a tombstone.
     let first = (20_000..).find(|number| machine.withdraw(session, *number, "none") != Outcome::Absent);
     assert_eq!(first, Some(20_000 + MAX_CANDIDACIES as u64 - 1));
-    assert_eq!(machine.withdraw(session, 7_000, "e"), Outcome::Removed, "what is there can always go");
-    // One client's sessions; another client has its own.
+    assert_eq!(
+        machine.withdraw(session, 7_000, "e"),
+        Outcome::Removed,
+        "an existing candidacy can always be withdrawn"
+    );
+    // The session limit is per client.
     let open = |client: u128, n: u128| Command::OpenSession { nonce: client << KEY_BITS | n, ttl_ms: 1000 };
     (0..4096).for_each(|n| assert!(matches!(machine.apply(open(1, n)), Outcome::Opened { .. })));
     assert_eq!(machine.apply(open(1, 4096)), Outcome::Refused(Refusal::ClientSessions));
-    assert!(matches!(machine.apply(open(1, 5)), Outcome::Opened { .. }), "a repetition opens nothing new");
+    assert!(matches!(machine.apply(open(1, 5)), Outcome::Opened { .. }), "a retry is not refused");
     let Outcome::Opened { session } = machine.apply(open(2, 0)) else { panic!("no room for another client") };
     assert!(matches!(machine.campaign(session, 0, "f"), Outcome::Queued { token: Some(_), .. }));
 }
 
-/// While a member applies an entry it answers no heartbeat.
+/// A member cannot answer heartbeats while it applies an entry.
 #[test]
 fn a_large_session_ends_in_several_entries_and_never_leads_again() {
     let mut machine = Machine::default();
     let (large, next) = (machine.open(), machine.open());
-    let elections = 2 * REMOVED_AT_ONCE as u64 + 500;
+    let elections = 2 * CLEANUP_BATCH as u64 + 500;
     for number in 0..elections {
         machine.campaign(large, number, &format!("e{number}"));
-        // It would be the next leader itself.
+        // The ending session is next in this queue as well.
         machine.campaign(large, elections + number, &format!("e{number}"));
         machine.campaign(next, number, &format!("e{number}"));
     }
@@ -137,7 +141,7 @@ fn a_large_session_ends_in_several_entries_and_never_leads_again() {
             Effect::Granted { candidacy, .. } => Some(candidacy.session),
             _ => None,
         });
-        assert!(granted.clone().count() <= REMOVED_AT_ONCE && granted.into_iter().all(|owner| owner == next));
+        assert!(granted.clone().count() <= CLEANUP_BATCH && granted.into_iter().all(|owner| owner == next));
         machine.state = State::decode(&machine.state.encode().unwrap()).unwrap();
         command = Command::ExpireSessions { sessions: Vec::new() };
         entries += 1;
@@ -148,7 +152,7 @@ fn a_large_session_ends_in_several_entries_and_never_leads_again() {
     assert_eq!(machine.state.totals().candidacies, elections);
 }
 
-/// After all disks were lost.
+/// For a cluster that is recreated after losing all its disks.
 #[test]
 fn a_higher_epoch_makes_tokens_grow() {
     let mut machine = Machine::default();
@@ -166,7 +170,7 @@ fn a_higher_epoch_makes_tokens_grow() {
 }
 
 #[test]
-fn a_waiter_that_leaves_wakes_nobody() {
+fn withdrawing_a_waiter_has_no_effects() {
     let mut machine = Machine::default();
     let session = machine.open();
     machine.campaign(session, 0, "e");
@@ -176,7 +180,7 @@ fn a_waiter_that_leaves_wakes_nobody() {
 }
 
 #[test]
-fn a_repeated_opening_finds_the_session() {
+fn a_retried_open_returns_the_same_session() {
     let mut machine = Machine::default();
     let open = Command::OpenSession { nonce: 7, ttl_ms: 1000 };
     assert_eq!(machine.apply(open.clone()), Outcome::Opened { session: 1 });
@@ -187,7 +191,7 @@ fn a_repeated_opening_finds_the_session() {
 }
 
 #[test]
-fn a_repeated_campaign_answers_with_the_present_state() {
+fn a_retried_campaign_returns_the_current_state() {
     let mut machine = Machine::default();
     let session = machine.open();
     machine.campaign(session, 0, "e");
@@ -198,7 +202,7 @@ fn a_repeated_campaign_answers_with_the_present_state() {
 }
 
 #[test]
-fn a_campaign_that_comes_after_its_withdrawal_comes_to_nothing() {
+fn a_campaign_after_its_withdrawal_is_ignored() {
     let mut machine = Machine::default();
     let session = machine.open();
     assert_eq!(machine.withdraw(session, 0, "e"), Outcome::Absent);
@@ -209,7 +213,7 @@ fn a_campaign_that_comes_after_its_withdrawal_comes_to_nothing() {
 }
 
 #[test]
-fn below_the_floor_a_duplicate_is_refused_without_being_remembered() {
+fn a_duplicate_below_the_floor_is_refused_without_a_tombstone() {
     let mut machine = Machine::default();
     let session = machine.open();
     machine.campaign(session, 0, "e");
@@ -221,7 +225,7 @@ fn below_the_floor_a_duplicate_is_refused_without_being_remembered() {
 }
 
 #[test]
-fn a_removed_leader_is_told_and_cannot_come_back_by_a_duplicate() {
+fn a_removed_leader_is_notified_and_a_duplicate_cannot_restore_it() {
     let mut machine = Machine::default();
     let session = machine.open();
     machine.campaign(session, 0, "e");
@@ -234,7 +238,7 @@ fn a_removed_leader_is_told_and_cannot_come_back_by_a_duplicate() {
 }
 
 #[test]
-fn sessions_that_expire_in_one_entry_are_never_granted_to_each_other() {
+fn sessions_expired_by_one_entry_never_succeed_each_other() {
     let mut machine = Machine::default();
     let sessions: Vec<u64> = (0..3).map(|_| machine.open()).collect();
     for session in &sessions {
@@ -255,7 +259,7 @@ fn sessions_that_expire_in_one_entry_are_never_granted_to_each_other() {
 }
 
 #[test]
-fn bounds_are_refused_and_change_nothing() {
+fn invalid_arguments_are_refused_and_change_nothing() {
     let mut machine = Machine::default();
     let session = machine.open();
     let before = machine.state.clone();
@@ -286,14 +290,14 @@ fn a_snapshot_keeps_the_ids_that_were_used() {
     assert_eq!(restored, machine.state);
     let again = Command::Enroll { node: 3, incarnation: 31 };
     assert_eq!(restored.apply(99, &again, &mut Vec::new()), Outcome::Refused(Refusal::IdRemoved));
-    // What comes after it is no snapshot of ours.
+    // Trailing bytes are an error.
     let mut longer = machine.state.encode().unwrap();
     longer.push(0);
     assert!(State::decode(&longer).is_err());
 }
 
 #[test]
-fn a_change_that_comes_after_a_later_one_is_not_applied() {
+fn an_out_of_order_value_update_is_ignored() {
     let mut machine = Machine::default();
     let session = machine.open();
     machine.campaign(session, 0, "e");
@@ -314,7 +318,7 @@ fn a_change_that_comes_after_a_later_one_is_not_applied() {
     assert_eq!(machine.state.leader("e"), None);
 }
 
-/// Commands over few names, so that they meet.
+/// Commands over few names, so that they interact.
 fn any_command() -> impl Strategy<Value = Command> {
     let candidacy = || (1..6u64, 0..6u64).prop_map(|(session, number)| CandidacyId { session, number });
     let election = || prop_oneof!["e", "ee"].prop_map(String::from);
@@ -335,10 +339,10 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Found by the sequences below: the count of what is remembered stayed behind when a withdrawal named another election,
-/// so a member restored from a snapshot would have refused what the others accepted.
+/// Found by the property test below: a withdrawal that named the wrong election left a counter stale, so a member
+/// restored from a snapshot would have refused commands that the others accepted.
 #[test]
-fn a_withdrawal_that_comes_to_nothing_is_counted_like_any_other() {
+fn a_withdrawal_from_the_wrong_election_keeps_snapshots_consistent() {
     let mut machine = Machine::default();
     machine.apply(Command::OpenSession { nonce: 0, ttl_ms: 1000 });
     let at = |number| CandidacyId { session: 1, number };
@@ -356,8 +360,8 @@ fn a_withdrawal_that_comes_to_nothing_is_counted_like_any_other() {
 }
 
 proptest! {
-    /// Over any sequence: one leader per election, tokens strictly increase, grants go in the order of
-    /// arrival, every change of a leader is told, and a snapshot restores exactly what it was taken of.
+    /// For any sequence: each election has one leader, tokens strictly increase, grants follow the order of arrival,
+    /// every leader change has an effect, and a snapshot restores the exact state.
     #[test]
     fn no_sequence_of_commands_breaks_an_election(commands in prop::collection::vec(any_command(), 1..120)) {
         let mut machine = Machine::default();
@@ -378,12 +382,12 @@ proptest! {
                 }
             }
             for (name, queue) in &machine.state.elections {
-                let seats: Vec<_> = queue.entries.values().collect();
-                prop_assert!(!seats.is_empty(), "an empty queue is dropped");
-                prop_assert!(seats[0].token.is_some(), "a queue without a leader");
-                prop_assert!(seats[1..].iter().all(|seat| seat.token.is_none()), "two leaders");
-                prop_assert!(seats.windows(2).all(|pair| pair[0].position < pair[1].position));
-                for seat in seats {
+                let entries: Vec<_> = queue.entries.values().collect();
+                prop_assert!(!entries.is_empty(), "an empty queue is dropped");
+                prop_assert!(entries[0].token.is_some(), "a queue without a leader");
+                prop_assert!(entries[1..].iter().all(|seat| seat.token.is_none()), "two leaders");
+                prop_assert!(entries.windows(2).all(|pair| pair[0].position < pair[1].position));
+                for seat in entries {
                     let (mut candidacies, mut next) = (Vec::new(), Some(0));
                     while let Some(from) = next {
                         next = machine.state.candidacies(seat.candidacy.session, from, &mut candidacies);
@@ -399,8 +403,7 @@ proptest! {
         }
     }
 
-    /// Any entry may reach the log twice, at once or later: the second time changes no leader and adds no
-    /// candidacy.
+    /// Any entry may reach the log twice. The duplicate changes no leader and adds no candidacy.
     #[test]
     fn a_duplicate_never_adds_a_candidacy(commands in prop::collection::vec(any_command(), 1..60)) {
         let mut machine = Machine::default();

@@ -1,4 +1,4 @@
-//! [`Watchers`] of sessions and elections. Only the Raft leader has any.
+//! [`Watchers`] of sessions and elections. Only the leader has any.
 
 use std::collections::HashMap;
 
@@ -9,8 +9,8 @@ use super::command::{CandidacyId, Effect, SessionId};
 use super::queries::{CandidacyState, LeaderRecord};
 use super::state::State;
 
-/// How many events a session's watcher may lag behind before its stream is ended. It then connects again and
-/// reads the whole state, which costs less than an unbounded queue.
+/// How far a session's watcher may lag before its stream is ended. The client then reopens it and reads the whole
+/// state, which is cheaper than an unbounded queue.
 const BACKLOG: usize = 4096;
 
 /// One item of a session's watch.
@@ -18,19 +18,19 @@ const BACKLOG: usize = 4096;
 pub enum SessionEvent {
     /// The first item: every candidacy of the session.
     State {
-        /// Position up to which it is true at least. Of later entries there may be a part.
+        /// The list is current as of this position, and may include some later changes.
         at: u64,
         /// The candidacies that are in a queue.
         candidacies: Vec<CandidacyState>,
     },
-    /// A candidacy leads now.
+    /// A candidacy has become the leader.
     Granted {
         /// Its number within the session.
         number: u64,
         /// Its token.
         token: u64,
     },
-    /// A candidacy was removed behind its owner's back.
+    /// An administrator has removed a candidacy.
     Deposed {
         /// Its number within the session.
         number: u64,
@@ -40,7 +40,7 @@ pub enum SessionEvent {
 }
 
 impl SessionEvent {
-    /// The position that it tells.
+    /// The log position that the event reveals, if any.
     pub fn at(&self) -> Option<u64> {
         match self {
             Self::State { at, .. } | Self::Granted { token: at, .. } => Some(*at),
@@ -49,10 +49,10 @@ impl SessionEvent {
     }
 }
 
-/// An election.
+/// The state of an election.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Position up to which it is true.
+    /// The position as of which it is current.
     pub at: u64,
     /// The leader, if there is one.
     pub leader: Option<LeaderRecord>,
@@ -62,22 +62,21 @@ pub struct View {
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
     sessions: HashMap<SessionId, Vec<mpsc::Sender<SessionEvent>>>,
-    /// A `watch` channel keeps the newest state only: what an observer may skip costs no memory.
+    /// A `watch` channel keeps only the latest state, so a slow observer costs no memory.
     elections: HashMap<String, watch::Sender<View>>,
-    /// How many elections there may be before those that nobody watches any more are looked for.
-    room: usize,
+    /// The size of `elections` at which unwatched entries are next swept.
+    sweep_at: usize,
 }
 
-/// The least of that number.
-const ROOM: usize = 64;
+/// The lower bound of [`Watchers::sweep_at`].
+const MIN_SWEEP_SIZE: usize = 64;
 
 impl Watchers {
-    /// Watches a session, from the state as it is now.
+    /// Watches a session's future events.
     pub(super) fn watch_session(&mut self, session: SessionId) -> mpsc::Receiver<SessionEvent> {
         let (events, receiver) = mpsc::channel(BACKLOG);
         let watchers = self.sessions.entry(session).or_default();
-        // A client that connects again and again leaves nothing behind, and one that watches many times at once has the newest
-        // two: every grant is told to each of them while all others wait.
+        // Keep only the newest two watchers. Each event is sent to all of them under the state's lock.
         watchers.retain(|watcher| !watcher.is_closed());
         if watchers.len() > 1 {
             watchers.remove(0);
@@ -86,28 +85,28 @@ impl Watchers {
         receiver
     }
 
-    /// Watches an election, whose present state is `view`.
+    /// Watches an election whose current state is `view`.
     pub(super) fn watch_election(&mut self, election: &str, view: View) -> watch::Receiver<View> {
         if let Some(views) = self.elections.get(election) {
-            // Wakes nobody: it is what they know, and true up to a later entry.
+            // Update silently: the leader is unchanged, and only the position is newer.
             views.send_if_modified(|known| {
                 *known = view;
                 false
             });
             return views.subscribe();
         }
-        // An election that never changes tells nobody that its last observer has left. Looked for when their number
-        // has doubled, so that it costs each observer little.
-        if self.elections.len() >= self.room {
+        // `announce` removes unwatched entries only when their election changes. Sweep the rest whenever the map has
+        // doubled, which is amortised O(1).
+        if self.elections.len() >= self.sweep_at {
             self.elections.retain(|_, views| views.receiver_count() > 0);
-            self.room = ROOM.max(self.elections.len() * 2);
+            self.sweep_at = MIN_SWEEP_SIZE.max(self.elections.len() * 2);
         }
         let (views, receiver) = watch::channel(view);
         self.elections.insert(election.to_owned(), views);
         receiver
     }
 
-    /// Tells the watchers what the entry at `at` changed.
+    /// Notifies the watchers of the effects of the entry at `at`.
     pub(super) fn publish(&mut self, at: u64, effects: &[Effect], state: &State) {
         for effect in effects {
             match effect {
@@ -144,12 +143,12 @@ impl Watchers {
         }
     }
 
-    /// How many watch an election at present.
+    /// The number of election watchers.
     pub(super) fn observers(&self) -> usize {
         self.elections.values().map(watch::Sender::receiver_count).sum()
     }
 
-    /// Ends every stream: this node no longer leads, so what it knows may be old.
+    /// Ends all streams, because this node no longer leads and its state may be stale.
     pub(super) fn clear(&mut self) {
         self.sessions.clear();
         self.elections.clear();
@@ -161,20 +160,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn observers_that_have_gone_leave_nothing_behind() {
+    fn unwatched_elections_are_swept() {
         let mut watchers = Watchers::default();
         let view = View { at: 1, leader: None };
         let kept = watchers.watch_election("kept", view.clone());
-        for i in 0..10 * ROOM {
+        for i in 0..10 * MIN_SWEEP_SIZE {
             drop(watchers.watch_election(&format!("e{i}"), view.clone()));
-            assert!(watchers.elections.len() <= ROOM);
+            assert!(watchers.elections.len() <= MIN_SWEEP_SIZE);
         }
         assert!(watchers.elections.contains_key("kept"));
         drop(kept);
     }
 
     #[test]
-    fn who_watches_what_others_watch_already_is_told_as_of_now() {
+    fn a_later_watcher_gets_the_current_position_without_waking_the_others() {
         let mut watchers = Watchers::default();
         let first = watchers.watch_election("e", View { at: 1, leader: None });
         let later = watchers.watch_election("e", View { at: 9, leader: None });
@@ -187,7 +186,7 @@ mod tests {
         let mut watchers = Watchers::default();
         let mut receivers: Vec<_> = (0..10).map(|_| watchers.watch_session(7)).collect();
         watchers.send(7, &SessionEvent::Gone);
-        let told = receivers.iter_mut().map(|receiver| receiver.try_recv().is_ok());
-        assert!(told.eq((0..10).map(|i| i >= 8)));
+        let received = receivers.iter_mut().map(|receiver| receiver.try_recv().is_ok());
+        assert!(received.eq((0..10).map(|i| i >= 8)));
     }
 }

@@ -1,4 +1,4 @@
-//! Authorities and certificates for tests.
+//! Certificate authorities and certificates for tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// The parameters of a URL.
+    /// The files as URL parameters.
     pub fn query(&self) -> String {
         format!("ca={}&cert={}&key={}", self.ca.display(), self.cert.display(), self.key.display())
     }
@@ -30,13 +30,13 @@ impl Files {
     }
 }
 
-/// From when until when, in seconds from now.
+/// The validity period, in seconds relative to now.
 #[derive(Debug, Clone, Copy)]
 pub struct Validity(pub i64, pub i64);
 
 /// An hour around now.
 pub const VALID: Validity = Validity(-1800, 1800);
-/// Run out a minute ago.
+/// Expired a minute ago.
 pub const EXPIRED: Validity = Validity(-1800, -60);
 
 /// An authority, with its files in one folder.

@@ -1,5 +1,5 @@
-//! Bytes that were damaged on their way, or made up: whatever comes out of a decoder may be an error or another value; never a panic,
-//! and never much memory.
+//! Feeds corrupt input to decoders. A decoder may return an error or a different value, but must never panic or
+//! allocate much memory.
 
 use std::process::Command as Process;
 
@@ -8,18 +8,18 @@ use serde::de::DeserializeOwned;
 
 use super::frames;
 
-/// Reads bytes, and forgets what they say.
+/// Decodes bytes, and discards the value.
 pub type Decoder = fn(&[u8]) -> Result<(), String>;
 
-/// Real encodings of one kind, and what reads them.
+/// Valid encodings of one type, and their decoder.
 pub struct Kind {
-    /// What they are.
+    /// The name of the type.
     pub name: &'static str,
     /// The encodings.
     pub samples: Vec<Vec<u8>>,
-    /// What reads them.
+    /// The decoder.
     pub decode: Decoder,
-    /// Whether every damage must be noticed.
+    /// Whether every corruption must be detected.
     pub checked: bool,
 }
 
@@ -30,7 +30,7 @@ pub fn messages<T: Serialize + DeserializeOwned>(name: &'static str, samples: Ve
     Kind { name, samples, decode, checked: false }
 }
 
-/// What tends to go wrong: a bit, the end, the length in front.
+/// Typical corruptions: bit flips, truncation, and wrong length prefixes.
 fn mangled(sample: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
     let flipped = (0..sample.len() * 8).map(|bit| {
         let mut copy = sample.to_vec();
@@ -38,7 +38,7 @@ fn mangled(sample: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
         copy
     });
     let cut = (0..sample.len()).map(|end| sample[..end].to_vec());
-    // A number that claims that four, or eight, gigabytes follow, in place of whatever was there.
+    // Insert a length that announces four or eight gigabytes.
     let huge: [&[u8]; 3] =
         [&[0xff; 9], &[0xff, 0xff, 0xff, 0xff, 0x0f], &[0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x40]];
     let swollen = (0..sample.len()).flat_map(move |at| {
@@ -51,10 +51,10 @@ fn mangled(sample: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
     flipped.chain(cut).chain(swollen)
 }
 
-/// Damages every sample in every way.
+/// Corrupts every sample in every way.
 ///
 /// # Panics
-/// If a damage is taken for good where it must be noticed, or none is noticed.
+/// If a corruption that must be detected is not, or if none is detected.
 pub fn damage(kinds: Vec<Kind>) {
     for Kind { name, samples, decode, checked } in kinds {
         let mut errors = 0;
@@ -76,12 +76,11 @@ pub fn damage(kinds: Vec<Kind>) {
                 }
             }
         }
-        assert!(errors > 0, "no damage to a {name} was noticed");
+        assert!(errors > 0, "no corruption of a {name} was detected");
     }
 }
 
-/// Runs the test of that name in a process that may not have more than a gigabyte: an allocation of what a length says,
-/// before the bytes are there, would end it.
+/// Runs the named test in a process limited to one gigabyte, where allocating for a corrupt length prefix would abort.
 ///
 /// # Panics
 /// If the test fails there.

@@ -1,8 +1,7 @@
-//! What is sent and what is written, byte for byte, as the version that says so has always done it.
+//! Golden files for the wire and disk formats.
 //!
-//! postcard writes no names: a variant that moves, or a field, is read as another one by a version that does not know,
-//! and nothing tells. So every message, every variant of each, and every record on disk has its bytes in
-//! `tests/fixtures/formats`, in one file for each version.
+//! postcard encodes no names, so another version silently misreads a variant or field that has moved. Therefore the
+//! bytes of every message, variant and disk record are kept in `tests/fixtures/formats`, in one file per version.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -13,17 +12,17 @@ use serde::{Deserializer, Serialize, forward_to_deserialize_any};
 
 use super::frames;
 
-/// What a type is called, and what its variants are, in their order.
+/// A type's name, and its variants in order.
 type Shape = (&'static str, &'static [&'static str]);
 
-/// Asks a type for its shape: that is what it tells a deserializer first.
-struct Ask<'a>(&'a mut Shape);
+/// A deserializer that only records the shape that the type requests.
+struct ShapeProbe<'a>(&'a mut Shape);
 
-impl<'de> Deserializer<'de> for Ask<'_> {
+impl<'de> Deserializer<'de> for ShapeProbe<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("it was only asked"))
+        Err(Error::custom("only the shape was requested"))
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -57,25 +56,25 @@ impl<'de> Deserializer<'de> for Ask<'_> {
 pub struct Format(Vec<(String, Vec<u8>)>);
 
 impl Format {
-    /// Messages of one type: if it has variants, all of them.
+    /// Adds samples of one type. For an enum they must cover all variants.
     pub fn messages<T: Serialize + DeserializeOwned>(&mut self, samples: &[T]) {
         let mut shape: Shape = ("", &[]);
-        T::deserialize(Ask(&mut shape)).err();
+        T::deserialize(ShapeProbe(&mut shape)).err();
         let (name, variants) = shape;
         let mut missing = variants.to_vec();
         for sample in samples {
             let bytes = postcard::to_stdvec(sample).unwrap();
             let again: T = frames::decode(&bytes).unwrap();
             assert_eq!(postcard::to_stdvec(&again).unwrap(), bytes, "{name}");
-            // An encoding begins with the variant's place; no type of ours has more than one byte can tell.
-            let variant = bytes.first().and_then(|place| variants.get(usize::from(*place)));
+            // An encoding starts with the variant's index, which fits in one byte for all our types.
+            let variant = bytes.first().and_then(|index| variants.get(usize::from(*index)));
             missing.retain(|other| Some(other) != variant);
             self.0.push((variant.map_or(name.into(), |variant| format!("{name}::{variant}")), bytes));
         }
         assert!(missing.is_empty(), "the samples have none of {name}::{{{}}}", missing.join(", "));
     }
 
-    /// Anything else.
+    /// Adds raw bytes.
     pub fn add(&mut self, name: &str, bytes: Vec<u8>) {
         self.0.push((name.into(), bytes));
     }
@@ -90,7 +89,8 @@ impl Format {
         self.0.iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect()
     }
 
-    /// Compares with the file of this version of `what` in the folder of a crate. `constant` has the version's number.
+    /// Compares with the golden file of this `version` of `what`, in the crate at `folder`. `constant` says where the
+    /// version is defined.
     pub fn compare(&self, folder: &str, what: &str, version: u32, constant: &str) {
         let file = Path::new(folder).join(format!("tests/fixtures/formats/{what}-{version}.txt"));
         let again = format!(
@@ -109,10 +109,10 @@ impl Format {
         let line = |line: Option<&String>| line.map_or_else(|| "nothing".to_owned(), String::clone);
         let (ours, golden) = (line(ours), line(golden));
         panic!(
-            "what {what} version {version} is has changed.\n  it was {golden}\n  it is  {ours}\nProcesses from before \
-             this change cannot read that, or read something else and do not notice. Either take the change back, or \
+            "the format of {what} version {version} has changed.\n  it was {golden}\n  it is  {ours}\nProcesses from before \
+             this change cannot read that, or read something else and do not notice. Either revert the change, or \
              raise {constant}, say so in CHANGELOG.md, and {again}. (If only names or samples have changed, or no \
-             version with this number was ever released: remove that file, and do the last of it only.)"
+             version with this number was ever released: just delete that file and regenerate it.)"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Members that a test makes up.
+//! Fake members for tests of clients.
 
 use std::sync::Arc;
 
@@ -6,10 +6,9 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::boot;
-use crate::network::limits::ConnectionLimits;
 use crate::network::{
-    Answer, BootInfo, ConnectionInfo, ConnectionLimiter, Failure, Handler, HandshakeError, Hello, Principal,
-    Request, Response, Security, ServerContext, serve,
+    Answer, BootInfo, ConnectionInfo, ConnectionLimiter, ConnectionLimits, Failure, Handler, HandshakeError,
+    Hello, Principal, Request, Response, Security, ServerContext, serve,
 };
 
 const ANYWHERE: &str = "127.0.0.1:0";
@@ -19,13 +18,14 @@ struct Member<F> {
     answers: F,
 }
 
+#[async_trait::async_trait]
 impl<F: Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static> Handler for Member<F> {
-    async fn greet(
+    async fn authenticate(
         &self,
         _hello: &Hello,
-        origin: &Result<Principal, String>,
+        principal: &Result<Principal, String>,
     ) -> Result<Principal, HandshakeError> {
-        self.refuses.clone().map_or_else(|| Ok(origin.clone().unwrap()), Err)
+        self.refuses.clone().map_or_else(|| Ok(principal.clone().unwrap()), Err)
     }
 
     fn boot(&self) -> BootInfo {
@@ -46,18 +46,18 @@ async fn listening(
     let limiter = ConnectionLimiter::new(ConnectionLimits::default());
     let context =
         Arc::new(ServerContext { handler: Arc::new(member), security: Security::Plaintext, limiter });
-    tokio::spawn(serve(listener, context, CancellationToken::new()));
+    tokio::spawn(serve(listener.into(), context, CancellationToken::new()));
     address
 }
 
-/// The address of a member that answers so, as long as the test runs.
+/// Starts a member that answers requests with `answers`, and returns its address.
 pub async fn answering(
     answers: impl Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static,
 ) -> String {
     answering_at(ANYWHERE, answers).await
 }
 
-/// The same at this address.
+/// The same, at a given address.
 pub async fn answering_at(
     address: &str,
     answers: impl Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static,
@@ -65,13 +65,13 @@ pub async fn answering_at(
     listening(address, Member { refuses: None, answers }).await
 }
 
-/// The address of a member that turns everybody away.
+/// Starts a member that rejects every handshake, and returns its address.
 pub async fn refusing(refused: HandshakeError) -> String {
     refusing_at(ANYWHERE, refused).await
 }
 
-/// The same at this address.
+/// The same, at a given address.
 pub async fn refusing_at(address: &str, refused: HandshakeError) -> String {
-    let answers = |_| unreachable!("nobody gets in");
+    let answers = |_| unreachable!("every handshake is rejected");
     listening(address, Member { refuses: Some(refused), answers }).await
 }

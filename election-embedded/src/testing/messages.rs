@@ -1,9 +1,9 @@
-//! One or more of everything that is sent.
+//! Samples of every message.
 
 use bytes::Bytes;
 
-use crate::network::wire::{
-    BootInfo, ClientMessage, Greeting, Hello, Item, MembershipChange, Request, Response, Sender,
+use crate::network::protocol::{
+    BootInfo, ClientMessage, HandshakeResult, Hello, Item, MembershipChange, Request, Response, Sender,
     ServerMessage, Status, Welcome,
 };
 use crate::network::{Failure, HandshakeError, SessionKey};
@@ -23,7 +23,7 @@ pub fn boot(incarnation: u128) -> BootInfo {
     BootInfo { incarnation, nonce: u64::MAX / 3, commits: 300 }
 }
 
-/// A state with sessions, queues and numbers to be remembered.
+/// A state with sessions, queues and tombstones.
 pub fn state() -> State {
     let mut state = State::default();
     let mut index = 0;
@@ -45,7 +45,7 @@ pub fn state() -> State {
     state
 }
 
-/// The same, with ids of members in every state.
+/// The same, with a member id in each state.
 pub fn state_with_members() -> State {
     let mut state = state();
     for node in 2..=3 {
@@ -136,7 +136,7 @@ pub fn refused() -> Vec<HandshakeError> {
     ]
 }
 
-pub fn greetings() -> Vec<Greeting> {
+pub fn greetings() -> Vec<HandshakeResult> {
     let welcome = Welcome { boot: boot(u128::MAX / 3) };
     std::iter::once(Ok(welcome)).chain(refused().into_iter().map(Err)).collect()
 }

@@ -1,4 +1,4 @@
-//! For the tests of encodings and of engines: one or more of every message, members that are made up, and damage.
+//! Test support: sample messages, fake members, certificates, golden files and corruption.
 
 pub mod certificates;
 pub mod corruption;

@@ -145,9 +145,9 @@ async fn the_request_limit_of_one_client_does_not_affect_others() {
     let (busy, other) = (caller(1), caller(2));
     let open = |key| Request::Open { key: SessionKey::of(key), ttl_ms: 60_000 };
     let all = busy
-        .shares
-        .turns
-        .acquire_many(u32::try_from(busy.shares.turns.available_permits()).unwrap())
+        .quota
+        .writes
+        .acquire_many(u32::try_from(busy.quota.writes.available_permits()).unwrap())
         .await
         .unwrap();
     let refused = ask_as(&node, &busy, open(1)).await.unwrap_err();
@@ -159,13 +159,13 @@ async fn the_request_limit_of_one_client_does_not_affect_others() {
     drop(all);
     ask_as(&node, &busy, open(1)).await.unwrap();
     // The permit of a cancelled request is released when its write is done.
-    let left = busy.shares.turns.available_permits();
+    let left = busy.quota.writes.available_permits();
     for key in 10..60 {
         let asked = ask_as(&node, &busy, open(key));
         tokio::time::timeout(Duration::from_micros(1), asked).await.ok();
     }
     let given_back = async {
-        while busy.shares.turns.available_permits() < left {
+        while busy.quota.writes.available_permits() < left {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

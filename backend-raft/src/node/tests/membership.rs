@@ -14,11 +14,12 @@ use super::{TIMEOUT, ask, single_node, start_serving};
 use crate::config::{Join, NodeConfig, RaftConfig};
 use crate::network::{
     Answer, Failure, Handler, HandshakeError, Hello, Item, LocalNode, MembershipChange, Principal, Request,
-    Response, Security, Sender, SessionKey, testing,
+    Response, Security, Sender, SessionKey,
 };
 use crate::node::Node;
 use crate::state_machine::{Command, SessionEvent};
 use crate::store::testing::Disk;
+use election_embedded::testing::members as testing;
 
 /// Waits until the node's latest membership satisfies `wanted`.
 async fn until(node: &Node, wanted: impl Fn(&Membership<u64, BasicNode>) -> bool) {
@@ -183,16 +184,16 @@ async fn only_the_removed_incarnation_is_told_of_the_removal() {
     node.ctx.raft.client_write(Command::Enroll { node: 2, incarnation: 7 }.into()).await.unwrap();
     add_dead_learner(&node, 2).await;
     assert_eq!(changed(from_ref(&node), MembershipChange::Remove { node: 2, force: false }).await, [1]);
-    let greet = async |incarnation| {
+    let authenticate = async |incarnation| {
         let hello = Hello::new(
             "test",
             Sender::Member { id: 2, boot: election_embedded::testing::boot(incarnation) },
             1,
         );
-        node.service.greet(&hello, &Ok(Principal::address([127, 0, 0, 1].into()))).await
+        node.service.authenticate(&hello, &Ok(Principal::address([127, 0, 0, 1].into()))).await
     };
-    assert_eq!(greet(7).await.unwrap_err(), HandshakeError::Removed { id: 2, free: 3 });
-    assert_eq!(greet(8).await.unwrap_err(), HandshakeError::Incarnation { id: 2 });
+    assert_eq!(authenticate(7).await.unwrap_err(), HandshakeError::Removed { id: 2, free: 3 });
+    assert_eq!(authenticate(8).await.unwrap_err(), HandshakeError::Incarnation { id: 2 });
     node.shutdown().await;
 }
 

@@ -1,4 +1,4 @@
-//! Certificates alone: which ones a process takes for its own, which ones it believes, and until when.
+//! Loading, verifying and rotating certificates.
 
 use std::fs;
 use std::path::Path;
@@ -9,9 +9,7 @@ use tempfile::TempDir;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
-use super::credentials::TlsFiles;
-use super::keys::Contents;
-use super::{Credentials, Held, Identity, Keys, Verdict, Whose};
+use super::{Credentials, Identity, PeerCertificates, PeerRole, PemFiles, TlsConfig, TlsFiles, Verdict};
 use crate::testing::certificates::{Authority, EXPIRED, Files, VALID, Validity};
 
 fn files(files: &Files) -> TlsFiles {
@@ -39,7 +37,7 @@ fn replace(path: &Path, by: &Path) {
 }
 
 #[test]
-fn a_process_hears_at_its_start_what_is_wrong_with_its_files() {
+fn invalid_files_fail_at_startup_with_the_reason() {
     let (dir, ca) = authority("ca");
     let other = Authority::new(dir.path(), "other");
     let good = ca.node(1, "c");
@@ -57,12 +55,12 @@ fn a_process_hears_at_its_start_what_is_wrong_with_its_files() {
         (ca.node(2, "c"), Some(1), "its names are node-2.c, and this process needs node-1.c"),
         (ca.client("x", "c"), Some(1), "its names are x.client.c, and this process needs node-1.c"),
         (ca.node(1, "d"), Some(1), "its names are node-1.d, and this process needs node-1.c"),
-        (ca.issue("w", &["*.c"], VALID), Some(1), "its names are no DNS name, wildcards apart"),
+        (ca.issue("w", &["*.c"], VALID), Some(1), "its names are no DNS name other than wildcards"),
         (ca.issue("two", &["node-1.c", "x.client.c"], VALID), Some(1), "exactly one name of this cluster"),
         (
             ca.issue("none", &[], VALID),
             None,
-            "no DNS name, wildcards apart, and this process needs NAME.client.c",
+            "no DNS name other than wildcards, and this process needs NAME.client.c",
         ),
         (ca.issue("old", &["node-1.c"], EXPIRED), Some(1), "expired"),
         (good.trusting(&other), Some(1), "UnknownIssuer"),
@@ -75,60 +73,61 @@ fn a_process_hears_at_its_start_what_is_wrong_with_its_files() {
 }
 
 #[tokio::test]
-async fn it_is_known_for_how_many_days_a_certificate_will_last() {
+async fn the_days_until_expiry_are_computed() {
     const DAY: i64 = 24 * 60 * 60;
     let (_dir, ca) = authority("ca");
     for (validity, days) in [(VALID, 0), (Validity(-60, DAY * 21 / 2), 10), (Validity(-60, DAY * 1000), 365)]
     {
-        let keys = load(&ca.issue("node", &["node-1.c"], validity), Some(1)).unwrap().current().await;
-        assert_eq!(keys.days_left(UnixTime::now()), days);
+        let config = load(&ca.issue("node", &["node-1.c"], validity), Some(1)).unwrap().current().await;
+        assert_eq!(config.days_left(UnixTime::now()), days);
     }
 }
 
-/// Nobody needs a key to any certificate to show a lot of them.
+/// An attacker needs no private key to present a long chain.
 #[tokio::test]
-async fn a_long_chain_is_not_looked_at() {
+async fn a_long_chain_is_rejected() {
     let (_dir, ca) = authority("ca");
     let node = ca.node(1, "c");
-    let keys = load(&node, Some(1)).unwrap().current().await;
-    let shown = |between: usize| vec![keys.chain()[0].clone(); 1 + between];
-    assert_eq!(keys.check_caller(&shown(4), UnixTime::now()), Ok(()));
-    assert_eq!(keys.check_node(&shown(4), 1, UnixTime::now()), Ok(()));
-    for refused in
-        [keys.check_caller(&shown(5), UnixTime::now()), keys.check_node(&shown(5), 1, UnixTime::now())]
-    {
+    let config = load(&node, Some(1)).unwrap().current().await;
+    let shown = |between: usize| vec![config.chain()[0].clone(); 1 + between];
+    assert_eq!(config.verify_client(&shown(4), UnixTime::now()), Ok(()));
+    assert_eq!(config.verify_server(&shown(4), 1, UnixTime::now()), Ok(()));
+    for refused in [
+        config.verify_client(&shown(5), UnixTime::now()),
+        config.verify_server(&shown(5), 1, UnixTime::now()),
+    ] {
         let error = refused.unwrap_err();
-        assert!(error.contains("there are 5 certificates beside its own, the limit is 4"), "{error}");
+        assert!(error.contains("the chain has 5 intermediate certificates, the limit is 4"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_node_is_believed_under_its_own_name_only() {
+async fn a_node_is_trusted_only_under_its_own_name() {
     let (dir, ca) = authority("ca");
-    let keys = load(&ca.client("x", "c"), None).unwrap().current().await;
+    let config = load(&ca.client("x", "c"), None).unwrap().current().await;
     let now = UnixTime::now();
     let one = chain(&ca.node(1, "c"), Some(1)).await;
-    assert_eq!(keys.check_node(&one, 1, now), Ok(()));
-    assert!(keys.check_node(&one, 2, now).unwrap_err().contains("node-1.c"));
-    // A certificate for several names would pass for each of them.
+    assert_eq!(config.verify_server(&one, 1, now), Ok(()));
+    assert!(config.verify_server(&one, 2, now).unwrap_err().contains("node-1.c"));
+    // Without the extra check, a certificate with several names would pass for each.
     for (file, names, shown) in
         [("wild", &["*.c"][..], "*.c"), ("both", &["node-1.c", "node-2.c"], "it is for node-1.c, node-2.c")]
     {
         let certificate = CertificateDer::from_pem_file(ca.issue(file, names, VALID).cert).unwrap();
-        let error = keys.check_node(&[certificate], 1, now).unwrap_err();
+        let error = config.verify_server(&[certificate], 1, now).unwrap_err();
         assert!(error.contains(shown), "{error}");
     }
     let stranger = Authority::new(dir.path(), "stranger");
     let theirs = chain(&stranger.node(1, "c"), Some(1)).await;
-    assert!(keys.check_node(&theirs, 1, now).unwrap_err().contains("UnknownIssuer"));
-    assert!(keys.check_caller(&theirs, now).unwrap_err().contains("UnknownIssuer"));
-    assert!(keys.check_node(&[], 1, now).is_err() && keys.check_caller(&[], now).is_err());
+    assert!(config.verify_server(&theirs, 1, now).unwrap_err().contains("UnknownIssuer"));
+    assert!(config.verify_client(&theirs, now).unwrap_err().contains("UnknownIssuer"));
+    assert!(config.verify_server(&[], 1, now).is_err() && config.verify_client(&[], now).is_err());
     let later = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + 3600));
-    assert!(keys.check_node(&one, 1, later).unwrap_err().contains("expired"));
+    assert!(config.verify_server(&one, 1, later).unwrap_err().contains("expired"));
 }
 
 #[tokio::test]
-async fn new_files_are_taken_and_broken_ones_are_not() {
+async fn valid_new_files_are_adopted_and_invalid_ones_ignored() {
     let (dir, ca) = authority("ca");
     let own = ca.node(1, "c");
     let credentials = load(&own, Some(1)).unwrap();
@@ -148,13 +147,13 @@ async fn new_files_are_taken_and_broken_ones_are_not() {
     pause().await;
     let second = credentials.current().await;
     assert_ne!(second.chain(), first.chain());
-    // Another member's certificate does not become this one's by being put in its place.
+    // Another member's certificate is not adopted.
     let wrong = ca.issue("wrong", &["node-2.c"], VALID);
     replace(&own.cert, &wrong.cert);
     replace(&own.key, &wrong.key);
     pause().await;
     assert!(Arc::ptr_eq(&second, &credentials.current().await));
-    // One that is put in place before its time is taken when that has come.
+    // A certificate that is installed early is adopted once it is valid.
     let early = ca.issue("early", &["node-1.c"], Validity(8, 1800));
     replace(&own.cert, &early.cert);
     replace(&own.key, &early.key);
@@ -170,13 +169,13 @@ async fn new_files_are_taken_and_broken_ones_are_not() {
 }
 
 #[test]
-fn mangled_files_are_errors_or_other_files() {
+fn corrupt_files_cause_no_panic() {
     let (_dir, ca) = authority("ca");
     let good = ca.node(1, "c");
     let read = |file: &Path| fs::read(file).unwrap();
     let (paths, mut refused) = (files(&good), 0);
-    let whole = || Contents { ca: read(&good.ca), cert: read(&good.cert), key: read(&good.key) };
-    Keys::new(&whole(), &paths, "c", Some(1)).unwrap_or_else(|why| panic!("{why}"));
+    let whole = || PemFiles { ca: read(&good.ca), cert: read(&good.cert), key: read(&good.key) };
+    TlsConfig::new(&whole(), &paths, "c", Some(1)).unwrap_or_else(|why| panic!("{why}"));
     for step in 0..300usize {
         let mut contents = whole();
         let file =
@@ -188,47 +187,56 @@ fn mangled_files_are_errors_or_other_files() {
             2 => file[at] = b'A' + (step % 26) as u8,
             _ => drop(file.splice(at..at, [b'\n', 0xff, 0])),
         }
-        refused += usize::from(Keys::new(&contents, &paths, "c", Some(1)).is_err());
+        refused += usize::from(TlsConfig::new(&contents, &paths, "c", Some(1)).is_err());
     }
     assert!(refused > 200, "{refused}");
 }
 
 /// A connection of the client `own` to node 1.
-async fn held(own: &Arc<Credentials>, node: &Files) -> (Held, Arc<Keys>) {
-    let keys = own.current().await;
-    (Held::new(own.clone(), keys.clone(), chain(node, Some(1)).await, Whose::Node(1)), keys)
+async fn peer(own: &Arc<Credentials>, node: &Files) -> (PeerCertificates, Arc<TlsConfig>) {
+    let config = own.current().await;
+    (
+        PeerCertificates::new(own.clone(), config.clone(), chain(node, Some(1)).await, PeerRole::Server(1)),
+        config,
+    )
 }
 
 #[tokio::test]
-async fn a_connection_is_old_before_its_certificate_runs_out_and_bad_after() {
+async fn a_connection_is_replaced_before_expiry_and_closed_after_it() {
     let (_dir, ca) = authority("ca");
     let client = load(&ca.client("x", "c"), None).unwrap();
     let now = UnixTime::now();
     let after = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + seconds));
-    let (mut held, keys) = held(&client, &ca.issue("n", &["node-1.c"], Validity(-60, 600))).await;
-    assert_eq!(held.judge(keys.clone(), now), Verdict::Good);
-    assert_eq!(held.judge(keys.clone(), after(530)), Verdict::Good);
-    assert_eq!(held.judge(keys.clone(), after(560)), Verdict::Old, "less than a minute is left");
-    assert!(matches!(held.judge(keys, after(610)), Verdict::Bad(why) if why.contains("expired")));
+    let (mut peer, config) = peer(&client, &ca.issue("n", &["node-1.c"], Validity(-60, 600))).await;
+    assert_eq!(peer.revalidate_at(config.clone(), now), Verdict::Valid);
+    assert_eq!(peer.revalidate_at(config.clone(), after(530)), Verdict::Valid);
+    assert_eq!(
+        peer.revalidate_at(config.clone(), after(560)),
+        Verdict::Reconnect,
+        "less than a minute is left"
+    );
+    assert!(
+        matches!(peer.revalidate_at(config, after(610)), Verdict::Invalid(why) if why.contains("expired"))
+    );
 }
 
 #[tokio::test]
-async fn new_keys_make_a_callers_connection_old_and_an_authority_that_is_withdrawn_makes_it_bad() {
+async fn new_files_cause_a_reconnect_and_a_removed_ca_closes_the_connection() {
     let (dir, ca) = authority("ca");
     let own = load(&ca.client("x", "c"), None).unwrap();
-    let (mut held, _) = held(&own, &ca.node(1, "c")).await;
+    let (mut peer, _) = peer(&own, &ca.node(1, "c")).await;
     let fresh = load(&ca.client("x", "c"), None).unwrap().current().await;
-    assert_eq!(held.judge(fresh, UnixTime::now()), Verdict::Old);
+    assert_eq!(peer.revalidate_at(fresh, UnixTime::now()), Verdict::Reconnect);
     let other = Authority::new(dir.path(), "other");
     let moved = load(&other.client("x", "c"), None).unwrap().current().await;
     assert!(
-        matches!(held.judge(moved.clone(), UnixTime::now()), Verdict::Bad(why) if why.contains("UnknownIssuer"))
+        matches!(peer.revalidate_at(moved.clone(), UnixTime::now()), Verdict::Invalid(why) if why.contains("UnknownIssuer"))
     );
-    // The same at the listening end, which does not make connections.
-    let keys = own.current().await;
+    // The same on the server, which never reconnects.
+    let config = own.current().await;
     let of_caller = chain(&ca.client("y", "c"), None).await;
-    let mut caller = Held::new(own.clone(), keys, of_caller, Whose::Caller);
+    let mut caller = PeerCertificates::new(own.clone(), config, of_caller, PeerRole::Client);
     let fresh = load(&ca.client("x", "c"), None).unwrap().current().await;
-    assert_eq!(caller.judge(fresh, UnixTime::now()), Verdict::Good);
-    assert!(matches!(caller.judge(moved, UnixTime::now()), Verdict::Bad(_)));
+    assert_eq!(caller.revalidate_at(fresh, UnixTime::now()), Verdict::Valid);
+    assert!(matches!(caller.revalidate_at(moved, UnixTime::now()), Verdict::Invalid(_)));
 }

@@ -1,4 +1,4 @@
-//! Making a TCP connection where packets may be lost.
+//! Name resolution and TCP connects that tolerate slow name servers and lost packets.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -13,85 +13,89 @@ use futures::{FutureExt, StreamExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-/// When the first attempt is joined by a second one; each further one comes after twice the time.
-const AGAIN: Duration = Duration::from_millis(50);
-/// How long a name may take to be looked up. A resolver waits for 5 s for a name server that is down before it asks the next
-/// (resolv.conf(5)), and begins with the same one each time.
-const LOOK_UP: Duration = Duration::from_secs(12);
+/// The delay before a second connect attempt is started. It doubles for each further one.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A resolver waits 5 s for a dead name server before it tries the next (resolv.conf(5)), and always starts with the
+/// same one.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// How long it is waited for where a host is known to have been before.
-const PROMPT: Duration = Duration::from_millis(50);
+/// How long to wait for a lookup when a cached result exists.
+const CACHE_FALLBACK_DELAY: Duration = Duration::from_millis(50);
 
-/// Where the hosts were when they were looked up last.
-static HOSTS: LazyLock<Mutex<HashMap<String, Host>>> = LazyLock::new(Mutex::default);
+/// The last successful lookup of each `host:port`.
+static CACHE: LazyLock<Mutex<HashMap<String, CacheEntry>>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
-struct Host {
-    known: Vec<SocketAddr>,
-    /// The look-up that is under way.
-    looking: Option<Looking>,
+struct CacheEntry {
+    cached: Vec<SocketAddr>,
+    /// The lookup in progress.
+    pending: Option<Lookup>,
 }
 
-type Looking = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, String>>>;
+type Lookup = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, String>>>;
 
-fn hosts() -> MutexGuard<'static, HashMap<String, Host>> {
-    HOSTS.lock().unwrap_or_else(PoisonError::into_inner)
+fn cache() -> MutexGuard<'static, HashMap<String, CacheEntry>> {
+    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Where `host:port` is; where it was before, if the name servers take long. Whoever becomes Raft leader needs new connections at once,
-/// and may have taken over from the very machine that the name server was on. Who is there is found out by the greeting.
-pub(super) async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
+/// Resolves `host:port`, falling back to the cached result if the lookup is slow. A new leader needs connections at
+/// once, and the name server may have failed together with the old leader. The handshake detects a stale address.
+pub(super) async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    #[cfg(feature = "sim")]
+    if crate::sim::host().is_some() {
+        return Ok(Vec::new());
+    }
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
-    look_up_by(address, |address| async move { Ok(lookup_host(address).await?.collect()) }).await
+    resolve_with(address, |address| async move { Ok(lookup_host(address).await?.collect()) }).await
 }
 
-async fn look_up_by<F>(address: &str, resolve: impl FnOnce(String) -> F) -> io::Result<Vec<SocketAddr>>
+async fn resolve_with<F>(address: &str, lookup: impl FnOnce(String) -> F) -> io::Result<Vec<SocketAddr>>
 where
     F: Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
 {
-    let (known, looking) = {
-        let mut hosts = hosts();
-        let host = hosts.entry(address.to_owned()).or_default();
-        let looking = host.looking.get_or_insert_with(|| {
-            // It goes on when nobody waits for it any more: the next connection is made to where the host is then.
-            let looking = runtime().spawn(note(address.to_owned(), resolve(address.to_owned())));
-            looking.map(|found| found.map_err(|error| error.to_string()).flatten()).boxed().shared()
+    let (cached, pending) = {
+        let mut cache = cache();
+        let host = cache.entry(address.to_owned()).or_default();
+        let pending = host.pending.get_or_insert_with(|| {
+            // Spawned, so that it updates the cache even if all callers time out.
+            let pending = runtime().spawn(update_cache(address.to_owned(), lookup(address.to_owned())));
+            pending.map(|found| found.map_err(|error| error.to_string()).flatten()).boxed().shared()
         });
-        (host.known.clone(), looking.clone())
+        (host.cached.clone(), pending.clone())
     };
-    if known.is_empty() {
-        return looking.await.map_err(io::Error::other);
+    if cached.is_empty() {
+        return pending.await.map_err(io::Error::other);
     }
-    match timeout(PROMPT, looking).await {
+    match timeout(CACHE_FALLBACK_DELAY, pending).await {
         Ok(Ok(found)) => Ok(found),
-        _ => Ok(known),
+        _ => Ok(cached),
     }
 }
 
-/// Notes where a host is, as soon as it is found.
-async fn note(
+/// Waits for a lookup, and caches its result.
+async fn update_cache(
     name: String,
     found: impl Future<Output = io::Result<Vec<SocketAddr>>>,
 ) -> Result<Vec<SocketAddr>, String> {
-    let late = |_| format!("{name} was not looked up within {LOOK_UP:?}: check the name servers");
-    let found = timeout(LOOK_UP, found).await.map_err(late);
+    let late = |_| format!("{name} was not resolved within {RESOLVE_TIMEOUT:?}: check the name servers");
+    let found = timeout(RESOLVE_TIMEOUT, found).await.map_err(late);
     let found = found.and_then(|found| found.map_err(|error| error.to_string()));
-    let mut hosts = hosts();
-    let host = hosts.entry(name).or_default();
-    host.looking = None;
+    let mut cache = cache();
+    let host = cache.entry(name).or_default();
+    host.pending = None;
     if let Ok(found) = &found {
-        host.known.clone_from(found);
+        host.cached.clone_from(found);
     }
     found
 }
 
-/// Connects to a host at any of its addresses. Where nothing answers it calls again, the next one, and goes on to wait: the
-/// kernel asks again only after a second, so that two hosts which were cut off from each other for a moment would stay so for that long.
+/// Connects to any of `addresses`. While attempts hang it starts more, round robin, and takes the first that succeeds.
+/// The kernel retransmits a SYN only after a second, which would prolong every short partition.
 pub(super) async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let mut left = VecDeque::from_iter(addresses.iter().copied());
-    let (mut attempts, mut pause) = (FuturesUnordered::new(), AGAIN);
+    let (mut attempts, mut pause) = (FuturesUnordered::new(), FIRST_RETRY_DELAY);
     loop {
         let Some(address) = left.pop_front() else {
             return Err(io::Error::other("the name has no address"));
@@ -119,7 +123,8 @@ mod tests {
 
     use super::*;
 
-    /// A listener that drops whoever calls, as a network does that is cut; and those that fill its queue.
+    /// A listener whose backlog is full, so that it drops SYNs as a partition would. Also returns the connections that
+    /// fill it.
     async fn silent() -> (TcpListener, Vec<TcpStream>) {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -133,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_answers_again_is_reached_before_the_kernel_asks_again() {
+    async fn a_recovered_host_is_reached_before_the_syn_retransmit() {
         let (listener, _queue) = silent().await;
         let address = listener.local_addr().unwrap();
         let once = tokio::spawn(TcpStream::connect(address));
@@ -148,24 +153,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_is_where_it_was_while_the_name_servers_are_silent() {
+    async fn the_cache_is_used_while_name_servers_are_down() {
         let [old, new]: [SocketAddr; 2] = ["127.0.0.1:1", "127.0.0.2:1"].map(|at| at.parse().unwrap());
         let (name, silent) = ("member-that-is-known:1", |_| std::future::pending());
         let at = |address| move |_| std::future::ready(Ok(vec![address]));
-        assert_eq!(look_up_by(name, at(old)).await.unwrap(), [old]);
-        // Where it is now comes first.
-        assert_eq!(look_up_by(name, at(new)).await.unwrap(), [new]);
+        assert_eq!(resolve_with(name, at(old)).await.unwrap(), [old]);
+        // A fresh result takes precedence.
+        assert_eq!(resolve_with(name, at(new)).await.unwrap(), [new]);
         let broken = |_| std::future::ready(Err(io::Error::other("no name server")));
-        assert_eq!(look_up_by(name, broken).await.unwrap(), [new]);
-        assert_eq!(look_up_by(name, silent).await.unwrap(), [new]);
-        // The answer is not asked for a second time before it comes.
+        assert_eq!(resolve_with(name, broken).await.unwrap(), [new]);
+        assert_eq!(resolve_with(name, silent).await.unwrap(), [new]);
+        // No second lookup starts while one is pending.
         let never = |_| -> std::future::Ready<_> { unreachable!("it is being looked up") };
-        assert_eq!(look_up_by(name, never).await.unwrap(), [new]);
-        assert!(timeout(PROMPT * 2, look_up_by("member-that-is-new:1", silent)).await.is_err());
+        assert_eq!(resolve_with(name, never).await.unwrap(), [new]);
+        assert!(
+            timeout(CACHE_FALLBACK_DELAY * 2, resolve_with("member-that-is-new:1", silent)).await.is_err()
+        );
     }
 
     #[tokio::test]
-    async fn a_host_is_reached_at_the_address_that_answers() {
+    async fn the_address_that_accepts_is_used() {
         let (silent, _queue) = silent().await;
         let answers = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let refuses = "127.0.0.1:1".parse().unwrap();

@@ -1,28 +1,27 @@
-//! [`BootTracker`]: which process each of the other members is, and how much it has acknowledged.
+//! [`BootTracker`]: detects members that run on a copy of a data directory.
 //!
-//! Raft counts on it that an id is one process, which forgets nothing. A data directory that was copied breaks that, and its
-//! incarnation does not tell:
+//! Raft assumes that each id is one process that never forgets. A copied data directory violates that, yet has the same
+//! incarnation as the original:
 //!
-//! | what happened | what exposes it |
+//! | fault | how it is detected |
 //! | --- | --- |
-//! | a second process runs on a copy | only one of them answers at the member's address: that one is the member |
-//! | an older copy was put back | it has fewer commits than the member had acknowledged to this node |
+//! | a second process runs on a copy | only one of the two answers at the member's address |
+//! | an old copy was restored | it has fewer disk commits than the member had acknowledged to this node |
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::refusal::HandshakeError;
-use super::wire::BootInfo;
+use super::protocol::{BootInfo, HandshakeError};
 use crate::state_machine::NodeId;
 
 #[derive(Debug, Clone, Copy)]
 struct Known {
     nonce: u64,
-    /// The most commits that it had when it answered.
+    /// The highest commit count that it has reported.
     commits: u64,
 }
 
-/// What this process knows of the others'.
+/// The current process of each other member, and its acknowledged disk commits.
 #[derive(Debug, Default)]
 pub struct BootTracker(Mutex<BTreeMap<NodeId, Known>>);
 
@@ -31,12 +30,12 @@ impl BootTracker {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the process that drew `nonce` is the member `id`; `None` if none is known.
+    /// Whether the process with `nonce` is the current one of member `id`; `None` if none is known yet.
     pub fn is_current(&self, id: NodeId, nonce: u64) -> Option<bool> {
         self.lock().get(&id).map(|known| known.nonce == nonce)
     }
 
-    /// From now on this process is the member `id`, because it answers at the member's address; unless it has lost data.
+    /// Records the process that answers at the address of member `id`. Fails if it has lost data.
     pub fn register(&self, id: NodeId, boot: &BootInfo) -> Result<(), HandshakeError> {
         let mut all = self.lock();
         let known = all.entry(id).or_insert(Known { nonce: boot.nonce, commits: boot.commits });
@@ -50,7 +49,7 @@ impl BootTracker {
         Ok(())
     }
 
-    /// The member `id` has answered, and had so many commits by then.
+    /// Records the commit count that member `id` reported in a response.
     pub fn record_commits(&self, id: NodeId, commits: u64) {
         if let Some(known) = self.lock().get_mut(&id) {
             known.commits = known.commits.max(commits);
@@ -63,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_comes_back_with_less_than_it_acknowledged_has_lost_data() {
+    fn a_restart_with_fewer_commits_than_acknowledged_is_data_loss() {
         let boots = BootTracker::default();
         let boot = |nonce, commits| BootInfo { incarnation: 7, nonce, commits };
         assert_eq!(boots.is_current(2, 1), None);

@@ -1,24 +1,81 @@
-//! The name in a certificate.
+//! Authenticated names: the [`Identity`] in a certificate, and the [`Principal`] of a connection.
 
 use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
 use crate::state_machine::NodeId;
 
-/// What a certificate makes of its holder within one group.
+/// The name under which a peer is authorised and charged. The peer cannot choose it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Principal {
+    /// The identity in its certificate.
+    Certificate(Identity),
+    /// Its IP address, on a plaintext connection.
+    Address(IpAddr),
+}
+
+impl Principal {
+    /// The principal of a plaintext connection from `address`.
+    pub fn address(address: IpAddr) -> Self {
+        Self::Address(match address {
+            // An IPv6 host can choose any address in its /64.
+            IpAddr::V6(address) => match address.to_ipv4_mapped() {
+                Some(mapped) => IpAddr::V4(mapped),
+                None if address.is_loopback() => address.into(),
+                None => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
+            },
+            v4 @ IpAddr::V4(_) => v4,
+        })
+    }
+
+    /// Whether it may remove other clients' candidacies and sessions. Without TLS every peer may.
+    pub fn is_admin(&self) -> bool {
+        match self {
+            Self::Certificate(Identity::Node(_) | Identity::Admin(_)) | Self::Address(_) => true,
+            Self::Certificate(Identity::Client(_)) => false,
+        }
+    }
+
+    /// The member id in its certificate, if any.
+    pub fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::Certificate(Identity::Node(id)) => Some(*id),
+            _ => None,
+        }
+    }
+
+    /// Whether it may act as member `id`.
+    pub fn is_node(&self, id: NodeId) -> bool {
+        match self {
+            Self::Certificate(identity) => *identity == Identity::Node(id),
+            Self::Address(_) => true,
+        }
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Certificate(identity) => identity.fmt(f),
+            Self::Address(address) => address.fmt(f),
+        }
+    }
+}
+
+/// The role and name that a certificate gives its holder in one cluster.
 ///
-/// It is a DNS name among the certificate's subject alternative names, because every tool that issues
-/// certificates can write one, and because the caller's check is then the one that every TLS library does.
-/// Such a name needs not be in any DNS. Other names in the certificate are ignored.
+/// It is a DNS name among the subject alternative names, because every CA tool can issue one and every TLS library can
+/// verify one. The name need not resolve. Other names in the certificate are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Identity {
     /// `node-<id>.<cluster>`: a member.
     Node(NodeId),
     /// `<who>.client.<cluster>`: may campaign and observe.
     Client(String),
-    /// `<who>.admin.<cluster>`: may also remove other people's records and sessions.
+    /// `<who>.admin.<cluster>`: may also remove other clients' candidacies and sessions.
     Admin(String),
 }
 
@@ -28,13 +85,13 @@ impl Identity {
         format!("{self}.{cluster}")
     }
 
-    /// Reads a name; `None` if it is none of this group's.
+    /// Parses a DNS name; `None` if it is no identity in this cluster.
     fn parse(name: &str, cluster: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
         let of_group = name.strip_suffix(cluster)?.strip_suffix('.')?;
         let Some((who, role)) = of_group.rsplit_once('.') else {
             let id = of_group.strip_prefix("node-")?;
-            // One spelling only: `node-01` would be another name for the same member.
+            // Require the canonical spelling, or `node-01` would be an alias of `node-1`.
             return id.parse().ok().filter(|read: &NodeId| read.to_string() == id).map(Self::Node);
         };
         // No wildcard: an identity names one holder.
@@ -49,10 +106,10 @@ impl Identity {
         }
     }
 
-    /// The one identity that a certificate shows in `cluster`.
+    /// The certificate's identity in `cluster`.
     ///
     /// # Errors
-    /// What the certificate shows instead.
+    /// If it does not have exactly one. The error lists the names that it has.
     pub fn of(certificate: &CertificateDer<'_>, cluster: &str) -> Result<Self, String> {
         let parsed =
             EndEntityCert::try_from(certificate).map_err(|error| format!("no certificate: {error}"))?;
@@ -60,7 +117,7 @@ impl Identity {
         let mut found = names.iter().filter_map(|name| Self::parse(name, cluster));
         match (found.next(), found.next()) {
             (Some(identity), None) => Ok(identity),
-            (None, _) if names.is_empty() => Err("no DNS name, wildcards apart".into()),
+            (None, _) if names.is_empty() => Err("no DNS name other than wildcards".into()),
             _ => Err(names.join(", ")),
         }
     }
@@ -81,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_read_in_its_one_spelling_and_in_its_own_group() {
+    fn only_canonical_names_of_the_own_cluster_parse() {
         let read = |name| Identity::parse(name, "prod");
         assert_eq!(read("node-12.prod"), Some(Identity::Node(12)));
         assert_eq!(read("NODE-1.Prod"), Some(Identity::Node(1)));
@@ -106,14 +163,22 @@ mod tests {
         ] {
             assert_eq!(read(other), None, "{other}");
         }
-        // A client may be called like a member; it is a client all the same.
+        // A client named like a member is still a client.
         assert_eq!(read("node-1.client.prod"), Some(Identity::Client("node-1".into())));
     }
 
     #[test]
-    fn a_name_is_written_as_it_is_read() {
+    fn names_round_trip() {
         for identity in [Identity::Node(3), Identity::Client("a-b".into()), Identity::Admin("o".into())] {
             assert_eq!(Identity::parse(&identity.name("c"), "c"), Some(identity));
         }
+    }
+
+    #[test]
+    fn an_ipv6_network_counts_as_one_address() {
+        let of = |text: &str| Principal::address(text.parse().unwrap());
+        assert_eq!(of("2001:db8::1"), of("2001:db8::ffff"));
+        assert_ne!(of("2001:db8::1"), of("2001:db8:0:1::1"));
+        assert_eq!(of("::ffff:10.0.0.1"), of("10.0.0.1"));
     }
 }

@@ -1,0 +1,253 @@
+//! [`NodeClient`]: a client of one node, which connects on demand and reconnects after a failure.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use election_core::backend::log_due;
+use election_core::clock::Instant;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::connect;
+use super::connection::{Connection, Reply};
+use super::error::CallError;
+use super::handshake::{self, Transport};
+use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response};
+use super::tls::{PeerCertificates, REVALIDATE_INTERVAL, Security, Verdict};
+use crate::spawn;
+use crate::state_machine::NodeId;
+
+/// How long connecting and the handshake may take, after name resolution.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A connection error is cached for this long, so that a node that is down is not hammered.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The same for refusals that last. Each costs the server a handshake, and during an upgrade a thousand clients may
+/// have the wrong version.
+const SLOW_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A replaced connection stays open for this long, so that its requests can finish.
+const DRAIN_PERIOD: Duration = Duration::from_secs(10);
+
+/// Checks that the process at a member's address is that member, and has lost no data.
+pub type VerifyPeer =
+    Arc<dyn Fn(NodeId, BootInfo) -> BoxFuture<'static, Result<(), HandshakeError>> + Send + Sync>;
+
+/// How to connect to a node.
+#[derive(Clone)]
+pub struct NodeClientConfig {
+    /// `host:port`.
+    pub address: String,
+    /// The first message of each connection.
+    pub hello: Hello,
+    /// TLS or plaintext.
+    pub security: Security,
+    /// Runs after each handshake. Only members have one.
+    pub verify_peer: Option<VerifyPeer>,
+    /// Runs the connection's tasks.
+    pub runtime: Handle,
+}
+
+enum State {
+    Idle,
+    Connecting,
+    Ready(Arc<Connection>),
+    Failed { error: CallError, retry_at: Instant },
+}
+
+struct Inner {
+    config: NodeClientConfig,
+    state: watch::Sender<State>,
+    refused: Mutex<Option<HandshakeError>>,
+}
+
+/// A client of one node. Clones share the connection.
+#[derive(Clone)]
+pub struct NodeClient(Arc<Inner>);
+
+impl NodeClient {
+    /// Creates a client without connecting.
+    pub fn new(config: NodeClientConfig) -> Self {
+        Self(Arc::new(Inner { config, state: watch::Sender::new(State::Idle), refused: Mutex::default() }))
+    }
+
+    /// The node's `host:port`.
+    pub fn address(&self) -> &str {
+        &self.0.config.address
+    }
+
+    /// Why the node refused this process, if it did on the last attempt.
+    pub fn refused(&self) -> Option<HandshakeError> {
+        self.0.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_refused(&self, refused: Option<&HandshakeError>) {
+        *self.0.refused.lock().unwrap_or_else(PoisonError::into_inner) = refused.cloned();
+    }
+
+    /// Warms the DNS cache: see [`connect::resolve`].
+    pub(super) fn prefetch_address(&self) {
+        let client = self.clone();
+        self.0.config.runtime.spawn(async move { drop(connect::resolve(client.address()).await) }.boxed());
+    }
+
+    /// Sends a request, and waits for the response. Connecting counts towards the time limit.
+    pub async fn call(&self, request: Request, within: Duration) -> Result<Response, CallError> {
+        Ok(self.send(request, within).await?.0)
+    }
+
+    /// Like [`call`](Self::call), but also returns the stream that the request opens.
+    pub(super) async fn send(&self, request: Request, within: Duration) -> Result<Reply, CallError> {
+        let send = async {
+            let connection = self.connection().await?;
+            let reply = connection.send(request).await;
+            // This member was removed after the handshake. The next handshake confirms or refutes that.
+            if let Err(CallError::Failure(Failure::Removed(refused))) = &reply {
+                self.set_refused(Some(refused));
+                connection.close("the node refuses this process".into());
+            }
+            reply
+        };
+        timeout(within, send).await.unwrap_or(Err(CallError::Timeout(within)))
+    }
+
+    fn open_connection(&self) -> Option<Arc<Connection>> {
+        match &*self.0.state.borrow() {
+            State::Ready(connection) if !connection.is_closed() => Some(connection.clone()),
+            _ => None,
+        }
+    }
+
+    /// Returns the open connection, or makes one. Connecting runs on its own task, so it survives a caller's timeout.
+    async fn connection(&self) -> Result<Arc<Connection>, CallError> {
+        if let Some(connection) = self.open_connection() {
+            return Ok(connection);
+        }
+        let mut states = self.0.state.subscribe();
+        loop {
+            let start = self.0.state.send_if_modified(|state| {
+                let start = match state {
+                    State::Idle => true,
+                    State::Connecting => false,
+                    State::Ready(connection) => connection.is_closed(),
+                    State::Failed { retry_at, .. } => Instant::now() > *retry_at,
+                };
+                if start {
+                    *state = State::Connecting;
+                }
+                start
+            });
+            if start {
+                self.0.config.runtime.spawn(self.clone().reconnect().boxed());
+            }
+            match &*states.borrow_and_update() {
+                State::Ready(connection) => return Ok(connection.clone()),
+                State::Failed { error, .. } => return Err(error.clone()),
+                State::Idle | State::Connecting => {}
+            }
+            states.changed().await.map_err(|error| CallError::Connection(error.to_string()))?;
+        }
+    }
+
+    async fn reconnect(self) {
+        let Err(error) = self.connect().await else { return };
+        let (refused, delay) = match &error {
+            CallError::Refused(refused) => {
+                let lasts =
+                    refused.is_permanent() || matches!(refused, HandshakeError::TooManyConnections { .. });
+                (Some(refused), if lasts { SLOW_RETRY_DELAY } else { RETRY_DELAY })
+            }
+            CallError::Tls(_) => (None, SLOW_RETRY_DELAY),
+            _ => (None, RETRY_DELAY),
+        };
+        self.set_refused(refused);
+        self.0.state.send_replace(State::Failed { error, retry_at: Instant::now() + delay });
+    }
+
+    /// Makes a new connection, and uses it from now on. A failure leaves the state unchanged.
+    async fn connect(&self) -> Result<(), CallError> {
+        let NodeClientConfig { address, hello, security, verify_peer, .. } = &self.0.config;
+        let unreachable = |error: std::io::Error| CallError::Connection(error.to_string());
+        let addresses = connect::resolve(address).await.map_err(unreachable)?;
+        let attempt = async {
+            let socket = async {
+                #[cfg(feature = "sim")]
+                if let Some(host) = crate::sim::host() {
+                    return host.connect(address).await;
+                }
+                let stream = connect::connect(&addresses).await?;
+                // Nagle's algorithm would delay the small messages that the peer waits for.
+                stream.set_nodelay(true)?;
+                Ok(Box::new(stream) as crate::host::Socket)
+            };
+            let socket = socket.await.map_err(unreachable)?;
+            let (transport, boot) = handshake::connect(socket, hello, security).await?;
+            if let Some(verify) = verify_peer {
+                verify(hello.target, boot).await.map_err(CallError::WrongDataDirectory)?;
+            }
+            Ok(transport)
+        };
+        let result =
+            timeout(CONNECT_TIMEOUT, attempt).await.unwrap_or(Err(CallError::Timeout(CONNECT_TIMEOUT)));
+        let Transport { reader, writer, certificates } = result.inspect_err(|error| self.warn(error))?;
+        let connection = Connection::start(reader, writer, hello.sender)?;
+        self.set_refused(None);
+        self.0.state.send_replace(State::Ready(connection.clone()));
+        if let Some(certificates) = certificates {
+            spawn(watch_certificates(Arc::downgrade(&self.0), Arc::downgrade(&connection), certificates));
+        }
+        Ok(())
+    }
+
+    /// Logs the connection errors that need an operator.
+    fn warn(&self, error: &CallError) {
+        let NodeClientConfig { address, hello, .. } = &self.0.config;
+        let key = match error {
+            // The message may contain the current time, which would defeat the rate limit.
+            CallError::Tls(error) => format!("{:?}", std::mem::discriminant(error)),
+            CallError::Refused(_) | CallError::WrongDataDirectory(_) => error.to_string(),
+            _ => return,
+        };
+        if log_due(&format!("{address} {key}")) {
+            tracing::warn!(node = hello.target, address, why = %error, "cannot connect to a member");
+        }
+    }
+}
+
+/// Revalidates a connection's certificates while it is in use. Replaces the connection before a certificate expires and
+/// after this process's files change. Closes it if the node's certificate becomes invalid.
+fn watch_certificates(
+    client: Weak<Inner>,
+    watched: Weak<Connection>,
+    mut certificates: PeerCertificates,
+) -> BoxFuture<'static, ()> {
+    // Boxed, because it is recursive through `connect`.
+    Box::pin(async move {
+        loop {
+            tokio::time::sleep(REVALIDATE_INTERVAL).await;
+            let Some(client) = client.upgrade().map(NodeClient) else { return };
+            let is_watched = |connection: &Arc<Connection>| Arc::as_ptr(connection) == watched.as_ptr();
+            let Some(connection) = client.open_connection().filter(is_watched) else { return };
+            match certificates.revalidate().await {
+                Verdict::Valid => {}
+                Verdict::Invalid(why) => {
+                    return connection.close(format!("the node's certificate is no longer accepted: {why}"));
+                }
+                Verdict::Reconnect => match client.connect().await {
+                    Ok(()) => {
+                        tracing::debug!(
+                            node = client.0.config.hello.target,
+                            "reconnected to rotate a certificate"
+                        );
+                        drop(client);
+                        tokio::time::sleep(DRAIN_PERIOD).await;
+                        return connection.close("replaced to rotate a certificate".into());
+                    }
+                    // Keep the old connection for as long as it is valid.
+                    Err(error) => tracing::warn!(%error, "cannot reconnect to rotate a certificate"),
+                },
+            }
+        }
+    })
+}

@@ -1,0 +1,499 @@
+//! [`ClusterClient`]: sends requests to the cluster's leader. It finds the leader, follows redirects, and retries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use election_core::Backoff;
+use election_core::backend::{RequestLimiter, RequestPermit};
+use election_core::clock::Instant;
+use futures::future::{self, BoxFuture};
+use futures::stream::{self, BoxStream, StreamExt};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::client::NodeClient;
+use super::connection::{Reply, Subscription};
+use super::error::{CallError, ClusterError};
+use super::limits;
+use super::member_list::{Clients, MemberList};
+use super::protocol::{Failure, HandshakeError, Item, Request, Response, Status};
+use super::server::Answer;
+use super::tls::Security;
+use crate::state_machine::{Command, Member, NodeId};
+
+/// Campaigns in flight per process; withdrawals have the same limit. A node would not accept more from one principal.
+pub(super) const MAX_WRITES: usize = limits::QUOTA_WRITES;
+/// A campaign counts as one write for each this many bytes of its value.
+const BYTES_PER_WRITE: usize = 2048;
+/// Reads in flight per process, including observations that are being opened.
+pub(super) const MAX_READS: usize = 256;
+// Renewals must always find a free slot on the connection.
+const _: () = assert!(2 * MAX_WRITES + MAX_READS < limits::MAX_IN_FLIGHT);
+
+/// How long opening the stream of members may take.
+const WATCH_MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the first session waits for [`ClusterClient::verify_single_cluster`].
+const VERIFY_TIMEOUT: Duration = Duration::from_millis(250);
+/// Every n-th redirect is ignored in favour of a member that has not been tried.
+const IGNORE_EVERY_NTH_REDIRECT: u32 = 3;
+
+/// The member that runs in this process.
+pub trait LocalNode: Send + Sync {
+    /// Whether it is the leader and ready to serve.
+    fn is_serving(&self) -> bool;
+
+    /// Each new leader that it learns of, not including the current one, which may be dead. Never ends.
+    fn leaders(&self) -> BoxStream<'static, NodeId>;
+
+    /// Serves a request without the network.
+    fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer>;
+}
+
+/// A client of the whole cluster.
+pub struct ClusterClient {
+    members: MemberList,
+    local: Option<(NodeId, Arc<dyn LocalNode>)>,
+    /// How long one member may take to respond before the next one is tried.
+    attempt_timeout: Duration,
+    /// The member to try first. A wrong guess costs a round trip.
+    leader_guess: AtomicU64,
+    /// The member that last answered as leader.
+    leader: watch::Sender<NodeId>,
+    has_answered: AtomicBool,
+    watermark: Watermark,
+    /// Set if the seeds turn out to belong to two clusters.
+    two_clusters: OnceLock<Arc<str>>,
+    /// Cancelled when every seed has been asked once for its members.
+    verified: CancellationToken,
+    // These bound the work that this process can queue ahead of its own renewals.
+    campaigns: RequestLimiter,
+    /// Separate, so that withdrawals do not wait behind campaigns.
+    withdrawals: RequestLimiter,
+    /// Needed because a leader change reopens all observations at once.
+    reads: RequestLimiter,
+}
+
+impl ClusterClient {
+    /// A client that starts from the configured `seeds`. It does not connect yet.
+    pub fn new(
+        cluster: &str,
+        seeds: &BTreeMap<NodeId, String>,
+        local: Option<(NodeId, Arc<dyn LocalNode>)>,
+        attempt_timeout: Duration,
+        security: &Security,
+    ) -> Self {
+        let first = local.as_ref().map(|(own, _)| *own).or(seeds.keys().next().copied()).unwrap_or(1);
+        Self {
+            members: MemberList::new(cluster, seeds, security),
+            local,
+            attempt_timeout,
+            leader_guess: AtomicU64::new(first),
+            leader: watch::Sender::new(first),
+            has_answered: AtomicBool::new(false),
+            watermark: Watermark::default(),
+            two_clusters: OnceLock::new(),
+            verified: CancellationToken::new(),
+            campaigns: RequestLimiter::new(MAX_WRITES),
+            withdrawals: RequestLimiter::new(MAX_WRITES),
+            reads: RequestLimiter::new(MAX_READS),
+        }
+    }
+
+    /// Sends a request to the leader, and retries for up to `within` after the request limiter admits it. The request
+    /// must be idempotent.
+    pub async fn call(&self, request: Request, within: Duration) -> Result<Response, ClusterError> {
+        Ok(self.send(request, within, &mut false).await?.0)
+    }
+
+    /// Like [`call`](Self::call). Sets `maybe_applied` if an earlier attempt may have taken effect.
+    pub async fn call_tracking_retries(
+        &self,
+        request: Request,
+        within: Duration,
+        maybe_applied: &mut bool,
+    ) -> Result<Response, ClusterError> {
+        Ok(self.send(request, within, maybe_applied).await?.0)
+    }
+
+    /// Like [`call`](Self::call), for a request that opens a stream.
+    pub async fn stream(&self, request: Request, within: Duration) -> Result<Subscription, ClusterError> {
+        Ok(self.send(request, within, &mut false).await?.1)
+    }
+
+    /// Tries one member after another until one answers as leader.
+    async fn send(
+        &self,
+        request: Request,
+        within: Duration,
+        maybe_applied: &mut bool,
+    ) -> Result<Reply, ClusterError> {
+        let permit = self.admit(&request, within).await?;
+        let position_before = self.watermark.get();
+        let deadline = Instant::now() + within;
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        let mut leader = self.leader.subscribe();
+        let mut target = match &self.local {
+            Some((own, node)) if node.is_serving() => *own,
+            _ => self.leader_guess.load(Ordering::Relaxed),
+        };
+        let mut backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(50));
+        let (mut attempts, mut redirects) = (0, 0);
+        let (mut visited, mut rejected_by) = (BTreeSet::new(), BTreeSet::new());
+        // Reported on timeout. Never a single member's rejection, which callers would take as permanent.
+        let mut reported = CallError::Timeout(within);
+        let mut new_leaders = None;
+        let reply = loop {
+            attempts += 1;
+            let client;
+            (target, client) = self.members.get_or_next(target);
+            let other_leader =
+                async { while leader.changed().await.is_ok() && *leader.borrow() == target {} };
+            let error = tokio::select! {
+                result = self.attempt(target, &client, request.clone(), time_left()) => match result {
+                    Ok(reply) => break reply,
+                    Err(error) => error,
+                },
+                // Another request has found the leader elsewhere, so stop waiting for a member that may hang.
+                () = other_leader => {
+                    *maybe_applied = true;
+                    target = *leader.borrow();
+                    continue;
+                }
+            };
+            visited.insert(target);
+            let new_leaders = new_leaders.get_or_insert_with(|| match &self.local {
+                Some((_, node)) => node.leaders(),
+                None => stream::pending().boxed(),
+            });
+            let members = self.members();
+            let retry = Retry::after(&error);
+            if retry != Retry::Rejected && !is_less_informative(&error, &reported) {
+                reported = error.clone();
+            }
+            let (mut next, mut fatal) = (self.members.after(target), false);
+            match retry {
+                Retry::NextMember => {}
+                Retry::NextMemberMaybeApplied => *maybe_applied = true,
+                Retry::Redirect(leader) => {
+                    redirects += 1;
+                    // A partitioned member names a stale leader forever, so not every redirect is followed. Most are:
+                    // a new leader needs a moment to serve, and probing the others costs each a handshake per client.
+                    if redirects % IGNORE_EVERY_NTH_REDIRECT != 0 {
+                        next = self.follow_redirect(target, &client, leader, time_left()).await;
+                    } else if let Some(untried) = members.keys().find(|id| !visited.contains(*id)) {
+                        next = *untried;
+                    } else {
+                        visited.clear();
+                    }
+                }
+                Retry::SameMember => next = target,
+                Retry::Rejected => {
+                    rejected_by.insert(target);
+                    fatal = members.keys().all(|id| rejected_by.contains(id));
+                }
+                Retry::Never => fatal = true,
+            }
+            self.replace_guess(target, next);
+            target = next;
+            // An attempt with no time left would only replace a useful error with a timeout.
+            let time_left = time_left();
+            if fatal || time_left < Duration::from_millis(1) {
+                self.members.restore_seeds();
+                return Err(self.error(within, if fatal { error } else { reported }));
+            }
+            // No backoff in the first round: it is usually a redirect, or the leader has just crashed.
+            if attempts >= members.len() {
+                tokio::select! {
+                    () = tokio::time::sleep(backoff.next_delay().min(time_left / 2)) => {}
+                    Some(leader) = new_leaders.next() => {
+                        target = leader;
+                        // It may not serve yet, but it will in a moment.
+                        backoff.reset();
+                    }
+                }
+            }
+        };
+        self.leader_guess.store(target, Ordering::Relaxed);
+        self.has_answered.store(true, Ordering::Relaxed);
+        self.leader.send_if_modified(|leader| std::mem::replace(leader, target) != target);
+        if let Some(permit) = permit {
+            permit.answered();
+        }
+        if let Response::Written { position: position @ 1.., .. } = reply.0 {
+            self.watermark.check(position_before, position).map_err(|error| self.error(within, error))?;
+        }
+        Ok(reply)
+    }
+
+    /// Waits for the request's limiter, for as long as the requests ahead of it are being answered.
+    async fn admit(
+        &self,
+        request: &Request,
+        within: Duration,
+    ) -> Result<Option<RequestPermit<'_>>, ClusterError> {
+        // Giving up a candidacy or a session is safe even with two clusters.
+        if !matches!(
+            request,
+            Request::Write { command: Command::Withdraw { .. } | Command::CloseSession { .. }, .. }
+        ) {
+            self.check_single_cluster()?;
+        }
+        let (limiter, weight) = match request {
+            Request::Write {
+                command: Command::Campaign { value, .. } | Command::SetValue { value, .. },
+                ..
+            } => (&self.campaigns, value.len().div_ceil(BYTES_PER_WRITE).max(1)),
+            Request::Write { command: Command::Withdraw { .. }, .. } => (&self.withdrawals, 1),
+            Request::Read { .. } | Request::Observe { .. } | Request::Candidates { .. } => (&self.reads, 1),
+            // Includes closing a session, which removes all its candidacies and so need not wait for their withdrawals.
+            _ => return Ok(None),
+        };
+        let permit = limiter.acquire_many(weight, within).await;
+        permit.map(Some).map_err(|_| self.error(within, CallError::Stalled(within)))
+    }
+
+    /// Sends a request to one member. The local member is called directly, which also saves a TLS handshake: a
+    /// process's first one takes tens of milliseconds.
+    async fn attempt(
+        &self,
+        target: NodeId,
+        client: &NodeClient,
+        request: Request,
+        time_left: Duration,
+    ) -> Result<Reply, CallError> {
+        let within = self.attempt_timeout.min(time_left);
+        let Some((_, node)) = self.local.as_ref().filter(|(own, _)| *own == target) else {
+            return client.send(request, within).await;
+        };
+        match timeout(within, node.clone().call(request)).await.map_err(|_| CallError::Timeout(within))? {
+            Answer::Once(result) => Ok((result?, Subscription::default())),
+            Answer::Stream(items) => Ok((Response::Done, Subscription(Some(items)))),
+        }
+    }
+
+    /// The member to try after `from` has redirected to `leader`. If `leader` is unknown, asks `from` for its address.
+    async fn follow_redirect(
+        &self,
+        from: NodeId,
+        client: &NodeClient,
+        leader: NodeId,
+        time_left: Duration,
+    ) -> NodeId {
+        if !self.members().contains_key(&leader)
+            && let Ok(Response::Status(status)) =
+                client.call(Request::Status, self.attempt_timeout.min(time_left)).await
+        {
+            self.update_members(&status.members);
+        }
+        if self.members().contains_key(&leader) { leader } else { self.members.after(from) }
+    }
+
+    /// Changes the guess from `old` to `new`, unless another request has already changed it.
+    fn replace_guess(&self, old: NodeId, new: NodeId) {
+        self.leader_guess.compare_exchange(old, new, Ordering::Relaxed, Ordering::Relaxed).ok();
+    }
+
+    fn error(&self, within: Duration, last: CallError) -> ClusterError {
+        let has_answered = self.has_answered.load(Ordering::Relaxed);
+        ClusterError { members: self.addresses(), within, last, has_answered }
+    }
+
+    /// Makes later requests start with another member. Call it when the presumed leader is slow.
+    pub fn suspect_leader(&self) {
+        let guess = self.leader_guess.load(Ordering::Relaxed);
+        self.replace_guess(guess, self.members.after(guess));
+    }
+
+    /// Changes whenever any request is answered by a different leader than the previous one.
+    pub fn leader_changes(&self) -> watch::Receiver<NodeId> {
+        self.leader.subscribe()
+    }
+
+    /// Records a log position that a stream has reported.
+    pub fn observe_position(&self, position: u64) {
+        self.watermark.raise(position);
+    }
+
+    /// A client for each known member.
+    pub fn members(&self) -> Arc<BTreeMap<NodeId, NodeClient>> {
+        self.members.current()
+    }
+
+    /// The members' addresses, for messages.
+    pub fn addresses(&self) -> String {
+        self.members().values().map(NodeClient::address).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Adopts the members that a node has reported.
+    pub fn update_members(&self, members: &[Member]) {
+        self.members.update(members);
+    }
+
+    /// Keeps the member list up to date. Never returns.
+    pub async fn follow_members(&self) {
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+        let mut leader = self.leader_changes();
+        loop {
+            if let Ok(mut items) = self.stream(Request::WatchMembers, WATCH_MEMBERS_TIMEOUT).await {
+                leader.mark_unchanged();
+                loop {
+                    let item = tokio::select! {
+                        item = items.next() => item,
+                        // The old leader may be paused or partitioned, in which case its stream hangs.
+                        _ = leader.changed() => None,
+                    };
+                    let Some(Item::Members(members)) = item else { break };
+                    backoff.reset();
+                    self.update_members(&members);
+                }
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Checks that all seeds belong to one cluster, since two clusters would elect two leaders in each election. Returns
+    /// when every seed has answered once. A process with a local member skips this: bootstrap has compared its list.
+    pub async fn verify_single_cluster(&self) {
+        let mut pending =
+            if self.local.is_some() { Clients::new() } else { self.members.temporary_seed_clients() };
+        // Each member's address, which never changes, and the seed that first reported it.
+        let mut addresses = BTreeMap::<NodeId, (String, String)>::new();
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+        'rounds: while !pending.is_empty() {
+            let ask = |(id, seed): (NodeId, NodeClient)| async move {
+                (id, seed.call(Request::Status, self.attempt_timeout).await)
+            };
+            for (id, result) in future::join_all(pending.clone().into_iter().map(ask)).await {
+                let Ok(Response::Status(Status { members, .. })) = result else { continue };
+                // A seed that has not joined a cluster yet has nothing to compare.
+                let Some(seed) = pending.remove(&id).filter(|_| !members.is_empty()) else { continue };
+                let seed = seed.address();
+                for Member { id, address, .. } in members {
+                    let (known, first) =
+                        addresses.entry(id).or_insert_with(|| (address.clone(), seed.to_owned()));
+                    if *known != address {
+                        let why = format!(
+                            "{first} and {seed} belong to two groups (node {id} is at {known} in one and at {address} in \
+                             the other): list the members of only one group"
+                        );
+                        tracing::error!("elections are disabled, because they could have two leaders: {why}");
+                        self.two_clusters.set(why.into()).ok();
+                        // Makes the streams reopen, and thereby see the error.
+                        self.leader.send_modify(|_| {});
+                        break 'rounds;
+                    }
+                }
+            }
+            self.verified.cancel();
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+        self.verified.cancel();
+    }
+
+    /// Waits briefly for the first round of [`verify_single_cluster`](Self::verify_single_cluster).
+    pub async fn wait_verified(&self) {
+        timeout(VERIFY_TIMEOUT, self.verified.cancelled()).await.ok();
+    }
+
+    /// Fails if the seeds are known to belong to two clusters.
+    pub fn check_single_cluster(&self) -> Result<(), ClusterError> {
+        let error = |why: &Arc<str>| Err(self.error(Duration::ZERO, CallError::TwoClusters(why.clone())));
+        self.two_clusters.get().map_or(Ok(()), error)
+    }
+}
+
+/// How to proceed after a failed attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Retry {
+    /// The request had no effect. Another member may be the leader.
+    NextMember,
+    /// The same, but the request may have taken effect.
+    NextMemberMaybeApplied,
+    /// The request had no effect, and the member named this leader.
+    Redirect(NodeId),
+    /// The leader is at a limit.
+    SameMember,
+    /// The member rejected the handshake. It may be the only misconfigured one.
+    Rejected,
+    /// Every member would give the same error.
+    Never,
+}
+
+impl Retry {
+    fn after(error: &CallError) -> Self {
+        match error {
+            CallError::Failure(failure) => match failure {
+                Failure::NotLeader { leader: Some(leader) } => Self::Redirect(*leader),
+                Failure::NotLeader { leader: None }
+                | Failure::VotingSuspended
+                | Failure::Unconfirmed { .. } => Self::NextMember,
+                Failure::LimitExceeded { .. } => Self::SameMember,
+                Failure::NoQuorum | Failure::OutcomeUnknown | Failure::Stopped { .. } => {
+                    Self::NextMemberMaybeApplied
+                }
+                Failure::Forbidden { .. }
+                | Failure::ChangeNotPossibleNow { .. }
+                | Failure::InvalidChange { .. }
+                | Failure::Removed(_) => Self::Never,
+            },
+            CallError::Connection(_) | CallError::WrongDataDirectory(_) | CallError::Timeout(_) => {
+                Self::NextMemberMaybeApplied
+            }
+            CallError::Refused(
+                HandshakeError::Unavailable { .. } | HandshakeError::TooManyConnections { .. },
+            ) => Self::NextMember,
+            CallError::Refused(_) | CallError::Tls(_) => Self::Rejected,
+            // Raised by this client, never by an attempt.
+            CallError::Stalled(_) | CallError::ClusterRecreated { .. } | CallError::TwoClusters(_) => {
+                Self::Never
+            }
+        }
+    }
+}
+
+/// An exceeded limit tells the user more than a later "not leader" or timeout.
+fn is_less_informative(error: &CallError, than: &CallError) -> bool {
+    matches!(error, CallError::Failure(Failure::NotLeader { .. }) | CallError::Timeout(_))
+        && matches!(
+            than,
+            CallError::Refused(HandshakeError::TooManyConnections { .. })
+                | CallError::Failure(Failure::LimitExceeded { .. })
+        )
+}
+
+/// The highest log position that this process has seen.
+///
+/// A write is never answered at a position below one seen before it was sent, unless the cluster lost all its disks and
+/// was recreated. Tokens are positions, so they would then go backwards. Such responses are rejected until the operator
+/// raises the epoch.
+#[derive(Debug, Default)]
+pub(super) struct Watermark {
+    highest: AtomicU64,
+    logged: AtomicBool,
+}
+
+impl Watermark {
+    pub(super) fn get(&self) -> u64 {
+        self.highest.load(Ordering::SeqCst)
+    }
+
+    fn raise(&self, position: u64) {
+        self.highest.fetch_max(position, Ordering::SeqCst);
+    }
+
+    /// Checks the position of a response against the watermark from `before` its request was sent.
+    pub(super) fn check(&self, before: u64, position: u64) -> Result<(), CallError> {
+        if position < before {
+            let error = CallError::ClusterRecreated { before, now: position };
+            if !self.logged.swap(true, Ordering::Relaxed) {
+                tracing::error!("{error}");
+            }
+            return Err(error);
+        }
+        self.raise(position);
+        Ok(())
+    }
+}

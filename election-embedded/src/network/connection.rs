@@ -1,0 +1,195 @@
+//! [`Connection`]: the client end of one socket. It multiplexes requests and streams by their ids.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::error::CallError;
+use super::frame::{self, FrameReader, FrameWriter};
+use super::limits::READ_TIMEOUT;
+use super::protocol::{ClientMessage, Failure, Item, Request, Response, Sender, ServerMessage};
+use crate::spawn;
+
+/// How many unread items a stream may buffer. Beyond that it ends, and its reader must reopen it.
+const STREAM_BUFFER: usize = 4096;
+
+/// A response, and the items that follow it if the request opened a stream.
+pub(super) type Reply = (Response, Subscription);
+
+/// The items of a stream. Dropping it cancels the stream on the server.
+#[derive(Default)]
+pub struct Subscription(pub(super) Option<BoxStream<'static, Item>>);
+
+impl Subscription {
+    /// The next item; `None` once the stream has ended, for whatever reason. Cancel safe.
+    pub async fn next(&mut self) -> Option<Item> {
+        let item = self.0.as_mut()?.next().await;
+        self.0.take_if(|_| item.is_none());
+        item
+    }
+}
+
+/// Where the response to a request goes, and the items of its stream.
+struct Waiter {
+    response: Option<oneshot::Sender<Result<Response, Failure>>>,
+    items: Option<mpsc::Sender<Item>>,
+}
+
+/// The pending requests by id or, once the connection is closed, the reason.
+struct Pending(Mutex<Result<HashMap<u64, Waiter>, String>>);
+
+impl Pending {
+    fn lock(&self) -> MutexGuard<'_, Result<HashMap<u64, Waiter>, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Fails all pending requests by dropping their senders. The first reason is kept.
+    fn close(&self, why: String) {
+        let mut pending = self.lock();
+        if pending.is_ok() {
+            *pending = Err(why);
+        }
+    }
+}
+
+/// One connection to one node. It closes when it is dropped.
+pub(super) struct Connection {
+    frames: mpsc::Sender<Bytes>,
+    pending: Arc<Pending>,
+    next_id: AtomicU64,
+    stop: CancellationToken,
+    runtime: Handle,
+}
+
+impl Connection {
+    /// Spawns the tasks that read and write a socket whose handshake is complete.
+    pub(super) fn start(reader: FrameReader, writer: FrameWriter, sender: Sender) -> io::Result<Arc<Self>> {
+        let (frames, queue) = mpsc::channel(frame::SEND_QUEUE);
+        let writing = spawn(writer.run(queue, frame::encode(&ClientMessage::Ping)?, sender).map(drop));
+        let (pending, stop) = (Arc::new(Pending(Mutex::new(Ok(HashMap::new())))), CancellationToken::new());
+        let (waiters, stopped) = (pending.clone(), stop.clone());
+        spawn(async move {
+            if let Some(result) = stopped.run_until_cancelled(read_responses(reader, &waiters)).await {
+                let why = result.unwrap_or_else(|error| error.to_string());
+                tracing::debug!(why, "a connection ended");
+                waiters.close(why);
+            }
+            writing.abort();
+        });
+        Ok(Arc::new(Self {
+            frames,
+            pending,
+            next_id: AtomicU64::default(),
+            stop,
+            runtime: Handle::current(),
+        }))
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.frames.is_closed() || self.pending.lock().is_err()
+    }
+
+    /// Closes the connection, and fails its pending requests.
+    pub(super) fn close(&self, why: String) {
+        self.pending.close(why);
+        self.stop.cancel();
+    }
+
+    fn closed_error(&self) -> CallError {
+        let pending = self.pending.lock();
+        let why = pending.as_ref().err().map_or("a write failed", String::as_str);
+        CallError::Connection(format!("the connection closed before the response: {why}"))
+    }
+
+    /// Sends a request, and waits for its response.
+    ///
+    /// # Cancel safety
+    /// Dropping the future discards the response. The request may still take effect.
+    pub(super) async fn send(self: &Arc<Self>, request: Request) -> Result<Reply, CallError> {
+        let (id, is_stream) = (self.next_id.fetch_add(1, Ordering::Relaxed), request.is_stream());
+        let frame = frame::encode(&ClientMessage::Call { id, request })?;
+        let (response, received) = oneshot::channel();
+        let (items, receiver) = is_stream.then(|| mpsc::channel(STREAM_BUFFER)).unzip();
+        if let Ok(pending) = &mut *self.pending.lock() {
+            pending.insert(id, Waiter { response: Some(response), items });
+        }
+        if self.is_closed() {
+            return Err(self.closed_error());
+        }
+        let guard = RequestGuard { id, is_stream, connection: self.clone() };
+        self.frames.send(frame).await.map_err(|_| self.closed_error())?;
+        let response = received.await.map_err(|_| self.closed_error())??;
+        let items = receiver.map(|mut receiver| {
+            let next = move |context: &mut std::task::Context<'_>| {
+                let _owned_by_the_stream = &guard;
+                receiver.poll_recv(context)
+            };
+            stream::poll_fn(next).boxed()
+        });
+        Ok((response, Subscription(items)))
+    }
+}
+
+/// On drop, forgets a pending request and cancels its stream.
+struct RequestGuard {
+    id: u64,
+    is_stream: bool,
+    connection: Arc<Connection>,
+}
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        let Connection { frames, pending, runtime, .. } = &*self.connection;
+        let was_pending = pending.lock().as_mut().is_ok_and(|pending| pending.remove(&self.id).is_some());
+        if was_pending
+            && self.is_stream
+            && let Ok(frame) = frame::encode(&ClientMessage::Cancel { id: self.id })
+            && let Err(TrySendError::Full(frame)) = frames.try_send(frame)
+        {
+            // Thousands of streams may be dropped at once, and the server keeps each one until it is cancelled.
+            let frames = frames.clone();
+            runtime.spawn(async move { drop(frames.send(frame).await) }.boxed());
+        }
+    }
+}
+
+/// Dispatches responses and items to their waiters until the connection ends. Returns why it ended.
+async fn read_responses(mut reader: FrameReader, pending: &Pending) -> io::Result<String> {
+    while let Some(message) = reader.next::<ServerMessage>(READ_TIMEOUT).await? {
+        let mut pending = pending.lock();
+        let pending = match &mut *pending {
+            Ok(pending) => pending,
+            Err(why) => return Ok(why.clone()),
+        };
+        match message {
+            ServerMessage::Pong => {}
+            ServerMessage::Reply { id, result } => {
+                let Some(Waiter { response, items }) = pending.remove(&id) else { continue };
+                if result.is_ok() && items.is_some() {
+                    pending.insert(id, Waiter { response: None, items });
+                }
+                if let Some(response) = response {
+                    response.send(result).ok();
+                }
+            }
+            ServerMessage::Item { id, item } => {
+                // A full buffer ends the stream. The waiter stays, so that its guard still sends the cancellation.
+                if let Some(waiter) = pending.get_mut(&id) {
+                    waiter.items.take_if(|items| items.try_send(item).is_err());
+                }
+            }
+            ServerMessage::End { id } => drop(pending.remove(&id)),
+            ServerMessage::Bye { why } => return Ok(format!("the node closed it: {why}")),
+        }
+    }
+    Ok("the node closed it".into())
+}

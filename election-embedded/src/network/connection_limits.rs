@@ -1,0 +1,270 @@
+//! Admission of connections: no client can take the slots of the other clients, or of the members.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use election_core::clock::Instant;
+
+use super::limits::Quota;
+use super::principal::Principal;
+use super::protocol::{HandshakeError, Sender};
+use crate::metrics;
+use crate::state_machine::NodeId;
+
+/// Warnings about connections per second. A flood must not fill the disk.
+const WARNINGS_PER_SECOND: usize = 4;
+
+/// How many connections a node accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionLimits {
+    /// Connections of all clients. One principal may have half of them.
+    pub clients: usize,
+    /// Connections of one member.
+    pub per_member: usize,
+    /// Connections that have not finished the handshake. One address may have a quarter of them.
+    pub handshakes: usize,
+}
+
+impl Default for ConnectionLimits {
+    fn default() -> Self {
+        Self { clients: 4096, per_member: 32, handshakes: 1024 }
+    }
+}
+
+impl ConnectionLimits {
+    /// The defaults, lowered to fit the process's limit of open files. A node without free file descriptors could not
+    /// reach the other members.
+    pub fn fitting() -> Self {
+        let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        let files = files.map_or(usize::MAX, |files| usize::try_from(files).unwrap_or(usize::MAX));
+        let limits = Self::default().within(files);
+        if limits != Self::default() {
+            tracing::info!(
+                files,
+                connections = limits.clients,
+                "the limit of open files is low, so fewer connections are accepted: raise LimitNOFILE, or ulimit -n, \
+                 to 16384"
+            );
+        }
+        limits
+    }
+
+    /// Uses at most half of `files`.
+    fn within(self, files: usize) -> Self {
+        Self { clients: self.clients.min(files / 3), handshakes: self.handshakes.min(files / 6), ..self }
+    }
+}
+
+/// A class of connections that has a limit.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+enum Class {
+    Handshakes,
+    HandshakesOf(Principal),
+    Clients,
+    Client(Principal),
+    Member(NodeId),
+}
+
+impl fmt::Display for Class {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Handshakes | Self::HandshakesOf(_) => f.write_str("handshakes"),
+            Self::Clients => f.write_str("all clients"),
+            Self::Client(principal) => principal.fmt(f),
+            Self::Member(id) => write!(f, "node {id}"),
+        }
+    }
+}
+
+/// Counts a node's connections, and enforces its [`ConnectionLimits`].
+pub struct ConnectionLimiter {
+    limits: ConnectionLimits,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    open: HashMap<Class, usize>,
+    /// A quota outlives its connections while writes still hold it, so reconnecting does not reset it.
+    quotas: HashMap<Principal, Weak<Quota>>,
+    /// When the current second began, and the warnings in it.
+    warnings: Option<(Instant, usize)>,
+}
+
+/// A connection's slot. Released on drop.
+pub(super) struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
+    classes: Vec<Class>,
+}
+
+impl ConnectionLimiter {
+    /// A limiter with no connections.
+    pub fn new(limits: ConnectionLimits) -> Arc<Self> {
+        Arc::new(Self { limits, state: Mutex::default() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The number of client connections.
+    pub fn clients(&self) -> usize {
+        self.lock().open.get(&Class::Clients).copied().unwrap_or(0)
+    }
+
+    /// Admits a new connection to the handshake. On `None` it must be closed without a response.
+    pub(super) fn begin_handshake(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
+        let permit = self.acquire(vec![Class::Handshakes, Class::HandshakesOf(Principal::address(from))]);
+        permit.inspect_err(|_| metrics::refused("new_connections")).ok()
+    }
+
+    /// Admits an authenticated connection.
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        sender: Sender,
+        principal: &Principal,
+    ) -> Result<ConnectionPermit, HandshakeError> {
+        let classes = match sender {
+            Sender::Member { id, .. } => vec![Class::Member(id)],
+            Sender::Client => vec![Class::Clients, Class::Client(principal.clone())],
+        };
+        self.acquire(classes).map_err(|class| {
+            metrics::refused("connections");
+            HandshakeError::TooManyConnections {
+                what: format!("the limit for {class} is {}", self.limit(&class)),
+            }
+        })
+    }
+
+    fn limit(&self, class: &Class) -> usize {
+        match class {
+            Class::Handshakes => self.limits.handshakes,
+            Class::HandshakesOf(_) => self.limits.handshakes / 4,
+            Class::Clients => self.limits.clients,
+            Class::Client(_) => self.limits.clients / 2,
+            Class::Member(_) => self.limits.per_member,
+        }
+    }
+
+    /// Counts a connection in all `classes`, or returns the first one that is full.
+    fn acquire(self: &Arc<Self>, classes: Vec<Class>) -> Result<ConnectionPermit, Class> {
+        let open = &mut self.lock().open;
+        let is_full = |class: &&Class| open.get(class).copied().unwrap_or(0) >= self.limit(class);
+        if let Some(full) = classes.iter().find(is_full) {
+            return Err(full.clone());
+        }
+        for class in &classes {
+            *open.entry(class.clone()).or_default() += 1;
+        }
+        Ok(ConnectionPermit { limiter: self.clone(), classes })
+    }
+
+    /// The quota that the connections of `principal` share.
+    pub(super) fn quota(&self, principal: &Principal) -> Arc<Quota> {
+        let State { open, quotas, .. } = &mut *self.lock();
+        if let Some(quota) = quotas.get(principal).and_then(Weak::upgrade) {
+            return quota;
+        }
+        // Amortised: sweep only when most entries are likely to be dead.
+        if quotas.len() > 2 * open.len() + 64 {
+            quotas.retain(|_, quota| quota.strong_count() > 0);
+        }
+        let quota = Arc::default();
+        quotas.insert(principal.clone(), Arc::downgrade(&quota));
+        quota
+    }
+
+    /// Whether a warning about a connection may be logged now.
+    pub(super) fn may_warn(&self) -> bool {
+        let (warnings, now) = (&mut self.lock().warnings, Instant::now());
+        warnings.take_if(|(since, _)| now.saturating_duration_since(*since) >= Duration::from_secs(1));
+        let (_, count) = warnings.get_or_insert((now, 0));
+        *count += 1;
+        *count <= WARNINGS_PER_SECOND
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let open = &mut self.limiter.lock().open;
+        for class in &self.classes {
+            match open.get_mut(class) {
+                Some(count @ 2..) => *count -= 1,
+                _ => drop(open.remove(class)),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::Identity;
+
+    const SMALL: ConnectionLimits = ConnectionLimits { clients: 4, per_member: 2, handshakes: 8 };
+
+    fn ip(last: u8) -> IpAddr {
+        [10, 0, 0, last].into()
+    }
+
+    #[test]
+    fn handshakes_are_limited_per_address_and_in_total() {
+        let limiter = ConnectionLimiter::new(SMALL);
+        let mut permits = Vec::new();
+        for (address, total) in [(1, 2), (2, 4), (3, 6), (4, 8), (5, 8)] {
+            permits.extend(std::iter::from_fn(|| limiter.begin_handshake(ip(address))));
+            assert_eq!(permits.len(), total);
+        }
+        drop(permits);
+        assert!(limiter.lock().open.is_empty(), "a port scan must leave no state behind");
+        assert!(limiter.begin_handshake(ip(1)).is_some());
+    }
+
+    #[test]
+    fn a_client_leaves_slots_for_other_clients_and_clients_leave_slots_for_members() {
+        let limiter = ConnectionLimiter::new(SMALL);
+        let named = |name: &str| Principal::Certificate(Identity::Client(name.into()));
+        let client = |name| limiter.admit(Sender::Client, &named(name));
+        let member = |id| limiter.admit(Sender::Member { id, boot: crate::testing::boot(1) }, &named("two"));
+        let mut permits = vec![client("one").unwrap(), client("one").unwrap()];
+        assert_eq!(
+            client("one").err().unwrap().to_string(),
+            "too many connections: the limit for one.client is 2; close some, or try again later"
+        );
+        permits.extend([client("two").unwrap(), client("three").unwrap()]);
+        let refused = client("two").err().unwrap();
+        assert!(refused.to_string().contains("the limit for all clients is 4"), "{refused}");
+        assert_eq!(limiter.clients(), 4);
+        permits.extend([member(2).unwrap(), member(2).unwrap()]);
+        assert!(member(2).is_err());
+        assert!(member(3).is_ok());
+        drop(permits);
+        assert!(limiter.lock().open.is_empty());
+    }
+
+    #[test]
+    fn a_principal_has_one_quota_and_unused_quotas_are_forgotten() {
+        let limiter = ConnectionLimiter::new(SMALL);
+        let quota = |last| limiter.quota(&Principal::Address(ip(last)));
+        let first = quota(1);
+        assert!((2..=255).all(|other| !Arc::ptr_eq(&first, &quota(other))));
+        assert!(Arc::ptr_eq(&first, &quota(1)));
+        assert!(limiter.lock().quotas.len() < 100);
+    }
+
+    #[test]
+    fn warnings_are_rate_limited() {
+        let limiter = ConnectionLimiter::new(SMALL);
+        assert_eq!((0..100).filter(|_| limiter.may_warn()).count(), WARNINGS_PER_SECOND);
+    }
+
+    #[test]
+    fn connections_use_at_most_half_of_the_file_descriptors() {
+        assert_eq!(ConnectionLimits::default().within(usize::MAX), ConnectionLimits::default());
+        let few = ConnectionLimits::default().within(1024);
+        assert!(few.clients + few.handshakes <= 512, "{few:?}");
+    }
+}

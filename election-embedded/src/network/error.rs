@@ -1,0 +1,193 @@
+//! The errors of the client side. Those that travel on the wire are in [`protocol`](super::protocol).
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use election_core::clock::rounded;
+use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
+
+use super::protocol::{Failure, HandshakeError};
+use crate::state_machine::State;
+
+/// Why a request to one node failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum CallError {
+    /// Connecting failed, or the connection broke. The request may have taken effect.
+    #[error("{0}")]
+    Connection(String),
+    /// No response in time. The request may have taken effect.
+    #[error("no answer within {:?}", rounded(*.0))]
+    Timeout(Duration),
+    /// Not sent: this process is at its limit of requests in flight, and none of them is being answered.
+    #[error("no request of this process was answered for {:?}: is a majority of the members up?", rounded(*.0))]
+    Stalled(Duration),
+    /// The node rejected the handshake.
+    #[error(transparent)]
+    Refused(#[from] HandshakeError),
+    /// The node lost its disk, or runs on an old copy of its data directory.
+    #[error("{0}")]
+    WrongDataDirectory(HandshakeError),
+    /// The cluster's log position went backwards.
+    #[error(
+        "the group was formed anew, and its tokens are lower than before ({now} after {before}), so resources reject its \
+         leaders: restart all members with epoch={}; or, if nothing compares tokens, restart this process",
+        State::epoch_of(*before) + 1
+    )]
+    ClusterRecreated {
+        /// The highest position that this process had seen.
+        before: u64,
+        /// The position of the response.
+        now: u64,
+    },
+    /// The configured addresses belong to two different clusters.
+    #[error("{0}")]
+    TwoClusters(Arc<str>),
+    /// The TLS handshake failed.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The node responded with an error.
+    #[error(transparent)]
+    Failure(#[from] Failure),
+}
+
+/// Why a TLS handshake failed, as the client sees it.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TlsError {
+    /// The node does not use TLS.
+    #[error(
+        "the node answers without TLS: start it with rafts:// and its certificate (or use raft:// here for plaintext)"
+    )]
+    Plaintext,
+    /// The node's certificate is invalid.
+    #[error("the node's certificate is not accepted: {0}")]
+    Theirs(String),
+    /// The node's certificate is not valid yet.
+    #[error("the clock of this machine is not set, or the node's certificate is not valid yet: {0}")]
+    Clock(String),
+    /// The node rejects this process's certificate.
+    #[error(
+        "the node does not accept this process's certificate ({0}): it must be signed by the node's CA, not be expired, \
+         and name a member or a client of this cluster"
+    )]
+    Ours(String),
+}
+
+/// Classifies an I/O error during the handshake.
+impl From<io::Error> for CallError {
+    fn from(error: io::Error) -> Self {
+        let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
+            return Self::Connection(match error.kind() {
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                    "the node closed the connection during the handshake: it may have too many connections, in total or \
+                     from this address"
+                        .into()
+                }
+                _ => error.to_string(),
+            });
+        };
+        match tls {
+            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => TlsError::Plaintext.into(),
+            rustls::Error::InvalidCertificate(why @ CertificateError::NotValidYetContext { .. }) => {
+                TlsError::Clock(why.to_string()).into()
+            }
+            rustls::Error::InvalidCertificate(why) => TlsError::Theirs(why.to_string()).into(),
+            rustls::Error::AlertReceived(
+                alert @ (AlertDescription::BadCertificate
+                | AlertDescription::UnsupportedCertificate
+                | AlertDescription::CertificateRevoked
+                | AlertDescription::CertificateExpired
+                | AlertDescription::CertificateUnknown
+                | AlertDescription::CertificateRequired
+                | AlertDescription::UnknownCA
+                | AlertDescription::AccessDenied
+                | AlertDescription::DecryptError),
+            ) => TlsError::Ours(format!("{alert:?}")).into(),
+            other => Self::Connection(other.to_string()),
+        }
+    }
+}
+
+/// Why a request to the cluster failed, after retries.
+#[derive(Debug, Clone, thiserror::Error)]
+pub struct ClusterError {
+    /// The members' addresses.
+    pub(super) members: String,
+    /// The request's time limit.
+    pub(super) within: Duration,
+    /// The most informative error of the last attempts.
+    pub last: CallError,
+    /// Whether the cluster has ever answered this process.
+    pub(super) has_answered: bool,
+}
+
+impl ClusterError {
+    /// Whether the session must be given up. Either the cluster says that it belongs to another client (this process's
+    /// certificate has changed, or a recreated cluster has reused the id), or there are two clusters, each of which
+    /// could elect a leader.
+    pub fn is_session_rejected(&self) -> bool {
+        matches!(self.last, CallError::Failure(Failure::Forbidden { .. }) | CallError::TwoClusters(_))
+    }
+
+    /// Whether an error that looks like misconfiguration is likely to pass, because the same configuration worked
+    /// before. In Kubernetes, for example, restarted members may swap IP addresses before DNS catches up.
+    pub fn is_transient(&self) -> bool {
+        let wrong_peer = matches!(
+            self.last,
+            CallError::Refused(
+                HandshakeError::Cluster { .. }
+                    | HandshakeError::Node { .. }
+                    | HandshakeError::Version { .. }
+                    | HandshakeError::Plaintext
+            ) | CallError::Tls(TlsError::Plaintext | TlsError::Theirs(_))
+        );
+        self.has_answered && wrong_peer
+    }
+
+    /// Whether the request exceeded a limit of the node.
+    pub fn is_limit(&self) -> bool {
+        matches!(self.last, CallError::Failure(Failure::LimitExceeded { .. }))
+    }
+}
+
+impl fmt::Display for ClusterError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (members, within) = (&self.members, rounded(self.within));
+        match &self.last {
+            // The leader did answer, or was never asked.
+            last @ (CallError::ClusterRecreated { .. }
+            | CallError::TwoClusters(_)
+            | CallError::Stalled(_)
+            | CallError::Failure(
+                Failure::LimitExceeded { .. }
+                | Failure::ChangeNotPossibleNow { .. }
+                | Failure::InvalidChange { .. }
+                | Failure::Forbidden { .. },
+            )) => last.fmt(f),
+            // The last attempt's timeout is only the time that was left, so it is not shown.
+            CallError::Timeout(_) => {
+                write!(f, "no member of {members} answered as Raft leader within {within:?}")
+            }
+            last => write!(f, "no member of {members} answered as Raft leader within {within:?}: {last}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_that_swap_addresses_are_a_transient_error() {
+        let error = |has_answered, last| ClusterError {
+            members: String::new(),
+            within: Duration::ZERO,
+            last,
+            has_answered,
+        };
+        let swapped = || CallError::Refused(HandshakeError::Node { theirs: 2, ours: 1 });
+        assert!(error(true, swapped()).is_transient());
+        assert!(!error(false, swapped()).is_transient(), "on first contact it is a wrong configuration");
+        assert!(!error(true, CallError::Refused(HandshakeError::Removed { id: 1, free: 4 })).is_transient());
+    }
+}

@@ -1,0 +1,141 @@
+//! [`MemberList`]: the members that a client knows. It starts with the configured seeds, then follows the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use election_core::backend::runtime;
+
+use super::client::{NodeClient, NodeClientConfig};
+use super::protocol::{Hello, Sender};
+use super::tls::Security;
+
+use crate::state_machine::{Member, NodeId};
+
+pub(super) type Clients = BTreeMap<NodeId, NodeClient>;
+
+pub(super) struct MemberList {
+    cluster: String,
+    security: Security,
+    /// The configured members. A configured address takes precedence over the one that the cluster reports.
+    seeds: Clients,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The members that requests go to. Never empty.
+    current: Arc<Clients>,
+    /// The members that the cluster reported last.
+    reported: BTreeSet<NodeId>,
+    /// Members that it reported earlier, but no longer. They are never contacted again: their keys may be compromised.
+    removed: BTreeSet<NodeId>,
+}
+
+impl MemberList {
+    pub(super) fn new(cluster: &str, seeds: &BTreeMap<NodeId, String>, security: &Security) -> Self {
+        let mut list = Self {
+            cluster: cluster.into(),
+            security: security.clone(),
+            seeds: Clients::new(),
+            state: Mutex::default(),
+        };
+        list.seeds = seeds.iter().map(|(id, address)| (*id, list.new_client(*id, address))).collect();
+        list.lock().current = Arc::new(list.seeds.clone());
+        list
+    }
+
+    fn new_client(&self, id: NodeId, address: &str) -> NodeClient {
+        let client = NodeClient::new(NodeClientConfig {
+            address: address.into(),
+            hello: Hello::new(&self.cluster, Sender::Client, id),
+            security: self.security.clone(),
+            verify_peer: None,
+            runtime: runtime(),
+        });
+        client.prefetch_address();
+        client
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Separate clients for the seeds, whose connections close when the result is dropped.
+    pub(super) fn temporary_seed_clients(&self) -> Clients {
+        self.seeds.iter().map(|(id, seed)| (*id, self.new_client(*id, seed.address()))).collect()
+    }
+
+    pub(super) fn current(&self) -> Arc<Clients> {
+        self.lock().current.clone()
+    }
+
+    /// The member after `id`, wrapping around.
+    pub(super) fn after(&self, id: NodeId) -> NodeId {
+        self.first_from(Bound::Excluded(id)).0
+    }
+
+    /// The member `id` or, if it is no longer a member, the next one.
+    pub(super) fn get_or_next(&self, id: NodeId) -> (NodeId, NodeClient) {
+        self.first_from(Bound::Included(id))
+    }
+
+    fn first_from(&self, from: Bound<NodeId>) -> (NodeId, NodeClient) {
+        let current = &self.lock().current;
+        let first = current.range((from, Bound::Unbounded)).next().or(current.first_key_value());
+        let (id, client) = first.expect("the member list is never empty");
+        (*id, client.clone())
+    }
+
+    /// Adopts the members that a node reports. An empty report comes from a node that has not joined yet, and is ignored.
+    pub(super) fn update(&self, members: &[Member]) {
+        if members.is_empty() {
+            return;
+        }
+        let State { current, reported, removed } = &mut *self.lock();
+        let client = |Member { id, address, .. }: &Member| {
+            let known = current.get(id).or_else(|| self.seeds.get(id));
+            (*id, known.cloned().unwrap_or_else(|| self.new_client(*id, address)))
+        };
+        let members: Clients = members.iter().map(client).collect();
+        removed.extend(std::mem::replace(reported, members.keys().copied().collect()));
+        removed.retain(|id| !members.contains_key(id));
+        *current = Arc::new(members);
+    }
+
+    /// Adds back the seeds that are not known to be removed. Called when none of the current members answers.
+    pub(super) fn restore_seeds(&self) {
+        let State { current, removed, .. } = &mut *self.lock();
+        let seeds = self.seeds.iter().filter(|(id, _)| !removed.contains(*id));
+        *current = Arc::new(seeds.chain(current.iter()).map(|(id, client)| (*id, client.clone())).collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seeds_decide_addresses_and_the_cluster_decides_membership() {
+        let seeds = [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into();
+        let list = MemberList::new("c", &seeds, &Security::Plaintext);
+        let current = || -> Vec<String> {
+            list.current().iter().map(|(id, client)| format!("{id}@{}", client.address())).collect()
+        };
+        let member = |id, address: &str| Member { id, address: address.into(), votes: true };
+        list.update(&[member(2, "far:9"), member(4, "d:1")]);
+        assert_eq!(current(), ["2@b:1", "4@d:1"]);
+        assert_eq!((list.after(2), list.after(4), list.after(1)), (4, 2, 2));
+        let (next, client) = list.get_or_next(1);
+        assert_eq!((next, client.address()), (2, "b:1"));
+        list.update(&[]);
+        assert_eq!(current().len(), 2, "an empty report is ignored");
+        list.restore_seeds();
+        assert_eq!(current().len(), 3);
+        // Seeds that were reported and then removed are not restored.
+        list.update(&[member(1, "a:1"), member(4, "d:1")]);
+        list.update(&[member(4, "d:1")]);
+        list.restore_seeds();
+        assert_eq!(current(), ["4@d:1"]);
+    }
+}

@@ -1,0 +1,526 @@
+//! The messages of the wire protocol. postcard encodes fields and variants by position, so never reorder them.
+//!
+//! In every version, [`Hello`] starts with [`MAGIC`] and [`VERSION`], and [`HandshakeError::Version`] is the first
+//! variant. Any two versions can therefore detect that they differ.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use rand::Rng;
+use serde::{Deserialize, Serialize};
+
+use crate::state_machine::{
+    Command, ElectionSummary, Incarnation, Member, NodeId, Outcome, QueueEntry, SessionEvent, SessionId, View,
+};
+
+/// Starts every connection, so that a client of another protocol is detected at once.
+pub const MAGIC: u32 = 0x454c_5246;
+/// The protocol version. Raise it with every incompatible change, and keep supporting the previous version, because
+/// members are upgraded one at a time.
+pub const VERSION: u16 = 1;
+
+/// The role of the process that opens a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sender {
+    /// A member of the group.
+    Member {
+        /// Its id.
+        id: NodeId,
+        /// Its process and data directory.
+        boot: BootInfo,
+    },
+    /// A process that campaigns or observes.
+    Client,
+}
+
+/// The first message of a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// [`MAGIC`].
+    pub magic: u32,
+    /// [`VERSION`].
+    pub version: u16,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The connecting process.
+    pub sender: Sender,
+    /// The node that it expects at this address.
+    pub target: NodeId,
+}
+
+impl Hello {
+    /// A `Hello` of the current protocol version.
+    pub fn new(cluster: &str, sender: Sender, target: NodeId) -> Self {
+        Self { magic: MAGIC, version: VERSION, cluster: cluster.into(), sender, target }
+    }
+}
+
+/// A node's response to an accepted [`Hello`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Welcome {
+    /// Lets a member detect that this node has lost its disk, before it counts the node's vote.
+    pub boot: BootInfo,
+}
+
+/// The response to [`Hello`].
+pub type HandshakeResult = Result<Welcome, HandshakeError>;
+
+/// A membership change. Idempotent: a change that is already in effect succeeds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MembershipChange {
+    /// Adds a node, which must be up and waiting to join.
+    Add {
+        /// Its id.
+        node: NodeId,
+        /// `host:port`.
+        address: String,
+        /// The member that it replaces.
+        replaces: Option<NodeId>,
+        /// Its incarnation, if the node itself sends the request.
+        incarnation: Option<Incarnation>,
+    },
+    /// Removes a member.
+    Remove {
+        /// Its id.
+        node: NodeId,
+        /// Proceed even if no majority of the remaining members is up.
+        force: bool,
+    },
+}
+
+/// A request to a node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Request {
+    /// A message between the members' replication engines.
+    Peer(Bytes),
+    /// Opens a session, and responds once that is applied. A retry with the same key returns the existing session.
+    Open {
+        /// A random secret of the client.
+        key: SessionKey,
+        /// How long the session lives without a proven renewal, in milliseconds.
+        ttl_ms: u64,
+    },
+    /// Proposes a command for the caller's own session, and responds once it is applied.
+    Write {
+        /// The session's key.
+        key: SessionKey,
+        /// The command.
+        command: Command,
+    },
+    /// Proposes a command that requires an administrator.
+    Administer(Command),
+    /// Renews a session. Responds once a quorum has confirmed the leader after the request arrived.
+    Renew {
+        /// The session.
+        session: SessionId,
+        /// Its key.
+        key: SessionKey,
+    },
+    /// Reads an election's current state, confirmed by a quorum.
+    Read {
+        /// The election.
+        election: String,
+    },
+    /// Opens a stream of a session's events.
+    WatchSession {
+        /// The session.
+        session: SessionId,
+        /// Its key.
+        key: SessionKey,
+    },
+    /// Opens a stream of an election's states. The first one is confirmed by a quorum.
+    Observe {
+        /// The election.
+        election: String,
+    },
+    /// Reads the node's local [`Status`].
+    Status,
+    /// Checks that a quorum confirms the leader, and that this node has applied everything committed before.
+    Confirm,
+    /// Changes the membership, and responds when the change is complete.
+    ChangeMembership(MembershipChange),
+    /// Opens a stream of the membership, starting with the current one.
+    WatchMembers,
+    /// Reads one page of the elections, sorted by name.
+    Elections {
+        /// The last name of the previous page; empty for the first page.
+        after: String,
+    },
+    /// Reads one page of an election's queue, confirmed by a quorum.
+    Candidates {
+        /// The election.
+        election: String,
+        /// The last position of the previous page; 0 for the first page.
+        after: u64,
+    },
+}
+
+impl Request {
+    /// Whether it opens a stream.
+    pub(super) fn is_stream(&self) -> bool {
+        matches!(self, Self::WatchSession { .. } | Self::Observe { .. } | Self::WatchMembers)
+    }
+}
+
+/// A session's secret. The client draws it at random, and sends it with every request about the session. The session's
+/// id cannot serve as one, because administrators see it and it is easy to guess.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionKey(u128);
+
+impl SessionKey {
+    /// A random key.
+    pub fn random() -> Self {
+        Self(rand::rng().random())
+    }
+
+    /// A fixed key, for tests.
+    #[cfg(any(test, feature = "testing"))]
+    pub const fn of(bits: u128) -> Self {
+        Self(bits)
+    }
+
+    /// The key's bytes.
+    pub fn to_bytes(self) -> [u8; 16] {
+        self.0.to_be_bytes()
+    }
+}
+
+/// Keeps the key out of logs.
+impl fmt::Debug for SessionKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("***")
+    }
+}
+
+/// Identifies one run of a member's process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootInfo {
+    /// The incarnation of its data directory.
+    pub incarnation: Incarnation,
+    /// Random for each start. Distinguishes two processes that run on copies of one data directory.
+    pub nonce: u64,
+    /// The number of disk commits in the data directory at the start. If the member had acknowledged more, this is an
+    /// old copy.
+    pub commits: u64,
+}
+
+/// A node's local view of itself and the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// Whether the cluster has been bootstrapped, as far as this node knows.
+    pub formed: bool,
+    /// Whether the node has neither voted nor logged anything.
+    pub pristine: bool,
+    /// Whether it was started to join a cluster rather than to bootstrap one.
+    pub joins: bool,
+    /// The incarnation of its data directory.
+    pub incarnation: Incarnation,
+    /// See [`BootInfo::nonce`].
+    pub nonce: u64,
+    /// The number of disk commits in its data directory.
+    pub commits: u64,
+    /// The member list that it was started with.
+    pub list: BTreeMap<NodeId, String>,
+    /// The members, as far as this node knows.
+    pub members: Vec<Member>,
+    /// All member ids that were ever used.
+    pub used: Vec<NodeId>,
+    /// The Raft leader, as far as this node knows.
+    pub leader: Option<NodeId>,
+    /// Raft's term.
+    pub term: u64,
+    /// The index of the last entry in its log.
+    pub last: u64,
+    /// The index of the last entry that it knows to be committed.
+    pub committed: u64,
+    /// The index of the last entry applied.
+    pub applied: u64,
+    /// The number of sessions.
+    pub sessions: u64,
+    /// The number of elections.
+    pub elections: u64,
+    /// The number of observers that this node serves: one per process and election.
+    pub observers: u64,
+}
+
+/// The response to a [`Request`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Response {
+    /// To `Peer`.
+    Peer(Bytes),
+    /// To a request that opens a stream.
+    Done,
+    /// To `Open`, `Write` and `Administer`.
+    Written {
+        /// The position of the log entry; 0 if the command was never proposed.
+        position: u64,
+        /// The command's result.
+        outcome: Outcome,
+    },
+    /// To `Renew`: false if the session has ended or is expiring.
+    Renewed(bool),
+    /// To `Read`.
+    View(View),
+    /// To `Status`.
+    Status(Status),
+    /// To `Confirm`: the node's applied index.
+    Confirmed(u64),
+    /// To `MembershipChange`: the new members.
+    Members(Vec<Member>),
+    /// To `Elections`.
+    Elections(Vec<ElectionSummary>),
+    /// To `Candidates`: empty after the last page.
+    Candidates(Vec<QueueEntry>),
+}
+
+/// One item of a stream.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Item {
+    /// Of `WatchSession`.
+    Session(SessionEvent),
+    /// Of `Observe`.
+    View(View),
+    /// Of `WatchMembers`.
+    Members(Vec<Member>),
+}
+
+/// A message from the side that opened the connection.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ClientMessage {
+    /// A request.
+    Call {
+        /// Matches the response to the request. Unique per connection.
+        id: u64,
+        /// The request's id.
+        request: Request,
+    },
+    /// Cancels a stream.
+    Cancel {
+        /// The request that opened it.
+        id: u64,
+    },
+    /// A keepalive.
+    Ping,
+}
+
+/// A message from the side that accepted the connection.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ServerMessage {
+    /// The response to a request.
+    Reply {
+        /// The request's id.
+        id: u64,
+        /// The response.
+        result: Result<Response, Failure>,
+    },
+    /// An item of a stream.
+    Item {
+        /// The request's id.
+        id: u64,
+        /// The item.
+        item: Item,
+    },
+    /// The end of a stream.
+    End {
+        /// The request's id.
+        id: u64,
+    },
+    /// A keepalive, and the response to `Ping`.
+    Pong,
+    /// The node is closing the connection.
+    Bye {
+        /// The reason.
+        why: String,
+    },
+}
+
+/// Why a node rejected a connection. "Theirs" is the node's value, "ours" the connecting process's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum HandshakeError {
+    /// The protocol versions differ.
+    #[error("the node speaks version {theirs} of the protocol, this process version {VERSION}: upgrade one")]
+    Version {
+        /// The node's version.
+        theirs: u16,
+    },
+    /// The node belongs to another cluster.
+    #[error("the node belongs to cluster {theirs:?}, not {ours:?}: correct the address or the cluster name")]
+    Cluster {
+        /// The node's cluster.
+        theirs: String,
+        /// The expected cluster.
+        ours: String,
+    },
+    /// A different member listens at this address.
+    #[error(
+        "the node at this address is node {theirs}, not {ours}: every process must list the members in the \
+         same order, or write their ids, as in {theirs}@host:port"
+    )]
+    Node {
+        /// The node's id.
+        theirs: NodeId,
+        /// The expected id.
+        ours: NodeId,
+    },
+    /// The member's id is bound to another data directory.
+    #[error(
+        "node {id} was seen before with another data directory: either two processes run as node {id}, or \
+         its disk was lost. A node that lost its disk may have forgotten a vote and must join under a new id"
+    )]
+    Incarnation {
+        /// The member's id.
+        id: NodeId,
+    },
+    /// The member was removed.
+    #[error(
+        "node {id} was removed from the group, and no id is ever used twice: to come back it must join as node \
+         {free}, with an empty data directory"
+    )]
+    Removed {
+        /// The member's id.
+        id: NodeId,
+        /// An id that was never used.
+        free: NodeId,
+    },
+    /// The member runs on an old copy of its data directory.
+    #[error(
+        "node {id} has lost data: {commits} commits that it had acknowledged are missing, so its data directory is an older \
+         copy. It must not vote again: replace it by a new member, with an empty data directory, a new id, join=yes and \
+         replaces={id}"
+    )]
+    DataLost {
+        /// The member's id.
+        id: NodeId,
+        /// How many acknowledged commits are missing.
+        commits: u64,
+    },
+    /// Another process already runs as this member.
+    #[error(
+        "another process runs as node {id}, at {address}, so this one was started on a copy of its data directory. To add a member, give it an empty data directory, a new id and join=yes"
+    )]
+    DuplicateProcess {
+        /// The member's id.
+        id: NodeId,
+        /// The address of that process.
+        address: String,
+    },
+    /// The node cannot verify the connecting member by calling it back.
+    #[error(
+        "the node cannot reach node {id} at {address}, which is its address for the other members ({why}): make it listen there; to move it to another address, replace it by a new member"
+    )]
+    Unreachable {
+        /// The member's id.
+        id: NodeId,
+        /// The member's address.
+        address: String,
+        /// The connection error.
+        why: String,
+    },
+    /// The node is shutting down, or cannot read its disk.
+    #[error("the node cannot accept connections: {why}")]
+    Unavailable {
+        /// The reason.
+        why: String,
+    },
+    /// The node requires TLS.
+    #[error("the node accepts TLS only: give rafts://…?ca=FILE&cert=FILE&key=FILE")]
+    Plaintext,
+    /// The certificate does not match the claimed identity.
+    #[error(
+        "the certificate shown to the node is for {shown}, and this process speaks as {claimed}: give it its own \
+         certificate"
+    )]
+    Identity {
+        /// The name in the certificate.
+        shown: String,
+        /// The name that is required.
+        claimed: String,
+    },
+    /// A connection limit is reached.
+    #[error("too many connections: {what}; close some, or try again later")]
+    TooManyConnections {
+        /// The limit.
+        what: String,
+    },
+}
+
+impl HandshakeError {
+    /// Whether retrying cannot help.
+    pub fn is_permanent(&self) -> bool {
+        match self {
+            Self::Version { .. }
+            | Self::Cluster { .. }
+            | Self::Node { .. }
+            | Self::Incarnation { .. }
+            | Self::Removed { .. }
+            | Self::DataLost { .. }
+            | Self::DuplicateProcess { .. } => true,
+            // Certificates are rotated at run time, and a cluster switches to TLS one member at a time.
+            Self::Unreachable { .. }
+            | Self::Unavailable { .. }
+            | Self::Plaintext
+            | Self::Identity { .. }
+            | Self::TooManyConnections { .. } => false,
+        }
+    }
+}
+
+/// Why a node did not serve a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Failure {
+    /// The node is not the Raft leader, or not yet ready to serve as one.
+    #[error("node is not the Raft leader")]
+    NotLeader {
+        /// The leader, if the node knows it.
+        leader: Option<NodeId>,
+    },
+    /// The Raft leader could not reach a quorum.
+    #[error("the Raft leader reaches no quorum")]
+    NoQuorum,
+    /// No quorum has confirmed a leader to this node, or the node lags behind.
+    #[error("{why}")]
+    Unconfirmed {
+        /// The reason.
+        why: String,
+    },
+    /// The write may or may not have taken effect. It is safe to retry.
+    #[error("the Raft leader changed while the write was in flight")]
+    OutcomeUnknown,
+    /// A node that has just started does not vote yet.
+    #[error("the node has restarted and does not vote before one election timeout has passed")]
+    VotingSuspended,
+    /// The caller is not authorised, or the request is invalid.
+    #[error("the node refuses the request: {why}")]
+    Forbidden {
+        /// The reason.
+        why: String,
+    },
+    /// The node has stopped.
+    #[error("the node has stopped: {why}")]
+    Stopped {
+        /// The reason.
+        why: String,
+    },
+    /// A limit is reached. The request had no effect.
+    #[error("a limit of the node is reached: {what}")]
+    LimitExceeded {
+        /// Which limit, and what to do.
+        what: String,
+    },
+    /// The membership change is not possible at the moment. It had no effect.
+    #[error("the membership change is not possible now: {why}")]
+    ChangeNotPossibleNow {
+        /// The reason, and a remedy.
+        why: String,
+    },
+    /// The membership change is invalid.
+    #[error("invalid membership change: {why}")]
+    InvalidChange {
+        /// The reason, and a remedy.
+        why: String,
+    },
+    /// The caller was removed or replaced after it connected.
+    #[error(transparent)]
+    Removed(HandshakeError),
+}
