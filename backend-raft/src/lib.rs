@@ -11,6 +11,8 @@
 //! | proof of a renewal | after the renewal arrived, a quorum confirmed that the Raft leader still leads |
 //! | root | the group itself: its `cluster` name |
 //!
+//! Log events whose names begin with `raft.` have stable fields: the simulation checks Raft's safety properties from them.
+//!
 //! ```no_run
 //! # async fn doc() -> election_core::Result<()> {
 //! use election_core::{Candidate, Coordinator};
@@ -36,9 +38,6 @@ mod raft_adapter;
 mod raft_messages;
 mod raft_network;
 mod raft_runtime;
-#[cfg(feature = "sim")]
-#[doc(hidden)]
-pub mod sim;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -44,6 +44,13 @@ fn members(membership: &Membership) -> Vec<Member> {
     membership.nodes().map(member).collect()
 }
 
+/// The encoded state, for trace events: with it, the traces of two members show where they diverged. `None` above 64
+/// KiB, which bounds the cost of tracing a large group.
+fn traced_state(replica: &Replica) -> Option<Vec<u8>> {
+    let mut buffer = vec![0; 64 * 1024];
+    replica.with_state(|state| postcard::to_slice(state, &mut buffer).ok().map(|encoded| encoded.to_vec()))
+}
+
 impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     type SnapshotData = Bytes;
     type SnapshotBuilder = SnapshotBuilder;
@@ -58,23 +65,30 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let id = entry.log_id();
-            #[cfg(feature = "sim")]
-            let digest = crate::sim::digest(&entry);
-            let outcome = match entry.payload {
-                EntryPayload::Normal(command) => self.replica.apply(id.index, &command),
+            let outcome = match &entry.payload {
+                EntryPayload::Normal(command) => self.replica.apply(id.index, command),
                 EntryPayload::Blank => {
                     self.replica.skip(id.index);
                     Outcome::Nothing
                 }
                 EntryPayload::Membership(membership) => {
-                    self.membership = Membership::new(Some(id), membership);
+                    self.membership = Membership::new(Some(id), membership.clone());
                     self.replica.set_members(id.index, members(&self.membership));
                     Outcome::Nothing
                 }
             };
             self.applied = Some(id);
-            #[cfg(feature = "sim")]
-            crate::sim::applied(id, digest, &outcome, &self.replica);
+            tracing::trace!(
+                name: "raft.entry_applied",
+                index = id.index,
+                term = id.leader_id.term,
+                leader = id.leader_id.node_id,
+                entry = postcard::to_stdvec(&entry).ok().as_deref(),
+                ?outcome,
+                members = ?self.replica.members().borrow().iter().map(|member| member.id).collect::<Vec<_>>(),
+                state = traced_state(&self.replica).as_deref(),
+                "applied a log entry"
+            );
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
@@ -99,8 +113,16 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         (self.applied, self.membership) = (meta.last_log_id, meta.last_membership.clone());
         let index = meta.last_log_id.map_or(0, |id| id.index);
         self.replica.install(state, index, members(&self.membership));
-        #[cfg(feature = "sim")]
-        crate::sim::installed(meta, &self.replica);
+        if let Some(id) = meta.last_log_id {
+            tracing::trace!(
+                name: "raft.snapshot_installed",
+                index = id.index,
+                term = id.leader_id.term,
+                leader = id.leader_id.node_id,
+                state = traced_state(&self.replica).as_deref(),
+                "installed a snapshot"
+            );
+        }
         Ok(())
     }
 

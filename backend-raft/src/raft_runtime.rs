@@ -102,7 +102,7 @@ impl AsyncRuntime for BootRuntime {
     /// millisecond. So a sleep that short completes immediately.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let remaining = deadline.remaining();
-        if remaining < Duration::from_micros(2) && !time_waits_for_us() {
+        if remaining < Duration::from_micros(2) {
             // Far in the past, because tokio's timer compares deadlines with a cached time.
             let now = tokio::time::Instant::now();
             return tokio::time::sleep_until(now.checked_sub(Duration::from_secs(3600)).unwrap_or(now));
@@ -142,14 +142,6 @@ impl AsyncRuntime for BootRuntime {
     {
         self.0.block_on(future)
     }
-}
-
-/// Simulated time goes on only when everybody waits.
-fn time_waits_for_us() -> bool {
-    #[cfg(feature = "sim")]
-    return crate::sim::host().is_some();
-    #[cfg(not(feature = "sim"))]
-    return false;
 }
 
 #[cfg(test)]

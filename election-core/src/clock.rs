@@ -94,10 +94,6 @@ pub struct BootClock;
 
 impl Clock for BootClock {
     fn now(&self) -> Instant {
-        #[cfg(feature = "sim")]
-        if let Some(now) = crate::sim::now() {
-            return now;
-        }
         #[cfg(any(target_os = "linux", target_os = "android"))]
         const ID: rustix::time::ClockId = rustix::time::ClockId::Boottime;
         #[cfg(not(any(target_os = "linux", target_os = "android")))]

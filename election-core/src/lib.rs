@@ -31,9 +31,6 @@ mod leadership;
 mod logging;
 pub mod memory;
 mod runtime;
-#[cfg(feature = "sim")]
-#[doc(hidden)]
-pub mod sim;
 #[cfg(test)]
 mod tests;
 mod timing;

@@ -20,11 +20,6 @@ use crate::logging::log_due;
 /// If the OS fails to create the thread, as [`std::thread::spawn`] does.
 #[must_use]
 pub fn runtime() -> Handle {
-    // A simulated process has the one thread of the simulation.
-    #[cfg(feature = "sim")]
-    if crate::sim::now().is_some() {
-        return Handle::current();
-    }
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         // The multi-threaded scheduler needs a system call to wake its worker only while that is parked.
         let mut builder = Builder::new_multi_thread();

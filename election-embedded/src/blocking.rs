@@ -5,7 +5,10 @@ use std::io;
 use std::pin::pin;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::oneshot;
 use tokio::task::block_in_place;
+
+use crate::host::host;
 
 /// Runs `work` on a thread that may block.
 ///
@@ -16,13 +19,9 @@ where
     T: Send + 'static,
     W: FnOnce() -> io::Result<T> + Send + 'static,
 {
-    #[cfg(feature = "sim")]
-    if let Some(host) = crate::sim::host() {
-        // A simulated process has one thread.
-        tokio::time::sleep(host.disk_delay()).await;
-        return work();
-    }
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    let (done, result) = oneshot::channel();
+    host().run_blocking(Box::new(move || drop(done.send(work())))).await?;
+    result.await.map_err(io::Error::other)?
 }
 
 /// Awaits a future that is CPU-heavy to poll, such as a TLS handshake. The runtime moves this thread's other tasks to

@@ -1,12 +1,21 @@
-//! The sockets that members and clients use.
+//! [`Host`]: the threads, the network and the file system that members and clients use.
+//!
+//! A process has one host, as it has one allocator. It is the operating system unless [`set_host`] installs another, as
+//! the deterministic simulation does.
 
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
-use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, Handle, Runtime};
+
+use crate::directory::{Directory, RealDirectory};
 
 /// A byte stream in both directions.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -14,6 +23,50 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// An established connection.
 pub type Socket = Box<dyn Io>;
+
+/// Work that blocks its thread, usually on the disk.
+pub type BlockingWork = Box<dyn FnOnce() + Send>;
+
+/// The services of the machine that a process runs on.
+pub trait Host: Send + Sync {
+    /// The runtime for connections and sessions, shared by the whole process.
+    fn runtime(&self) -> Handle;
+
+    /// Starts a runtime for one member.
+    fn member_runtime(&self, name: &str) -> io::Result<MemberRuntime>;
+
+    /// Runs `work` on a thread that may block. Fails if it panics.
+    fn run_blocking(&self, work: BlockingWork) -> BoxFuture<'static, io::Result<()>>;
+
+    /// Starts a thread that runs the items of `queue` one at a time, until the stream ends. It takes the next item only
+    /// when the previous one is done.
+    fn spawn_worker(&self, name: &str, queue: BoxStream<'static, BlockingWork>) -> io::Result<()>;
+
+    /// Makes one attempt to connect.
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Socket>>;
+
+    /// Listens at `host:port`.
+    fn listen<'a>(&self, address: &'a str) -> BoxFuture<'a, io::Result<Listener>>;
+
+    /// Creates a data directory if necessary, and locks it. Fails with [`io::ErrorKind::WouldBlock`] if it is locked
+    /// already.
+    fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn Directory>>;
+}
+
+static HOST: OnceLock<&dyn Host> = OnceLock::new();
+
+/// The host of this process.
+pub fn host() -> &'static dyn Host {
+    *HOST.get_or_init(|| &OperatingSystem)
+}
+
+/// Replaces the operating system as the host of this process.
+///
+/// # Panics
+/// If a host was already set or used.
+pub fn set_host(host: &'static dyn Host) {
+    assert!(HOST.set(host).is_ok(), "the host must be set once, before its first use");
+}
 
 /// A listening socket.
 pub struct Listener {
@@ -35,5 +88,86 @@ impl From<TcpListener> for Listener {
             accepted.map(Some)
         });
         Self { is_loopback, incoming: incoming.boxed() }
+    }
+}
+
+/// The runtime of one member. If it has a thread of its own, dropping it ends all its tasks.
+pub struct MemberRuntime {
+    handle: Handle,
+    owned: Option<Runtime>,
+}
+
+impl MemberRuntime {
+    /// Runs `work` on this runtime. Fails if it panics.
+    pub async fn run<T>(&self, work: impl Future<Output = T> + Send + 'static) -> io::Result<T>
+    where
+        T: Send + 'static,
+    {
+        self.handle.spawn(work).await.map_err(io::Error::other)
+    }
+}
+
+/// Shares an existing runtime.
+impl From<Handle> for MemberRuntime {
+    fn from(handle: Handle) -> Self {
+        Self { handle, owned: None }
+    }
+}
+
+impl Drop for MemberRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.owned.take() {
+            // This may run in a task of another runtime, which must not block.
+            runtime.shutdown_background();
+        }
+    }
+}
+
+struct OperatingSystem;
+
+impl Host for OperatingSystem {
+    fn runtime(&self) -> Handle {
+        election_core::backend::runtime()
+    }
+
+    /// Separate from the application's runtime, so that a busy application cannot cost the group its leader. One thread
+    /// is enough: a member's work is a chain of short steps, and with more threads each step would wake another core.
+    /// The few long steps leave the thread: see [`crate::blocking`].
+    fn member_runtime(&self, name: &str) -> io::Result<MemberRuntime> {
+        // The multi-threaded scheduler needs a system call to wake its worker only while that sleeps.
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?;
+        Ok(MemberRuntime { handle: runtime.handle().clone(), owned: Some(runtime) })
+    }
+
+    fn run_blocking(&self, work: BlockingWork) -> BoxFuture<'static, io::Result<()>> {
+        tokio::task::spawn_blocking(work).map(|done| done.map_err(io::Error::other)).boxed()
+    }
+
+    fn spawn_worker(&self, name: &str, mut queue: BoxStream<'static, BlockingWork>) -> io::Result<()> {
+        std::thread::Builder::new().name(name.into()).spawn(move || {
+            // Only parks the thread while the queue is empty.
+            let runtime = Builder::new_current_thread().build().expect("a runtime without I/O cannot fail");
+            while let Some(work) = runtime.block_on(queue.next()) {
+                work();
+            }
+        })?;
+        Ok(())
+    }
+
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Socket>> {
+        Box::pin(async move {
+            let stream = TcpStream::connect(address).await?;
+            // Nagle's algorithm would delay the small messages that the peer waits for.
+            stream.set_nodelay(true)?;
+            Ok(Box::new(stream) as Socket)
+        })
+    }
+
+    fn listen<'a>(&self, address: &'a str) -> BoxFuture<'a, io::Result<Listener>> {
+        Box::pin(async move { Ok(TcpListener::bind(address).await?.into()) })
+    }
+
+    fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn Directory>> {
+        Ok(Arc::new(RealDirectory::open(path)?))
     }
 }

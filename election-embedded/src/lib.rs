@@ -12,6 +12,7 @@
 //! | [`read_index`] | proves renewals and reads, with one quorum round per batch |
 //! | [`session_auth`] | session ownership |
 //! | [`network`] | protocol, server, clients, TLS and limits |
+//! | [`host`], [`directory`] | threads, sockets and files: the operating system's, or the simulation's |
 //!
 //! [`Replica`]: state_machine::Replica
 
@@ -19,6 +20,7 @@ pub mod blocking;
 pub mod client_service;
 #[cfg(test)]
 mod corruption_tests;
+pub mod directory;
 pub mod elector;
 mod engine;
 pub mod error;
@@ -29,9 +31,6 @@ pub mod metrics;
 pub mod network;
 pub mod read_index;
 pub mod session_auth;
-#[cfg(feature = "sim")]
-#[doc(hidden)]
-pub mod sim;
 pub mod state_machine;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]

@@ -33,11 +33,15 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
                 sleep(Duration::from_millis(1)).await;
                 continue;
             }
-            tracing::info!(node, %leader, "this node is the Raft leader");
+            tracing::info!(
+                name: "raft.leadership_started",
+                node,
+                term = leader.term,
+                elected = leader.node_id,
+                "this node is the Raft leader"
+            );
             metrics::count(metrics::LEADERSHIPS);
             let term = ctx.replica.start_leading();
-            #[cfg(feature = "sim")]
-            crate::sim::took_office(&leader);
             let deposed = || (leader_id(raft) != Some(leader) || !has_quorum(&ctx)).then_some(());
             tokio::select! {
                 () = wait_for(&ctx, deposed) => {}

@@ -32,16 +32,14 @@ use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::clock::Instant;
-use election_embedded::host::Listener;
+use election_embedded::host::{Listener, MemberRuntime, host};
 use election_embedded::read_index::ReadIndex;
-use election_embedded::spawn;
+use election_embedded::{blocking, spawn};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use rand::Rng;
-use tokio::net::TcpListener;
-use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -76,7 +74,7 @@ pub(crate) struct Node {
     failure: watch::Receiver<Option<NodeError>>,
     server: JoinHandle<()>,
     /// `None` if the node runs on the caller's runtime. Declared last, so that it is dropped last.
-    _runtime: Option<NodeRuntime>,
+    _runtime: Option<MemberRuntime>,
 }
 
 impl Node {
@@ -105,11 +103,11 @@ impl Node {
             Self::run(&config, &own, &security, listener, store).await
         }
         .boxed();
-        #[cfg(feature = "sim")]
-        if crate::sim::host().is_some() {
-            return open;
-        }
-        NodeRuntime::host(open).boxed()
+        Box::pin(async move {
+            let runtime = host().member_runtime("raft").map_err(NodeError::stopped)?;
+            let node = runtime.run(open).await.map_err(NodeError::stopped)??;
+            Ok(Self { _runtime: Some(runtime), ..node })
+        })
     }
 
     /// Starts Raft and the node's tasks on the current runtime.
@@ -208,36 +206,6 @@ impl Node {
     }
 }
 
-/// The node's dedicated runtime. Dropping it ends all of its tasks.
-///
-/// It is separate so that an application that saturates its own threads loses at most its own leaderships, and does
-/// not cost the group its Raft leader. It has one thread because the node's work is a chain of short steps, each of
-/// which wakes the next; with more threads every step would move to another core. The few long steps use
-/// [`blocking`](election_embedded::blocking).
-struct NodeRuntime(Option<Runtime>);
-
-impl NodeRuntime {
-    /// Starts a node on a new runtime, which the node then owns.
-    async fn host(open: BoxFuture<'static, Result<Node, NodeError>>) -> Result<Node, NodeError> {
-        // Not `current_thread`: this scheduler needs a system call to wake its worker only if the worker is parked.
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("raft").enable_all().build();
-        let runtime = runtime.map_err(NodeError::stopped)?;
-        let opened = runtime.spawn(open);
-        let runtime = Self(Some(runtime));
-        let node = opened.await.map_err(NodeError::stopped)??;
-        Ok(Node { _runtime: Some(runtime), ..node })
-    }
-}
-
-impl Drop for NodeRuntime {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            // A plain drop would block, which tokio forbids inside a task of another runtime.
-            runtime.shutdown_background();
-        }
-    }
-}
-
 /// Binds the node's address, and checks that the other members can reach it.
 async fn listen(config: &RaftConfig, own: &NodeConfig) -> Result<Listener, NodeError> {
     let members = config.by_id();
@@ -260,14 +228,10 @@ async fn listen(config: &RaftConfig, own: &NodeConfig) -> Result<Listener, NodeE
 /// Retries errors that can be transient, especially after a reboot: the name does not resolve yet, the address is not
 /// assigned yet, or another process still holds the port.
 async fn bind(address: &str, port: &str) -> io::Result<Listener> {
-    #[cfg(feature = "sim")]
-    if let Some(host) = crate::sim::host() {
-        return host.listen(address).map(election_embedded::sim::listener);
-    }
     let slow_from = Instant::now() + RELEASE_TIMEOUT;
     loop {
-        let error = match TcpListener::bind(address).await {
-            Ok(listener) => return Ok(listener.into()),
+        let error = match host().listen(address).await {
+            Ok(listener) => return Ok(listener),
             Err(error) => error,
         };
         if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) {
@@ -290,10 +254,6 @@ async fn open_store(
     own: &NodeConfig,
 ) -> Result<Store, NodeError> {
     let failed = |error| NodeError::Store(Arc::new(error));
-    #[cfg(feature = "sim")]
-    if let Some(host) = crate::sim::host() {
-        return host.disk().open(&config.cluster, own.id).map_err(failed);
-    }
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         let (data, cluster, id) = (own.data.clone(), config.cluster.clone(), own.id);
@@ -301,7 +261,7 @@ async fn open_store(
             None => Store::open(&data, &cluster, id),
             Some(commits) => Store::reopen(&data, &cluster, id, commits),
         };
-        match tokio::task::spawn_blocking(open).await.map_err(NodeError::stopped)? {
+        match blocking::run(move || Ok(open())).await.map_err(NodeError::stopped)? {
             Err(StoreError::InUse { .. }) if Instant::now() < deadline => {
                 tokio::time::sleep(RETRY_INTERVAL).await
             }

@@ -139,8 +139,8 @@ impl RaftService {
                          continues, no Raft leader can be elected; give profile=wan, or use a faster disk"
                     );
                 }
-                #[cfg(feature = "sim")]
-                crate::sim::voted(vote.vote_granted, transfer);
+                let granted = vote.vote_granted;
+                tracing::debug!(name: "raft.vote_answered", granted, transfer, "answered a vote request");
                 Ok(RaftResponse::Vote(vote, log.commits()))
             }
             RaftRequest::PreVote(rpc) => {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::runtime;
+use election_embedded::host::host;
 use futures::future::{self, BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::watch;
@@ -65,7 +65,7 @@ impl Supervisor {
         }
         let (failed, failure) = watch::channel(None);
         let stop = CancellationToken::new();
-        let task = runtime().spawn(supervise(starting, start, publish, failed, stop.clone()).boxed());
+        let task = host().runtime().spawn(supervise(starting, start, publish, failed, stop.clone()).boxed());
         Ok(Self { id, service, failure, stop: stop.drop_guard(), task })
     }
 
@@ -113,16 +113,16 @@ async fn supervise(
                 error
             }
         };
-        let permanent = error.is_permanent();
-        // The simulation restarts the whole process instead.
-        #[cfg(feature = "sim")]
-        let permanent = permanent || crate::sim::host().is_some();
-        if permanent {
+        if error.is_permanent() {
             tracing::error!(%error, "the member has failed permanently: this process goes on as a client");
             failed.send_replace(Some(error));
             return;
         }
-        tracing::warn!(%error, "the member of this process has failed: restarting it in {RESTART_DELAY:?}");
+        tracing::warn!(
+            name: "raft.member_stopped",
+            %error,
+            "the member of this process has failed: restarting it in {RESTART_DELAY:?}"
+        );
         if stop.run_until_cancelled(tokio::time::sleep(RESTART_DELAY)).await.is_none() {
             return;
         }

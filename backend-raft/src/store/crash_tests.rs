@@ -4,13 +4,13 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use election_embedded::testing::disk::{Faults, SimulatedDisk};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, RaftLogReader};
 
-use super::simulated::{Faults, SimulatedDisk};
 use super::{Store, StoreError};
 use crate::state_machine::{CandidacyId, Command};
 use crate::types::{CommittedLeaderId, Entry, LogId, SnapshotMeta, TypeConfig, Vote};

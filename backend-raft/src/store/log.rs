@@ -5,14 +5,17 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Poll, ready};
 
 use election_core::clock::Instant;
+use election_embedded::directory::Directory;
+use election_embedded::host::{BlockingWork, host};
+use futures::stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
-use super::directory::Directory;
 use super::error::Failure;
 use super::wal::{self, Change, Contents, Wal};
 use crate::metrics;
@@ -238,26 +241,20 @@ struct Writer {
 }
 
 /// It ends when every sender is gone, after it has written what was queued.
-fn start(mut writer: Writer) -> io::Result<UnboundedSender<Job>> {
+fn start(writer: Writer) -> io::Result<UnboundedSender<Job>> {
     let (jobs, mut queue) = unbounded_channel();
-    #[cfg(feature = "sim")]
-    if let Some(host) = crate::sim::host() {
-        election_embedded::spawn(async move {
-            let mut batch = Vec::new();
-            while queue.recv_many(&mut batch, usize::MAX).await > 0 {
-                tokio::time::sleep(host.disk_delay()).await;
-                writer.serve(&mut batch);
-            }
-        });
-        return Ok(jobs);
-    }
-    std::thread::Builder::new().name("raft-log".into()).spawn(move || {
+    let writer = Arc::new(Mutex::new(writer));
+    // Everything that has queued up during the last fsync shares the next one.
+    let batches = stream::poll_fn(move |context| {
         let mut batch = Vec::new();
-        // Everything that has queued up during the last fsync shares the next one.
-        while queue.blocking_recv_many(&mut batch, usize::MAX) > 0 {
-            writer.serve(&mut batch);
+        if ready!(queue.poll_recv_many(context, &mut batch, usize::MAX)) == 0 {
+            return Poll::Ready(None);
         }
-    })?;
+        let writer = writer.clone();
+        let write = move || writer.lock().unwrap_or_else(PoisonError::into_inner).serve(&mut batch);
+        Poll::Ready(Some(Box::new(write) as BlockingWork))
+    });
+    host().spawn_worker("raft-log", Box::pin(batches))?;
     Ok(jobs)
 }
 

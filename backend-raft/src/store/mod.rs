@@ -9,12 +9,9 @@
 
 #[cfg(test)]
 mod crash_tests;
-mod directory;
 mod error;
 mod log;
 pub(crate) mod record;
-#[cfg(any(test, feature = "sim"))]
-pub(crate) mod simulated;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -22,11 +19,13 @@ pub(crate) mod testing;
 mod tests;
 mod wal;
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-pub(crate) use directory::Directory;
-use directory::RealDirectory;
+use election_embedded::directory::Directory;
+use election_embedded::host::host;
+
 pub(crate) use error::{Failure, StoreError};
 pub(crate) use log::LogStore;
 pub(crate) use snapshot::SnapshotFile;
@@ -48,7 +47,11 @@ pub(crate) struct Store {
 impl Store {
     /// Opens, or creates, the data directory of member `node` of `cluster`.
     pub(crate) fn open(path: &Path, cluster: &str, node: u64) -> Result<Self, StoreError> {
-        Self::on(Arc::new(RealDirectory::open(path)?), cluster, node)
+        let directory = host().open_directory(path).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => StoreError::InUse { path: path.into() },
+            _ => StoreError::io(path, error),
+        })?;
+        Self::on(directory, cluster, node)
     }
 
     /// Reopens a directory in which this process had already `reached` that many commits. Fails if the directory is

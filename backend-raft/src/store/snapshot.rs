@@ -4,8 +4,8 @@ use std::io;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
+use election_embedded::directory::Directory;
 
-use super::directory::Directory;
 use super::error::{Failure, StoreError};
 use super::record;
 use crate::types::{LogId, SnapshotMeta};

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use election_embedded::directory::{DataFile, Directory, RealDirectory};
+
 use super::Store;
-use super::directory::{DataFile, Directory, RealDirectory};
 
 /// The faults and counters of a test directory.
 #[derive(Debug, Clone, Default)]

@@ -16,11 +16,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
+use election_embedded::directory::{DataFile, Directory};
 use openraft::entry::RaftEntry;
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::directory::{DataFile, Directory};
 use super::error::StoreError;
 use super::record;
 use super::snapshot::SNAPSHOT;

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use election_core::backend::{
-    BusyWarning, Candidacy, LeaderFeed, Observe, Observers, Sessions, log_waiting, observe, runtime,
+    BusyWarning, Candidacy, LeaderFeed, Observe, Observers, Sessions, log_waiting, observe,
 };
 use election_core::{
     Candidate, CandidateStatus, Coordinator, ElectionName, Elector, FencingToken, LeaderEvents, Leadership,
@@ -37,6 +37,7 @@ use self::observe::LeaderWatch;
 pub use self::queue::read_queue;
 use self::session::SessionClient;
 use crate::Backend;
+use crate::host::host;
 use crate::network::ClusterClient;
 use crate::state_machine::QueueEntry;
 
@@ -88,7 +89,7 @@ impl<B: Backend> EmbeddedCoordinator<B> {
         shutdown: BoxFuture<'static, ()>,
     ) -> Self {
         let busy = BusyWarning::start();
-        let _entered = runtime().enter();
+        let _entered = host().runtime().enter();
         let group = Arc::new(group());
         let following = group.clone();
         let following = crate::spawn(async move {

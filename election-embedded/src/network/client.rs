@@ -171,17 +171,7 @@ impl NodeClient {
         let unreachable = |error: std::io::Error| CallError::Connection(error.to_string());
         let addresses = connect::resolve(address).await.map_err(unreachable)?;
         let attempt = async {
-            let socket = async {
-                #[cfg(feature = "sim")]
-                if let Some(host) = crate::sim::host() {
-                    return host.connect(address).await;
-                }
-                let stream = connect::connect(&addresses).await?;
-                // Nagle's algorithm would delay the small messages that the peer waits for.
-                stream.set_nodelay(true)?;
-                Ok(Box::new(stream) as crate::host::Socket)
-            };
-            let socket = socket.await.map_err(unreachable)?;
+            let socket = connect::connect(&addresses).await.map_err(unreachable)?;
             let (transport, boot) = handshake::connect(socket, hello, security).await?;
             if let Some(verify) = verify_peer {
                 verify(hello.target, boot).await.map_err(CallError::WrongDataDirectory)?;

@@ -6,12 +6,13 @@ use std::net::SocketAddr;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::runtime;
 use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tokio::time::timeout;
+
+use crate::host::{Socket, host};
 
 /// The delay before a second connect attempt is started. It doubles for each further one.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -41,10 +42,6 @@ fn cache() -> MutexGuard<'static, HashMap<String, CacheEntry>> {
 /// Resolves `host:port`, falling back to the cached result if the lookup is slow. A new leader needs connections at
 /// once, and the name server may have failed together with the old leader. The handshake detects a stale address.
 pub(super) async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
-    #[cfg(feature = "sim")]
-    if crate::sim::host().is_some() {
-        return Ok(Vec::new());
-    }
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
@@ -57,13 +54,14 @@ where
 {
     let (cached, pending) = {
         let mut cache = cache();
-        let host = cache.entry(address.to_owned()).or_default();
-        let pending = host.pending.get_or_insert_with(|| {
+        let entry = cache.entry(address.to_owned()).or_default();
+        let pending = entry.pending.get_or_insert_with(|| {
             // Spawned, so that it updates the cache even if all callers time out.
-            let pending = runtime().spawn(update_cache(address.to_owned(), lookup(address.to_owned())));
+            let pending =
+                host().runtime().spawn(update_cache(address.to_owned(), lookup(address.to_owned())));
             pending.map(|found| found.map_err(|error| error.to_string()).flatten()).boxed().shared()
         });
-        (host.cached.clone(), pending.clone())
+        (entry.cached.clone(), pending.clone())
     };
     if cached.is_empty() {
         return pending.await.map_err(io::Error::other);
@@ -83,17 +81,17 @@ async fn update_cache(
     let found = timeout(RESOLVE_TIMEOUT, found).await.map_err(late);
     let found = found.and_then(|found| found.map_err(|error| error.to_string()));
     let mut cache = cache();
-    let host = cache.entry(name).or_default();
-    host.pending = None;
+    let entry = cache.entry(name).or_default();
+    entry.pending = None;
     if let Ok(found) = &found {
-        host.cached.clone_from(found);
+        entry.cached.clone_from(found);
     }
     found
 }
 
 /// Connects to any of `addresses`. While attempts hang it starts more, round robin, and takes the first that succeeds.
 /// The kernel retransmits a SYN only after a second, which would prolong every short partition.
-pub(super) async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+pub(super) async fn connect(addresses: &[SocketAddr]) -> io::Result<Socket> {
     let mut left = VecDeque::from_iter(addresses.iter().copied());
     let (mut attempts, mut pause) = (FuturesUnordered::new(), FIRST_RETRY_DELAY);
     loop {
@@ -101,7 +99,7 @@ pub(super) async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
             return Err(io::Error::other("the name has no address"));
         };
         left.push_back(address);
-        attempts.push(async move { TcpStream::connect(address).await.map_err(|error| (address, error)) });
+        attempts.push(async move { host().connect(address).await.map_err(|error| (address, error)) });
         tokio::select! {
             Some(connected) = attempts.next() => match connected {
                 Ok(stream) => return Ok(stream),
@@ -119,7 +117,8 @@ pub(super) async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::{TcpListener, TcpSocket};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
     use super::*;
 
@@ -176,10 +175,12 @@ mod tests {
         let (silent, _queue) = silent().await;
         let answers = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let refuses = "127.0.0.1:1".parse().unwrap();
-        let [silent, answers] = [&silent, &answers].map(|listener| listener.local_addr().unwrap());
-        let stream = connect(&[silent, refuses, answers]).await.unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), answers);
-        let error = connect(&[refuses, refuses]).await.unwrap_err();
+        let [silent, address] = [&silent, &answers].map(|listener| listener.local_addr().unwrap());
+        let mut stream = connect(&[silent, refuses, address]).await.unwrap();
+        stream.write_u8(7).await.unwrap();
+        let (mut accepted, _) = timeout(Duration::from_secs(10), answers.accept()).await.unwrap().unwrap();
+        assert_eq!(accepted.read_u8().await.unwrap(), 7);
+        let error = connect(&[refuses, refuses]).await.err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
         assert!(connect(&[]).await.is_err());
     }

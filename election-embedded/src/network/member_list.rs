@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use election_core::backend::runtime;
-
 use super::client::{NodeClient, NodeClientConfig};
 use super::protocol::{Hello, Sender};
 use super::tls::Security;
+use crate::host::host;
 
 use crate::state_machine::{Member, NodeId};
 
@@ -51,7 +50,7 @@ impl MemberList {
             hello: Hello::new(&self.cluster, Sender::Client, id),
             security: self.security.clone(),
             verify_peer: None,
-            runtime: runtime(),
+            runtime: host().runtime(),
         });
         client.prefetch_address();
         client

@@ -132,8 +132,7 @@ impl Replica {
         self.applied.subscribe().wait_for(|applied| *applied >= index).await.ok();
     }
 
-    /// Shows the state.
-    #[cfg(feature = "sim")]
+    /// Reads the state under the lock, without cloning it.
     pub fn with_state<T>(&self, show: impl FnOnce(&State) -> T) -> T {
         show(&self.lock().state)
     }

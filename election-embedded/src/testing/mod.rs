@@ -2,6 +2,7 @@
 
 pub mod certificates;
 pub mod corruption;
+pub mod disk;
 pub mod formats;
 pub mod frames;
 pub mod members;

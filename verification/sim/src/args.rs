@@ -7,14 +7,14 @@ use clap::Parser;
 /// A run is a function of its seed: the same seed gives the same bytes. Each run is four simulated seconds of faults,
 /// followed by recovery. The faults: delay; packet loss (the segment is retransmitted, as by TCP); one-way and two-way
 /// partitions of a member from everyone or from its peers only; power loss, also in the middle of a write; SIGKILL,
-/// SIGSTOP, suspend and graceful restarts; slow and full disks; clock drift up to the bound; responses that are late and
-/// then stop; an administrator that adds, replaces and removes members and deletes the leader's record. A removed member
-/// returns under its old id with an empty disk and must be refused.
+/// SIGSTOP, suspend and graceful restarts; slow and full disks; clock drift up to the bound; responses that are late
+/// and then stop; an administrator that adds, replaces and removes members and deletes the leader's record. A removed
+/// member returns under its old id with an empty disk and must be refused.
 ///
 /// The checks: S1 to S6 and L1 to L5 of docs/safety.md; every member applies the same entry at each index and has the
 /// same state after it; no applied entry is ever undone; no member serves under another's leadership or votes right
-/// after a restart; every member restarts from its disk, and stops only if that disk fails or the member was removed; no
-/// id is reused; the fence refuses lower tokens and no others.
+/// after a restart; every member restarts from its disk, and stops only if that disk fails or the member was removed;
+/// no id is reused; the fence refuses lower tokens and no others.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask sim", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {

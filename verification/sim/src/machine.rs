@@ -1,73 +1,27 @@
 //! [`Machine`]: a simulated machine with one process, which can be paused, killed and restarted.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use election_core::clock::Clock;
-use election_raft::sim::{self, Arrivals, Connecting, Disk, Host, Ledger, Network};
+use election_embedded::testing::disk::SimulatedDisk;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::SetOnce;
 
 use crate::clock::MachineClock;
+use crate::host::ProcessContext;
 use crate::journal::Recorder;
-use crate::net::MILLI;
+use crate::net::{MILLI, id_of};
 use crate::roles::{self, Exit};
 use crate::scenario::Role;
 use crate::shared::Shared;
 
-/// The machine as the member in it sees it: its network, disk and clock.
-pub(crate) struct MachineHost {
-    machine: usize,
-    shared: Shared,
-    time: Arc<MachineClock>,
-    disk: Disk,
-    rng: Mutex<StdRng>,
-    /// How long a write to the disk takes.
-    write: Mutex<(u64, u64)>,
-    /// Before this, by its own clock, the member gives no vote; if it may have given one in an earlier life.
-    votes_from: Option<u64>,
-    voted: Mutex<bool>,
-}
-
-impl Network for MachineHost {
-    fn connect(&self, address: &str) -> Connecting {
-        self.shared.net.connect(self.machine, address, self.time.clone())
-    }
-
-    fn listen(&self, address: &str) -> std::io::Result<Arrivals> {
-        self.shared.net.listen(self.machine, address)
-    }
-
-    fn disk_delay(&self) -> Duration {
-        let (shortest, longest) = *self.write.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
-        Duration::from_nanos(rng.random_range(shortest..=longest))
-    }
-}
-
-impl Host for MachineHost {
-    fn disk(&self) -> Disk {
-        self.disk.clone()
-    }
-
-    fn ledger(&self) -> (Arc<Ledger>, u64) {
-        (self.shared.ledger.clone(), self.machine as u64 + 1)
-    }
-
-    fn votes(&self) {
-        *self.voted.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        if self.votes_from.is_some_and(|from| self.time.own() < from) {
-            let message = format!("member {} votes right after its restart", self.machine + 1);
-            self.shared.journal.violation(self.time.now(), message);
-        }
-    }
-}
-
 /// A running process.
 struct Process {
     runtime: Runtime,
-    host: Arc<MachineHost>,
+    context: Arc<ProcessContext>,
     exit: Arc<Mutex<Option<Exit>>>,
     pid: u32,
 }
@@ -87,7 +41,7 @@ pub(crate) struct Machine {
     pub(crate) name: String,
     shared: Shared,
     time: Arc<MachineClock>,
-    disk: Disk,
+    disk: SimulatedDisk,
     /// Its clock's speed relative to true time.
     rate: f64,
     /// When its next millisecond begins, in true time and in its own.
@@ -118,7 +72,7 @@ impl Machine {
             name,
             shared,
             time: Arc::new(MachineClock::new(0, own)),
-            disk: Disk::default(),
+            disk: SimulatedDisk::default(),
             rate,
             next: (phase, own),
             resumes: None,
@@ -152,7 +106,7 @@ impl Machine {
     pub(crate) fn set_disk_latency(&mut self, write: (u64, u64)) {
         self.write = write;
         if let Some(process) = &self.process {
-            *process.host.write.lock().unwrap_or_else(PoisonError::into_inner) = write;
+            *process.context.disk_latency.lock().unwrap_or_else(PoisonError::into_inner) = write;
         }
     }
 
@@ -161,7 +115,7 @@ impl Machine {
         self.rate = rate;
     }
 
-    pub(crate) fn disk(&self) -> &Disk {
+    pub(crate) fn disk(&self) -> &SimulatedDisk {
         &self.disk
     }
 
@@ -181,7 +135,7 @@ impl Machine {
 
     /// Replaces the disk with an empty one.
     pub(crate) fn replace_disk(&mut self) {
-        self.disk = Disk::default();
+        self.disk = SimulatedDisk::default();
         self.voted = false;
     }
 
@@ -190,18 +144,19 @@ impl Machine {
         self.catch_up(now);
         self.incarnation += 1;
         self.shared.net.boot(self.index);
-        self.shared.ledger.restarts(self.index as u64 + 1);
+        self.shared.raft.on_restart(id_of(self.index));
         self.time.set(self.next.0 as u64, self.next.1);
         let embargo = self.shared.settings.raft.election_max.as_nanos() as u64;
-        let host = Arc::new(MachineHost {
+        let context = Arc::new(ProcessContext {
             machine: self.index,
             shared: self.shared.clone(),
             time: self.time.clone(),
             disk: self.disk.clone(),
             rng: Mutex::new(StdRng::seed_from_u64(self.seed ^ u64::from(self.incarnation))),
-            write: Mutex::new(self.write),
+            disk_latency: Mutex::new(self.write),
             votes_from: self.voted.then_some(self.next.1 + embargo),
-            voted: Mutex::new(false),
+            voted: AtomicBool::new(false),
+            member_stopped: SetOnce::new(),
         });
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
         // Cannot fail without the I/O driver.
@@ -217,17 +172,11 @@ impl Machine {
         let (done, seed) = (exit.clone(), self.seed.wrapping_add(u64::from(self.incarnation)));
         let main =
             roles::run(self.role, self.index, self.shared.clone(), recorder, StdRng::seed_from_u64(seed));
-        let clock: Arc<dyn Clock> = self.time.clone();
-        let seams: Arc<dyn Host> = host.clone();
-        election_core::sim::with_clock(clock, || {
-            sim::within(seams, || {
-                runtime.spawn(async move {
-                    let how = main.await;
-                    *done.lock().unwrap_or_else(PoisonError::into_inner) = Some(how);
-                });
-            });
+        runtime.spawn(async move {
+            let how = main.await;
+            *done.lock().unwrap_or_else(PoisonError::into_inner) = Some(how);
         });
-        self.process = Some(Process { runtime, host, exit, pid });
+        self.process = Some(Process { runtime, context, exit, pid });
         self.refusals = self.disk.refusals();
     }
 
@@ -243,16 +192,12 @@ impl Machine {
         let process = self.process.as_ref()?;
         self.time.set(self.next.0 as u64, self.next.1);
         self.shared.net.deliver(self.index, self.time.now(), &self.time);
-        let clock: Arc<dyn Clock> = self.time.clone();
-        let host: Arc<dyn Host> = process.host.clone();
-        election_core::sim::with_clock(clock, || {
-            sim::within(host, || {
-                process.runtime.block_on(async {
-                    if leap > 0 {
-                        tokio::time::advance(Duration::from_millis(leap)).await;
-                    }
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                });
+        process.context.enter(|| {
+            process.runtime.block_on(async {
+                if leap > 0 {
+                    tokio::time::advance(Duration::from_millis(leap)).await;
+                }
+                tokio::time::sleep(Duration::from_millis(1)).await;
             });
         });
         self.next.0 += 1e6 / self.rate;
@@ -294,10 +239,7 @@ impl Machine {
         let Some(process) = self.process.take() else { return };
         self.resumes = None;
         self.shared.net.process_ended(self.index, powered, self.time.now());
-        self.voted |= *process.host.voted.lock().unwrap_or_else(PoisonError::into_inner);
-        let clock: Arc<dyn Clock> = self.time.clone();
-        let host: Arc<dyn Host> = process.host.clone();
-        let runtime = process.runtime;
-        election_core::sim::with_clock(clock, || sim::within(host, || drop(runtime)));
+        self.voted |= process.context.voted.load(Ordering::Relaxed);
+        process.context.enter(|| drop(process.runtime));
     }
 }

@@ -11,7 +11,6 @@ use history::checker::Verdict;
 use indicatif::{ProgressBar, ProgressStyle};
 use sim::args::Args;
 use sim::runner::{SeedRunner, Summary, replay_hint};
-use tracing_subscriber::EnvFilter;
 
 /// A simulated millisecond takes microseconds. One that takes this long is stuck, even on an overloaded host.
 const STUCK: Duration = Duration::from_secs(60);
@@ -48,14 +47,6 @@ fn perform(args: &Args) -> Result<ExitCode> {
             std::process::abort();
         }));
         thread::spawn(watchdog);
-        if args.verbose {
-            // What the members log, between the lines of the journal, which have the time. Made on another thread: what is
-            // drawn at random there is not missing here, and the run is the same as the quiet one.
-            let log = || {
-                tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().init()
-            };
-            thread::spawn(log).join().expect("nobody logs yet");
-        }
         println!("{}", serde_json::to_string(&sim::run(seed, args.verbose))?);
         return Ok(ExitCode::SUCCESS);
     }

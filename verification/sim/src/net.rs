@@ -1,21 +1,23 @@
 //! [`Net`]: the simulated network, with TCP-like byte streams.
 //!
-//! Written bytes travel as segments, in order, each with its own delay. A lost segment is retransmitted, which delays it
-//! and all that follow. So packet loss, duplication and reordering show up as stalls; whole requests are duplicated and
-//! reordered when a client retries over another connection. Segments on a cut link are retransmitted until it heals. A
-//! machine without power is silent; a machine whose process was killed answers with a reset.
+//! Written bytes travel as segments, in order, each with its own delay. A lost segment is retransmitted, which delays
+//! it and all that follow. So packet loss, duplication and reordering show up as stalls; whole requests are duplicated
+//! and reordered when a client retries over another connection. Segments on a cut link are retransmitted until it
+//! heals. A machine without power is silent; a machine whose process was killed answers with a reset.
 
 mod connection;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
-use election_raft::sim::{Arrivals, Connecting, Stream};
+use election_embedded::host::{Listener, Socket};
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -60,7 +62,7 @@ fn retransmission_delay(rng: &mut StdRng) -> u64 {
 }
 
 /// The accept queues of a machine, by address.
-type Listeners = BTreeMap<String, mpsc::UnboundedSender<(Stream, IpAddr)>>;
+type Listeners = BTreeMap<String, mpsc::UnboundedSender<(Socket, SocketAddr)>>;
 
 #[derive(Default)]
 struct Machine {
@@ -145,18 +147,24 @@ impl Net {
         }
     }
 
-    pub(crate) fn listen(&self, machine: usize, address: &str) -> io::Result<Arrivals> {
-        let (sender, arrivals) = mpsc::unbounded_channel();
+    pub(crate) fn listen(&self, machine: usize, address: &str) -> io::Result<Listener> {
+        let (sender, mut accepted) = mpsc::unbounded_channel();
         let mut inner = self.lock();
         let listeners = &mut inner.machines[machine].listeners;
         if listeners.get(address).is_some_and(|listener| !listener.is_closed()) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
         listeners.insert(address.to_owned(), sender);
-        Ok(arrivals)
+        let incoming = stream::poll_fn(move |context| accepted.poll_recv(context)).map(Ok).boxed();
+        Ok(Listener { is_loopback: false, incoming })
     }
 
-    pub(crate) fn connect(&self, from: usize, address: &str, time: Arc<MachineClock>) -> Connecting {
+    pub(crate) fn connect(
+        &self,
+        from: usize,
+        address: &str,
+        time: Arc<MachineClock>,
+    ) -> BoxFuture<'static, io::Result<Socket>> {
         let Some(to) = machine_of(address) else {
             return Box::pin(async { Err(io::ErrorKind::AddrNotAvailable.into()) });
         };
@@ -174,10 +182,10 @@ impl Net {
             inner.send(id, 0, Segment::Syn, time.now());
             id
         };
-        let socket = Socket { net: self.clone(), id, side: 0, time };
+        let socket = SimulatedSocket { net: self.clone(), id, side: 0, time };
         Box::pin(async move {
             match answer.await {
-                Ok(true) => Ok(Box::new(socket) as Stream),
+                Ok(true) => Ok(Box::new(socket) as Socket),
                 _ => Err(io::ErrorKind::ConnectionRefused.into()),
             }
         })
@@ -299,10 +307,10 @@ impl Inner {
         let generation = self.machines[to].generation;
         if let Segment::Syn = segment {
             let address = self.conn(id).address.clone();
-            let from = IpAddr::from([10, 0, 0, u8::try_from(from + 1).unwrap_or(u8::MAX)]);
+            let from = SocketAddr::from(([10, 0, 0, u8::try_from(from + 1).unwrap_or(u8::MAX)], 0));
             let listener = self.machines[to].listeners.get(&address).filter(|listener| !listener.is_closed());
             if let Some(listener) = listener {
-                let socket = Socket { net: net.clone(), id, side: 1 - side, time: time.clone() };
+                let socket = SimulatedSocket { net: net.clone(), id, side: 1 - side, time: time.clone() };
                 listener.send((Box::new(socket), from)).ok();
             }
             let accepted = listener.is_some();
@@ -331,14 +339,14 @@ impl Inner {
 const WINDOW: usize = 256 * 1024;
 
 /// One end of a connection, as a process sees it.
-struct Socket {
+struct SimulatedSocket {
     net: Net,
     id: u64,
     side: usize,
     time: Arc<MachineClock>,
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for SimulatedSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.net.lock();
         let end = &mut inner.conn(self.id).ends[self.side];
@@ -362,7 +370,7 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for SimulatedSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let mut inner = self.net.lock();
         let end = &mut inner.conn(self.id).ends[self.side];
@@ -395,7 +403,7 @@ impl AsyncWrite for Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for SimulatedSocket {
     fn drop(&mut self) {
         let mut inner = self.net.lock();
         // The connection may have been removed when its process ended.

@@ -1,8 +1,10 @@
 //! [`Outcome`]: the result of one run.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use election_embedded::state_machine::QueueEntry;
 use history::checker::{Bounds, LeftoverRecord, Report, RunMetadata, Verdict, check};
 use history::{History, Op, Phase};
 use serde::{Deserialize, Serialize};
@@ -51,8 +53,8 @@ pub struct Outcome {
     pub digest: String,
 }
 
-/// The liveness bounds that apply once faults are over. Simulated machines are never busy, so the allowance only covers a
-/// retransmission and a Raft failover. The bounds must fit into the run's calm phase, or some laws are never decided.
+/// The liveness bounds that apply once faults are over. Simulated machines are never busy, so the allowance only covers
+/// a retransmission and a Raft failover. The bounds must fit into the run's calm phase, or some laws are never decided.
 fn bounds(settings: &Settings) -> Bounds {
     Bounds::with_allowance(settings.config.session.ttl, Duration::from_millis(300))
 }
@@ -60,8 +62,8 @@ fn bounds(settings: &Settings) -> Bounds {
 /// The records of every election at this moment.
 pub(crate) fn leftover_records(shared: &Shared) -> Vec<Vec<LeftoverRecord>> {
     let left = |election: &election_core::ElectionName| {
-        let records = shared.ledger.records(election.as_str());
-        let left = |(token, _, value): (Option<u64>, String, Vec<u8>)| LeftoverRecord {
+        let records = shared.raft.records(election.as_str());
+        let left = |QueueEntry { token, value, .. }| LeftoverRecord {
             token: token.unwrap_or_default(),
             value: String::from_utf8_lossy(&value).into_owned(),
         };
@@ -74,20 +76,20 @@ pub(crate) fn leftover_records(shared: &Shared) -> Vec<Vec<LeftoverRecord>> {
 pub(crate) fn evaluate(seed: u64, shared: &Shared, left: Vec<Vec<LeftoverRecord>>, now: u64) -> Outcome {
     let (events, own, journal) = shared.journal.take();
     let (delivered, stalled, net) = shared.net.counts();
-    let (entries, compared, raft_leaderships) = shared.ledger.counts();
+    let (entries, compared, raft_leaderships) = shared.raft.counts();
     let mut outcome = Outcome {
         seed,
         violations: own,
         virtual_ms: now / crate::net::MILLI,
         units: (0, shared.sink.fenced()),
         raft_leaders: raft_leaderships,
-        members: shared.ledger.changes(),
+        members: shared.raft.changes(),
         entries: (entries, compared),
         segments: (delivered, stalled),
-        digest: format!("{journal:016x}{net:016x}{:016x}", shared.ledger.digest()),
+        digest: format!("{journal:016x}{net:016x}{:016x}", shared.raft.digest()),
         ..Outcome::default()
     };
-    outcome.violations.extend(shared.ledger.violations());
+    outcome.violations.extend(shared.raft.violations());
     outcome.violations.extend(shared.sink.violations());
     let history = History::from_events(events);
     for event in history.events.iter().filter(|event| event.op == Op::Fault && event.phase == Phase::Invoke) {
@@ -104,6 +106,10 @@ pub(crate) fn evaluate(seed: u64, shared: &Shared, left: Vec<Vec<LeftoverRecord>
     }
     if outcome.faults.is_empty() {
         outcome.idle.push("no fault was injected".into());
+    }
+    // The Raft checks depend on the members' log events, and would pass silently without them.
+    if compared == 0 || raft_leaderships == 0 || shared.votes.load(Ordering::Relaxed) == 0 {
+        outcome.idle.push("the members logged no applied entry, no Raft leadership or no vote".into());
     }
     if outcome.takeovers == 0 {
         outcome.idle.push("no process took over a leadership".into());

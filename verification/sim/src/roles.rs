@@ -5,6 +5,7 @@ mod candidate;
 mod observer;
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::time::Duration;
 
 use election_core::{Coordinator, Error, Kind};
@@ -16,6 +17,7 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::host::ProcessContext;
 use crate::journal::Recorder;
 use crate::net::{address_of, id_of, machine_of_id};
 use crate::scenario::Role;
@@ -83,9 +85,12 @@ pub(crate) async fn run(
         };
         join(join_all(works), rest).await;
     };
+    let process = ProcessContext::current();
     let failure = tokio::select! {
         () = works => None,
-        error = coordinator.member_failed() => Some(error),
+        error = coordinator.member_failed() => Some(error.to_string()),
+        // The coordinator would restart its member, but only after the run has ended. Restart the process instead.
+        error = process.member_stopped.wait() => Some(error.clone()),
     };
     // After its member has failed the process exits at once.
     let wait = if failure.is_none() { CLOSE_WITHIN } else { Duration::ZERO };
@@ -111,7 +116,7 @@ async fn close(coordinator: &RaftCoordinator, wait: Duration, shared: &Shared, r
 /// the time they start.
 fn config(role: Role, machine: usize, shared: &Shared) -> RaftConfig {
     let (mut config, own) = (shared.settings.config.clone(), id_of(machine));
-    let known = shared.ledger.members();
+    let known = shared.raft.members();
     let forms = matches!(role, Role::Member { join: Join::Form, .. });
     if !forms && !known.is_empty() {
         let own = role.is_member().then_some(own);
@@ -131,7 +136,7 @@ fn config(role: Role, machine: usize, shared: &Shared) -> RaftConfig {
     config
 }
 
-fn fail(shared: &Shared, recorder: &Recorder, error: &Error) -> Exit {
+fn fail(shared: &Shared, recorder: &Recorder, error: &impl Display) -> Exit {
     for election in &shared.settings.elections {
         let note = Some(error.to_string());
         recorder.record(election.as_str(), Event { note, ..Event::new(Op::Run, Phase::Fail) });

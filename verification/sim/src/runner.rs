@@ -16,8 +16,8 @@ pub use summary::Summary;
 
 use crate::outcome::Outcome;
 
-/// What the runs draw their randomness from, in front of libc's.
-const GETRANDOM: &str = include_str!("getrandom.c");
+/// The library that replaces libc's randomness and boot clock in a run.
+const PRELOAD: &str = include_str!("preload.c");
 
 /// One seed in this many is run twice, to check determinism.
 const REPEAT_EVERY: u64 = 100;
@@ -40,10 +40,10 @@ impl SeedRunner {
     /// When there is no C compiler.
     pub fn new(program: &Path) -> Result<Self> {
         let folder = tempfile::tempdir()?;
-        let (source, library) = (folder.path().join("getrandom.c"), folder.path().join("getrandom.so"));
-        std::fs::write(&source, GETRANDOM)?;
+        let (source, library) = (folder.path().join("preload.c"), folder.path().join("preload.so"));
+        std::fs::write(&source, PRELOAD)?;
         let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", "-O2", "-o"]).arg(&library).arg(&source);
+        compiler.args(["-shared", "-fPIC", "-O2", "-o"]).arg(&library).arg(&source).arg("-ldl");
         let output = compiler.output().context("cannot start cc: a C compiler is needed")?;
         ensure!(output.status.success(), "cc: {}", String::from_utf8_lossy(&output.stderr));
         let program = program.to_owned();

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use election_core::ElectionName;
-use election_raft::sim::Ledger;
 use tokio::sync::watch;
 
 use crate::journal::Journal;
 use crate::net::Net;
+use crate::raft_checker::RaftChecker;
 use crate::scenario::{Role, Settings};
 use crate::sink::Sink;
 
@@ -17,7 +17,9 @@ use crate::sink::Sink;
 pub(crate) struct Shared {
     pub(crate) net: Net,
     pub(crate) journal: Journal,
-    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) raft: Arc<RaftChecker>,
+    /// How many votes were granted, not counting leadership transfers.
+    pub(crate) votes: Arc<AtomicUsize>,
     pub(crate) sink: Sink,
     pub(crate) settings: Arc<Settings>,
     pub(crate) tasks: Tasks,

@@ -69,7 +69,8 @@ impl World {
         let shared = Shared {
             net: Net::new(settings.roles.len(), rng.random()),
             journal: Journal::new(verbose),
-            ledger: Arc::default(),
+            raft: Arc::default(),
+            votes: Arc::default(),
             sink: Sink::new(rng.random()),
             settings: settings.clone(),
             tasks: Tasks::new(),
@@ -186,8 +187,8 @@ impl World {
     /// Records the tokens in every election's queue.
     fn sample(&self) {
         for election in &self.shared.settings.elections {
-            let records = self.shared.ledger.records(election.as_str());
-            let tokens = records.into_iter().filter_map(|(token, ..)| token).collect();
+            let records = self.shared.raft.records(election.as_str());
+            let tokens = records.into_iter().filter_map(|record| record.token).collect();
             let event = Event {
                 records: Some(tokens),
                 began_ns: Some(self.now),
@@ -234,7 +235,7 @@ impl World {
             }
             Some(Exit::Failed(why)) => {
                 let name = self.machines[index].name.clone();
-                if self.shared.ledger.has_left(id_of(index)) {
+                if self.shared.raft.was_removed(id_of(index)) {
                     self.recorder.note(&format!("{name} was removed, and ends: {why}"));
                     self.rejoin_under_old_id(index);
                     return;

@@ -1,12 +1,13 @@
 //! Injecting and healing faults.
 
+use election_embedded::testing::disk::Faults;
 use history::{Effect, Fault, Phase};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::World;
 use crate::machine::End;
-use crate::net::{LinkState, MILLI};
+use crate::net::{LinkState, MILLI, machine_of_id};
 use crate::scenario::{FAULTS_UNTIL, Kind, PlannedFault, Target, draw_clock_rate};
 
 /// The shortest and longest write to a healthy disk.
@@ -54,7 +55,7 @@ impl World {
                 && !machine.is_paused()
         };
         let found = match fault.target {
-            Target::RaftLeader => self.shared.ledger.leader().map(|(_, member)| member as usize - 1),
+            Target::RaftLeader => self.shared.raft.leader().map(machine_of_id),
             Target::ElectionLeader => {
                 let pid = self.shared.journal.last_leader_check().map(|event| event.pid);
                 self.machines.iter().position(|machine| pid.is_some() && machine.pid() == pid)
@@ -97,9 +98,15 @@ impl World {
             Kind::Pause => machine.pause(until, false),
             Kind::Suspend => machine.pause(until, true),
             Kind::Drain => self.signal_stop(|stop| stop.drain = Some(index)),
-            Kind::PowerLossInWrite => machine.disk().lose_power_at(rng.random_range(1..40)),
+            Kind::PowerLossInWrite => {
+                machine
+                    .disk()
+                    .with(Faults { power_loss_at: Some(rng.random_range(1..40)), ..Faults::default() });
+            }
             Kind::SlowDisk => machine.set_disk_latency((5 * MILLI, rng.random_range(10..150) * MILLI)),
-            Kind::FullDisk => machine.disk().set_full(true),
+            Kind::FullDisk => {
+                machine.disk().with(Faults { full_at: Some(0), ..Faults::default() });
+            }
             Kind::ClockRate => {
                 machine.set_rate(draw_clock_rate(rng, self.shared.settings.config.session.drift / 2.0))
             }
@@ -141,7 +148,7 @@ impl World {
                 let side: Vec<bool> = (0..all).map(|_| rng.random()).collect();
                 let others = members.iter().copied().filter(|member| *member != index);
                 let pairs = others.clone().flat_map(|from| others.clone().map(move |to| (from, to)));
-                let three = self.shared.ledger.members().len() == 3;
+                let three = self.shared.raft.members().len() == 3;
                 let cut = pairs.filter(|(from, to)| three && from != to || side[*from] != side[*to]);
                 cut.map(|(from, to)| (from, to, Change::Cut)).collect()
             }
@@ -218,7 +225,7 @@ impl World {
             match active.kind {
                 Kind::SlowDisk => self.machines[active.machine].set_disk_latency(DISK),
                 Kind::FullDisk | Kind::PowerLossInWrite => {
-                    self.machines[active.machine].disk().set_full(false);
+                    self.machines[active.machine].disk().with(Faults::default());
                 }
                 _ => self.update_links(),
             }

@@ -14,7 +14,7 @@ const MIN_MEMBERS: usize = 2;
 impl World {
     /// Starts a membership change or the deletion of a record.
     pub(super) fn inject_administrative(&mut self, fault: &PlannedFault) {
-        let members = self.shared.ledger.members();
+        let members = self.shared.raft.members();
         // Forget removals that are complete.
         self.leaving.retain(|id| members.contains(id));
         match fault.kind {
@@ -44,8 +44,8 @@ impl World {
     /// Picks a member, running or not, that is not being removed already.
     fn member_to_remove(&self, fault: &PlannedFault) -> Option<u64> {
         let staying: Vec<u64> =
-            self.shared.ledger.members().into_iter().filter(|id| !self.leaving.contains(id)).collect();
-        let leader = self.shared.ledger.leader().map(|(_, member)| member);
+            self.shared.raft.members().into_iter().filter(|id| !self.leaving.contains(id)).collect();
+        let leader = self.shared.raft.leader();
         match fault.target {
             Target::RaftLeader => leader.filter(|leader| staying.contains(leader)),
             Target::ElectionLeader | Target::Any(_) => {
@@ -60,7 +60,7 @@ impl World {
             machine.role == Role::Member { campaigns: false, join: Join::Ask } && machine.is_new()
         };
         // There is no group to join yet.
-        if self.shared.ledger.members().is_empty() {
+        if self.shared.raft.members().is_empty() {
             return false;
         }
         let Some(machine) = self.machines.iter_mut().find(is_free) else { return false };

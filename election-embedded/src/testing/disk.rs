@@ -1,8 +1,7 @@
-//! A disk in memory that loses power, fills up and rots: as badly as a real one may, and repeatably.
+//! An in-memory disk that loses power, fills up and corrupts data, reproducibly.
 //!
-//! What was written and not synced is, after a power loss, there, not there, or there in part, each write for
-//! itself and in no order. Names (creations, renames, removals) are lost from some point on. What was synced
-//! stays.
+//! After a power loss each unsynced write is independently kept, lost or torn. Unsynced directory changes (creations,
+//! renames, removals) are lost from a random point on. Synced data survives.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,9 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::directory::{DataFile, Directory};
+use crate::directory::{DataFile, Directory};
 
-/// A change to a file that is not on disk yet.
+/// A change to a file that is not synced yet.
 #[derive(Debug, Clone)]
 enum Change {
     Write { offset: usize, bytes: Vec<u8> },
@@ -41,7 +40,7 @@ impl Change {
 struct File {
     /// As the process sees it.
     live: Vec<u8>,
-    /// As a power loss leaves it if nothing of `pending` made it.
+    /// The contents if a power loss discards all of `pending`.
     synced: Vec<u8>,
     pending: Vec<Change>,
 }
@@ -58,7 +57,7 @@ impl File {
         }
     }
 
-    /// What a power loss makes of it.
+    /// Applies a power loss.
     fn survive(&mut self, rng: &mut StdRng) {
         for change in std::mem::take(&mut self.pending) {
             match (change, rng.random_range(0..3)) {
@@ -79,17 +78,17 @@ impl File {
 
 type Names = BTreeMap<String, u64>;
 
-/// How the disk behaves.
+/// The faults to inject. A step is a write, a sync or a directory change.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Faults {
-    /// The power goes at this step: the step itself is begun, and everything after it fails.
-    pub(crate) power_loss_at: Option<u64>,
-    /// From this step on there is no room for writes.
-    pub(crate) full_at: Option<u64>,
-    /// A planted bug: a sync of names does nothing.
-    pub(crate) forgets_names: bool,
-    /// A planted bug: a sync of a file does nothing.
-    pub(crate) forgets_bytes: bool,
+pub struct Faults {
+    /// Power is lost during this step: it may take partial effect, and all later steps fail.
+    pub power_loss_at: Option<u64>,
+    /// From this step on, writes fail because the disk is full.
+    pub full_at: Option<u64>,
+    /// A planted bug: syncing the directory does nothing.
+    pub forgets_names: bool,
+    /// A planted bug: syncing a file does nothing.
+    pub forgets_bytes: bool,
 }
 
 #[derive(Debug, Default)]
@@ -97,18 +96,17 @@ struct Inner {
     files: BTreeMap<u64, File>,
     names: Names,
     synced_names: Names,
-    /// The names after each change that is not on disk yet.
+    /// The directory after each unsynced change.
     pending_names: Vec<Names>,
     next: u64,
     steps: u64,
-    /// How many writes it had no room for.
     refusals: u64,
     dead: bool,
     faults: Faults,
 }
 
 impl Inner {
-    /// Counts a step; false if the power goes in the middle of it.
+    /// Counts a step. False if power is lost during it.
     fn step(&mut self, writes: bool) -> io::Result<bool> {
         if self.dead {
             return Err(power_loss());
@@ -149,7 +147,7 @@ impl Inner {
         self.files.entry(file).or_default()
     }
 
-    /// The file of that name, created if need be.
+    /// Looks up or creates a file.
     fn open(&mut self, name: &str) -> io::Result<u64> {
         if let Some(file) = self.names.get(name) {
             return Ok(*file);
@@ -164,12 +162,12 @@ impl Inner {
 }
 
 fn power_loss() -> io::Error {
-    io::Error::other("the power is gone")
+    io::Error::other("power was lost")
 }
 
-/// A data directory on such a disk. Clones are the same disk.
+/// A data directory on a simulated disk. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct SimulatedDisk(Arc<Mutex<Inner>>);
+pub struct SimulatedDisk(Arc<Mutex<Inner>>);
 
 impl fmt::Debug for SimulatedDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -182,8 +180,8 @@ impl SimulatedDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The same disk, with these faults to come; steps are counted anew.
-    pub(crate) fn with(&self, faults: Faults) -> &Self {
+    /// Replaces the faults to inject, and resets the step counter.
+    pub fn with(&self, faults: Faults) -> &Self {
         let mut inner = self.lock();
         inner.steps = 0;
         inner.faults = faults;
@@ -191,25 +189,23 @@ impl SimulatedDisk {
         self
     }
 
-    /// How many writes, syncs and changes of names there were.
-    pub(crate) fn steps(&self) -> u64 {
+    /// The number of steps so far.
+    pub fn steps(&self) -> u64 {
         self.lock().steps
     }
 
-    /// How many writes it had no room for.
-    #[cfg(feature = "sim")]
-    pub(crate) fn refusals(&self) -> u64 {
+    /// How many writes failed because the disk was full.
+    pub fn refusals(&self) -> u64 {
         self.lock().refusals
     }
 
-    /// Whether the power is gone.
-    #[cfg(feature = "sim")]
-    pub(crate) fn is_dead(&self) -> bool {
+    /// Whether power has been lost.
+    pub fn is_dead(&self) -> bool {
         self.lock().dead
     }
 
-    /// The disk after the process was killed now: what it wrote is there, synced or not.
-    pub(crate) fn killed(&self) -> Self {
+    /// The disk after its process is killed: all writes survive, synced or not.
+    pub fn killed(&self) -> Self {
         let inner = self.lock();
         let keep = |file: &File| File { synced: file.live.clone(), live: file.live.clone(), pending: vec![] };
         let files = inner.files.iter().map(|(id, file)| (*id, keep(file))).collect();
@@ -218,12 +214,12 @@ impl SimulatedDisk {
         Self(Arc::new(Mutex::new(after)))
     }
 
-    /// The disk after the power went now and came back. The old handle is dead.
-    pub(crate) fn after_power_loss(&self, seed: u64) -> Self {
+    /// The disk after a power loss. `self` fails from now on.
+    pub fn after_power_loss(&self, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut inner = self.lock();
         inner.dead = true;
-        // The names are a journal: some changes at its end are lost.
+        // Directory changes are journalled, so only a suffix of them is lost.
         let kept = rng.random_range(0..=inner.pending_names.len());
         let names =
             kept.checked_sub(1).map_or(&inner.synced_names, |last| &inner.pending_names[last]).clone();
@@ -235,15 +231,13 @@ impl SimulatedDisk {
     }
 
     /// The files by name.
-    #[cfg(test)]
-    pub(crate) fn files(&self) -> Vec<(String, Vec<u8>)> {
+    pub fn files(&self) -> Vec<(String, Vec<u8>)> {
         let inner = self.lock();
         inner.names.iter().map(|(name, file)| (name.clone(), inner.files[file].live.clone())).collect()
     }
 
-    /// Changes a byte of a file behind everybody's back.
-    #[cfg(test)]
-    pub(crate) fn rot(&self, name: &str, at: usize, change: u8) {
+    /// Corrupts one byte of a file.
+    pub fn rot(&self, name: &str, at: usize, change: u8) {
         let mut inner = self.lock();
         let file = inner.names[name];
         let file = inner.file(file);
@@ -251,9 +245,8 @@ impl SimulatedDisk {
         file.synced[at] ^= change;
     }
 
-    /// Removes a file behind everybody's back.
-    #[cfg(test)]
-    pub(crate) fn vanish(&self, name: &str) {
+    /// Deletes a file, bypassing the store.
+    pub fn vanish(&self, name: &str) {
         let mut inner = self.lock();
         inner.names.remove(name);
         inner.synced_names.remove(name);
@@ -321,7 +314,7 @@ impl Directory for SimulatedDisk {
         Ok(Box::new(OpenFile { disk: self.clone(), file }))
     }
 
-    /// So short that a test of a few commits fills it more than once.
+    /// Small, so that a test with a few commits makes the file grow several times.
     fn growth(&self) -> usize {
         128
     }

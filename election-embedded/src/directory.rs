@@ -1,40 +1,38 @@
 //! The files of a data directory.
 //!
-//! A trait, so that tests and the simulation can put a disk under the store that loses power or fills up. What is on disk after
-//! a call, and what is not yet, is part of the contract.
+//! A trait, so that tests and the simulation can give a store a disk that loses power or fills up. What is durable
+//! after each call is part of the contract.
 
 use std::fmt::Debug;
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::error::StoreError;
-
 /// A data directory. It is locked until this is dropped.
-pub(crate) trait Directory: Debug + Send + Sync {
+pub trait Directory: Debug + Send + Sync {
     /// Where it is, for messages.
     fn path(&self) -> &Path;
 
-    /// How long a file is; `None` if there is none of that name.
+    /// The length of a file; `None` if it does not exist.
     fn len(&self, name: &str) -> io::Result<Option<u64>>;
 
-    /// A whole file, as it is on disk; `None` if there is none of that name.
+    /// The contents of a file on disk; `None` if it does not exist.
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>>;
 
-    /// Creates or replaces a file. On return its bytes are on disk, its name perhaps not.
+    /// Creates or replaces a file. On return its contents are durable; its name is durable after [`sync`](Self::sync).
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
 
-    /// Renames a file, atomically, over one that has the new name. On disk after [`sync`](Self::sync).
+    /// Renames a file atomically, replacing any file of the new name. Durable after [`sync`](Self::sync).
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file, if it is there. On disk after [`sync`](Self::sync).
+    /// Removes a file if it exists. Durable after [`sync`](Self::sync).
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// On return all names are on disk.
+    /// Makes all creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Opens a file, created if need be, to be written at any place.
+    /// Opens or creates a file for positioned writes.
     fn open(&self, name: &str) -> io::Result<Box<dyn DataFile>>;
 
     /// By how many bytes the log file grows at a time.
@@ -44,11 +42,11 @@ pub(crate) trait Directory: Debug + Send + Sync {
 }
 
 /// An open file.
-pub(crate) trait DataFile: Debug + Send {
+pub trait DataFile: Debug + Send {
     /// Writes at `offset`. The bytes survive the end of the process, and after [`sync`](Self::sync) a power loss.
     fn write(&self, offset: usize, bytes: &[u8]) -> io::Result<()>;
 
-    /// On return all that was written is on disk.
+    /// Makes all writes durable.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -64,36 +62,33 @@ impl DataFile for File {
 
 /// A directory of the file system.
 #[derive(Debug)]
-pub(super) struct RealDirectory {
+pub struct RealDirectory {
     path: PathBuf,
     /// Keeps other processes out.
     _lock: File,
 }
 
 impl RealDirectory {
-    /// Creates it if need be, and locks it.
-    pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
-        let io = |error| StoreError::io(path, error);
+    /// Creates the directory if necessary, and locks it. Fails with [`io::ErrorKind::WouldBlock`] if it is locked
+    /// already.
+    pub fn open(path: &Path) -> io::Result<Self> {
         let new = path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
         let new: Vec<&Path> = new.collect();
-        fs::create_dir_all(path).map_err(io)?;
-        new.into_iter().try_for_each(sync_name).map_err(io)?;
-        let lock = File::create(path.join("lock")).map_err(io)?;
-        match lock.try_lock() {
-            Ok(()) => Ok(Self { path: path.into(), _lock: lock }),
-            Err(TryLockError::WouldBlock) => Err(StoreError::InUse { path: path.into() }),
-            Err(TryLockError::Error(error)) => Err(io(error)),
-        }
+        fs::create_dir_all(path)?;
+        new.into_iter().try_for_each(sync_name)?;
+        let lock = File::create(path.join("lock"))?;
+        lock.try_lock()?;
+        Ok(Self { path: path.into(), _lock: lock })
     }
 }
 
-/// On return the name of a file or directory is on disk.
+/// Makes the directory entry of `path` durable.
 fn sync_name(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// `None` instead of an error where there is no such file.
+/// Maps "not found" to `None`.
 fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -110,9 +105,9 @@ impl Directory for RealDirectory {
         Ok(found(fs::metadata(self.path.join(name)))?.map(|found| found.len()))
     }
 
-    /// From the disk and not from the page cache. After a failed fsync Linux keeps the pages as if they were on disk, and a member
-    /// that restarts would count on what the next power loss takes away (Rebello et al., "Can Applications Recover from fsync
-    /// Failures?", USENIX ATC 2020).
+    /// Bypasses the page cache. After a failed fsync Linux marks the pages clean, so a restarted member would rely on
+    /// data that the next power loss destroys (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX
+    /// ATC 2020).
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let Some(mut file) = found(File::open(self.path.join(name)))? else { return Ok(None) };
         #[cfg(target_os = "linux")]
@@ -150,15 +145,15 @@ impl Directory for RealDirectory {
 mod tests {
     use super::*;
 
-    /// How many bytes this process has had fetched from a disk.
+    /// How many bytes this process has read from storage.
     fn fetched() -> u64 {
         let io = fs::read_to_string("/proc/self/io").unwrap();
         io.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
     }
 
     #[test]
-    fn what_is_read_is_what_the_disk_has() {
-        // Not in the folder for temporary files, which may be one without a disk.
+    fn reads_bypass_the_page_cache() {
+        // Not in the temporary directory, which may be a tmpfs.
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let directory = RealDirectory::open(dir.path()).unwrap();
         let bytes = vec![7; 1 << 20];

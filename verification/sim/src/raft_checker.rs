@@ -1,0 +1,206 @@
+//! [`RaftChecker`]: compares what the members of a group apply, and checks Raft's safety properties.
+//!
+//! - State machine safety: every member applies the same entry at each index, in order, and has the same state after
+//!   it. This also shows that [`State::apply`] is deterministic.
+//! - Leader completeness: an applied entry is never undone.
+//! - Log matching: the leader ids in the log never decrease.
+//! - Election safety: a member only serves under a leader id that names it.
+//! - Specific to this backend: a removed member never returns, and an id belongs to one data directory for ever.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use election_embedded::state_machine::{Incarnation, NodeId, QueueEntry, State};
+
+/// A log position, as a member reports it, and the member's state at that position.
+pub(crate) struct Position {
+    pub(crate) index: u64,
+    /// The term and the id of the leader that wrote the entry.
+    pub(crate) leader: (u64, NodeId),
+    /// The encoded [`State`].
+    pub(crate) state: Vec<u8>,
+}
+
+/// What must be equal on all members at one index.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Applied {
+    leader: (u64, NodeId),
+    entry_digest: u64,
+    outcome: String,
+    state_digest: u64,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// Each entry as the first member applied it.
+    log: BTreeMap<u64, Applied>,
+    /// The state and the members after the last entry of `log`.
+    state: State,
+    members: BTreeSet<NodeId>,
+    removed: BTreeSet<NodeId>,
+    /// How many members were added after the group was formed, and how many were removed.
+    changes: (u64, u64),
+    /// The data directory of each id, once it is known.
+    owners: BTreeMap<NodeId, Incarnation>,
+    /// The last index that each member's current process has applied.
+    last_applied: BTreeMap<NodeId, u64>,
+    leaderships: u64,
+    leader: Option<NodeId>,
+    violations: Vec<String>,
+    compared: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct RaftChecker(Mutex<Inner>);
+
+impl RaftChecker {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn violations(&self) -> Vec<String> {
+        self.lock().violations.clone()
+    }
+
+    /// The queue of an election after the last entry that any member has applied. It reflects every acknowledged write.
+    pub(crate) fn records(&self, election: &str) -> Vec<QueueEntry> {
+        self.lock().state.candidates(election, 0)
+    }
+
+    /// A digest of everything that was applied.
+    pub(crate) fn digest(&self) -> u64 {
+        digest(&self.lock().log)
+    }
+
+    /// The number of distinct entries, of comparisons between members, and of Raft leaderships.
+    pub(crate) fn counts(&self) -> (usize, u64, u64) {
+        let inner = self.lock();
+        (inner.log.len(), inner.compared, inner.leaderships)
+    }
+
+    /// The member that most recently began to serve as Raft leader.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.lock().leader
+    }
+
+    /// The members after the last entry that any member has applied. Empty until the group is formed.
+    pub(crate) fn members(&self) -> BTreeSet<NodeId> {
+        self.lock().members.clone()
+    }
+
+    /// How many members were added after the group was formed, and how many were removed.
+    pub(crate) fn changes(&self) -> (u64, u64) {
+        self.lock().changes
+    }
+
+    pub(crate) fn was_removed(&self, member: NodeId) -> bool {
+        self.lock().removed.contains(&member)
+    }
+
+    /// A new process starts for this member, and will replay the log.
+    pub(crate) fn on_restart(&self, member: NodeId) {
+        self.lock().last_applied.remove(&member);
+    }
+
+    /// A member has applied the encoded `entry`. `members` is its membership afterwards.
+    pub(crate) fn on_entry(
+        &self,
+        member: NodeId,
+        at: &Position,
+        entry: &[u8],
+        outcome: String,
+        members: BTreeSet<NodeId>,
+    ) {
+        let inner = &mut *self.lock();
+        let index = at.index;
+        let applied = Applied {
+            leader: at.leader,
+            entry_digest: digest(&entry),
+            outcome,
+            state_digest: digest(&at.state),
+        };
+        let before = inner.last_applied.insert(member, index);
+        if before.is_some_and(|before| before + 1 != index) {
+            inner.violations.push(format!("member {member} applied index {index} after {before:?}"));
+        }
+        if let Some(first) = inner.log.get(&index) {
+            inner.compared += 1;
+            if *first != applied {
+                let message =
+                    format!("at index {index} member {member} applied {applied:?}, but another {first:?}");
+                inner.violations.push(message);
+            }
+            return;
+        }
+        if let Some((last_index, last)) = inner.log.last_key_value()
+            && (*last_index + 1 != index || last.leader > at.leader)
+        {
+            inner.violations.push(format!(
+                "member {member} was the first to apply index {index} of leader {:?}, after index {last_index} of {:?}",
+                at.leader, last.leader
+            ));
+        }
+        inner.log.insert(index, applied);
+        match State::decode(&at.state) {
+            Ok(state) => inner.state = state,
+            Err(error) => {
+                inner.violations.push(format!("the state at index {index} cannot be decoded: {error}"))
+            }
+        }
+        inner.update_members(index, members);
+    }
+
+    /// A member has replaced its state with a snapshot.
+    pub(crate) fn on_snapshot(&self, member: NodeId, at: &Position) {
+        let inner = &mut *self.lock();
+        inner.last_applied.insert(member, at.index);
+        inner.compared += 1;
+        let installed = (at.leader, digest(&at.state));
+        let expected = inner.log.get(&at.index).map(|applied| (applied.leader, applied.state_digest));
+        if expected != Some(installed) {
+            inner.violations.push(format!(
+                "member {member} installed the snapshot {installed:?} at index {}, expected {expected:?}",
+                at.index
+            ));
+        }
+    }
+
+    /// A member begins to serve as Raft leader, under a leader id that names `elected`.
+    pub(crate) fn on_leadership(&self, member: NodeId, elected: NodeId) {
+        let mut inner = self.lock();
+        inner.leaderships += 1;
+        inner.leader = Some(member);
+        if elected != member {
+            inner.violations.push(format!("member {member} serves under the leadership of member {elected}"));
+        }
+    }
+}
+
+impl Inner {
+    /// Checks the membership and the owners of ids after the entry at `index`.
+    fn update_members(&mut self, index: u64, members: BTreeSet<NodeId>) {
+        for id in members.intersection(&self.removed) {
+            self.violations.push(format!("the id {id} is used a second time, at index {index}"));
+        }
+        if !self.members.is_empty() {
+            self.changes.0 += members.difference(&self.members).count() as u64;
+            self.changes.1 += self.members.difference(&members).count() as u64;
+        }
+        self.removed.extend(self.members.difference(&members));
+        self.members = members;
+        for id in self.state.members().used() {
+            let Some(owner) = self.state.members().incarnation(id) else { continue };
+            let known = *self.owners.entry(id).or_insert(owner);
+            if known != owner {
+                self.violations.push(format!("the id {id} has another data directory at index {index}"));
+            }
+        }
+    }
+}
+
+fn digest(value: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
