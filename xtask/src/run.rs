@@ -2,7 +2,7 @@
 
 use std::{
     env,
-    ffi::OsStr,
+    ffi::{OsStr, OsString},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -20,14 +20,27 @@ impl Run {
         Self { command: Command::new(program) }
     }
 
-    /// The cargo that runs us.
+    /// The cargo that runs us, without the variables that it set for this package. Build scripts such as ring's watch
+    /// them, so each change between `cargo test` and `cargo xtask test` would rebuild half of the workspace.
     pub(crate) fn cargo() -> Self {
-        Self::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+        let mut cargo = Self::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        for name in package_variables() {
+            cargo.command.env_remove(name);
+        }
+        cargo
     }
 
-    /// Wraps the command line in another program. The environment is not carried over.
+    /// Wraps the command in another program.
     pub(crate) fn under<S: AsRef<OsStr>>(self, program: &str, args: impl IntoIterator<Item = S>) -> Self {
-        Self::new(program).args(args).args([self.command.get_program()]).args(self.command.get_args())
+        let mut outer =
+            Self::new(program).args(args).args([self.command.get_program()]).args(self.command.get_args());
+        for (name, value) in self.command.get_envs() {
+            match value {
+                Some(value) => outer.command.env(name, value),
+                None => outer.command.env_remove(name),
+            };
+        }
+        outer
     }
 
     pub(crate) fn args<S: AsRef<OsStr>>(mut self, args: impl IntoIterator<Item = S>) -> Self {
@@ -90,6 +103,14 @@ impl Run {
     fn cannot_start(&self) -> String {
         format!("cannot start `{}`", self.line())
     }
+}
+
+/// The environment variables by which cargo describes this package to it.
+pub(crate) fn package_variables() -> impl Iterator<Item = OsString> {
+    let names = env::vars_os().map(|(name, _)| name);
+    names.filter(|name| {
+        ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|it| name.to_string_lossy().starts_with(it))
+    })
 }
 
 /// Cargo's target directory, as an absolute path.

@@ -21,7 +21,7 @@ use crate::{
     cli::TestArguments,
     clock::Stopwatch,
     machine::{self, Provided},
-    run::Run,
+    run::{self, Run},
     runner::Seeds,
     steps::{Steps, bold},
 };
@@ -107,6 +107,10 @@ fn run_program<S: AsRef<OsStr>>(
 ) -> Result<Tally> {
     let mut command = Command::new(&binary.program);
     command.args(arguments).current_dir(&binary.folder);
+    // The upgrade test runs cargo.
+    for name in run::package_variables() {
+        command.env_remove(name);
+    }
     if env::var_os("RUST_TEST_THREADS").is_none() {
         let threads = 2 * thread::available_parallelism().map_or(1, usize::from);
         command.env("RUST_TEST_THREADS", threads.to_string());
