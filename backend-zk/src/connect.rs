@@ -383,8 +383,10 @@ async fn diagnose(server: &str) -> String {
         "has no quorum".into()
     } else if says("Zookeeper version") || says("whitelist") {
         "answers, but opened no session in time".into()
-    } else if answer.is_empty() || answer[0] == TLS_ALERT {
+    } else if answer.first() == Some(&TLS_ALERT) || answer.is_empty() && speaks_tls(server).await {
         format!("does not answer in plain text: {TLS_HINT}")
+    } else if answer.is_empty() {
+        "closes the connection without an answer".into()
     } else {
         "is not a ZooKeeper server: check the port".into()
     }
@@ -392,6 +394,17 @@ async fn diagnose(server: &str) -> String {
 
 /// The first byte of a TLS alert, which a TLS port may send in response to plain text.
 const TLS_ALERT: u8 = 0x15;
+
+/// Whether the server answers an empty TLS `ClientHello` with an alert. Silence alone is no sign of TLS: a proxy whose
+/// server is down is silent, too, and observers must outlast that.
+async fn speaks_tls(server: &str) -> bool {
+    let first_byte = async {
+        let mut stream = TcpStream::connect(server).await?;
+        stream.write_all(&[0x16, 3, 3, 0, 4, 1, 0, 0, 0]).await?;
+        stream.read_u8().await
+    };
+    first_byte.await.is_ok_and(|byte| byte == TLS_ALERT)
+}
 
 /// Sends the `srvr` command and returns the response. `None` if the server closes the connection before that.
 async fn status(mut stream: TcpStream) -> io::Result<Option<Vec<u8>>> {

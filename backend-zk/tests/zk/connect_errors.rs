@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::common::{campaign, candidate, elector, open, single, within};
-use election_core::Kind;
+use election_core::{Kind, LeaderEvent};
+use futures::StreamExt;
 use testkit::need::{self, Tool};
 use testkit::ports::Port;
 use testkit::tls::Certificates;
@@ -32,15 +33,17 @@ async fn expect_error(server: &str, says: &str) {
     .await;
 }
 
-/// Starts an HTTP server to stand in for a wrong port.
-async fn http() -> Port {
+const HTTP_404: &[u8] = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n";
+
+/// Starts a server that gives this answer to any request, and closes the connection.
+async fn answering(answer: &'static [u8]) -> Port {
     let port = Port::lease().unwrap();
     let listener = TcpListener::bind(port.address()).await.unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
                 let _ = stream.read(&mut [0; 100]).await;
-                let _ = stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await;
+                let _ = stream.write_all(answer).await;
             });
         }
     });
@@ -55,7 +58,7 @@ async fn connect_errors_diagnose_the_server() {
     let certificates = Certificates::new("worker").unwrap();
     let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
     expect_error(&zk.secure_endpoints()[0], "TLS port").await;
-    expect_error(&http().await.address().to_string(), "is not a ZooKeeper server").await;
+    expect_error(&answering(HTTP_404).await.address().to_string(), "is not a ZooKeeper server").await;
     expect_error("no-such-host.invalid", "cannot be resolved").await;
 
     let zk = Zk::start(ZkOptions::new().line("maxClientCnxns=1")).await.unwrap();
@@ -66,6 +69,22 @@ async fn connect_errors_diagnose_the_server() {
     zk.kill(0).unwrap();
     zk.kill(1).unwrap();
     expect_error(&zk.endpoints()[2], "has no quorum").await;
+}
+
+/// Such as a proxy whose server is down. It must not be taken for a TLS port that rejects us, which ends observers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn observers_outlast_a_port_that_closes_without_an_answer() {
+    let port = answering(b"").await;
+    let url = format!("zk://{}?ttl=8s&timeout=1s", port.address());
+    let coordinator = within("connecting", election_zookeeper::connect(&url)).await.unwrap();
+    let mut events = elector(&coordinator, "e").observe();
+    let first = within("the first event", events.next()).await;
+    assert!(matches!(first, Some(Ok(LeaderEvent::Disconnected { .. }))), "{first:?}");
+    let address = port.address().to_string();
+    tokio::select! {
+        event = events.next() => panic!("the observer did not go on waiting: {event:?}"),
+        () = expect_error(&address, "closes the connection without an answer") => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,7 +110,7 @@ async fn misconfigured_servers_are_skipped() {
     let options = ZkOptions::new().nodes(3).tick(Duration::from_millis(500));
     let options = options.line_of(0, "enforce.auth.enabled=true").line_of(0, "enforce.auth.schemes=digest");
     let zk = Zk::start(options).await.unwrap();
-    let url = format!("zk://{},{}?ttl=10s", http().await.address(), zk.authority());
+    let url = format!("zk://{},{}?ttl=10s", answering(HTTP_404).await.address(), zk.authority());
     for _ in 0..10 {
         let coordinator = within("connecting", election_zookeeper::connect(&url)).await.unwrap();
         assert!(coordinator.granted_timeout().is_some());
