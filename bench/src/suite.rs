@@ -442,6 +442,8 @@ mod tests {
                 async || Ok(()),
                 async |(), iters| {
                     anyhow::ensure!(!fails, "the session was lost");
+                    // Criterion doubles the iterations until its warm-up has taken real time.
+                    tokio::time::sleep(Duration::from_micros(iters)).await;
                     Ok(Duration::from_micros(iters))
                 },
             );
