@@ -8,10 +8,10 @@ use crate::testing::{frames, messages as sent};
 fn kinds() -> Vec<Kind> {
     let stream = sent::ups().iter().flat_map(frames::frame).collect();
     vec![
-        messages("greeting", sent::hellos()),
-        messages("its answer", sent::greetings()),
+        messages("Hello", sent::hellos()),
+        messages("handshake response", sent::greetings()),
         messages("request", sent::ups()),
-        messages("answer", sent::downs()),
+        messages("response", sent::downs()),
         Kind { name: "stream of frames", samples: vec![stream], decode: frames::read_frames, checked: false },
     ]
 }

@@ -66,7 +66,7 @@ pub fn damage(kinds: Vec<Kind>) {
                     Err(error) => {
                         errors += 1;
                         assert!(
-                            error.contains("bytes that are no message")
+                            error.contains("malformed message")
                                 || error.contains("a message of more than")
                                 || error.contains("bytes remaining on stream")
                                 || error.contains("a damaged record"),
