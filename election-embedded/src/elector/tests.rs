@@ -136,7 +136,7 @@ async fn an_observer_that_every_member_refuses_gets_the_reason() {
 }
 
 #[tokio::test]
-async fn an_observation_over_the_stream_limit_fails_without_retrying() {
+async fn an_observation_over_the_stream_limit_fails_and_is_not_reopened() {
     let asked = Arc::new(AtomicUsize::new(0));
     let counts = asked.clone();
     let answers = move |request| match request {
@@ -154,5 +154,8 @@ async fn an_observation_over_the_stream_limit_fails_without_retrying() {
     assert_eq!(events.next().await.unwrap().unwrap(), LeaderEvent::Vacant);
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
     assert!(error.to_string().contains("a connection has 7 streams"), "{error}");
-    assert_eq!(asked.load(Ordering::Relaxed), 1);
+    // The request itself is retried until its timeout. After that the observation must not be reopened.
+    let before = asked.load(Ordering::Relaxed);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(asked.load(Ordering::Relaxed), before);
 }
