@@ -155,10 +155,6 @@ impl Future for DetachOnDrop {
 
 impl Drop for DetachOnDrop {
     fn drop(&mut self) {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("etcd-cancelled-candidate-stays") {
-            return;
-        }
         if let Some(future) = self.future.take() {
             self.abandoned.store(true, Ordering::SeqCst);
             runtime().spawn(async move { drop(future.await) });
@@ -450,10 +446,6 @@ impl Waiter<'_> {
     /// # Errors
     /// `SessionLost` as soon as the record or the session is known to be gone.
     async fn wait(&self, ahead: Predecessor, revision: i64) -> Result<()> {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("etcd-no-ownership-check") {
-            return self.queue(ahead, revision).await;
-        }
         self.session
             .state
             .campaign(async {
@@ -592,10 +584,6 @@ fn predecessor_deletion(
     record: &Arc<Record>,
 ) -> Result<Option<i64>> {
     let deleted_at = deletion_revision(changes, &ahead.key, ahead.created);
-    #[cfg(zoo)]
-    if election_core::zoo::planted("etcd-no-ownership-check") {
-        return Ok(deleted_at);
-    }
     match deletion_revision(changes, &record.key, record.created) {
         Some(_) => Err(record_lost(record)),
         None => Ok(deleted_at),

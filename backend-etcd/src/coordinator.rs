@@ -14,8 +14,6 @@ use tokio::task::JoinSet;
 
 use crate::config::Config;
 use crate::error;
-#[cfg(zoo)]
-use crate::keep_alive::KeepAlive;
 use crate::own_record_watch::OwnRecordWatch;
 use crate::servers::{Servers, Timeouts};
 use crate::session::EtcdSessions;
@@ -97,8 +95,6 @@ impl EtcdCoordinator {
             clock: clock.clone(),
             granted_ttl: granted_ttl.clone(),
             _comparison: comparison,
-            #[cfg(zoo)]
-            keep_alive: tokio::sync::Mutex::new(KeepAlive::new()),
         };
         let sessions = Sessions::start(sessions, config.timeout);
         sessions.connected().await?;

@@ -53,8 +53,6 @@ mod coordinator;
 mod error;
 mod fence;
 /// Renewal by keep-alives, which is unsafe. Exists only as a mutant.
-#[cfg(zoo)]
-mod keep_alive;
 mod observe;
 mod own_record_watch;
 mod record;

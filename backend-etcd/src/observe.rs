@@ -112,13 +112,6 @@ impl<'a> ElectionWatcher<'a> {
                 event = watch_events.recv() => event,
             };
             match event {
-                #[cfg(zoo)]
-                Some(WatchEvent::Watching(_))
-                    if self.published > 0 && election_core::zoo::planted("etcd-no-list-after-compaction") =>
-                {
-                    known.get_or_insert((self.published, QueueView::new(self.prefix.clone(), &[], &[])));
-                    (interrupted, report_at) = (None, None);
-                }
                 Some(WatchEvent::Watching(since)) => {
                     // Read the state that the watch continues from. Nothing is missed, and events that the read
                     // already covers are skipped.

@@ -27,8 +27,6 @@ pub(crate) fn prefix(root: &str, election: &ElectionName) -> Vec<u8> {
 /// Generates a key. It contains the lease that the candidacy started with, and keeps it when the record is moved.
 pub(crate) fn new_key(prefix: &[u8], lease: i64, id: &CandidateId) -> Vec<u8> {
     let nonce = rand::random::<u64>();
-    #[cfg(zoo)]
-    let nonce = if election_core::zoo::planted("etcd-resign-by-key") { 7 } else { nonce };
     let name = format!("{lease:x}-{nonce:0NONCE_DIGITS$x}-{id}");
     [prefix, name.as_bytes()].concat()
 }

@@ -32,8 +32,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::Config;
 use crate::error::{self, BACKEND};
-#[cfg(zoo)]
-use crate::keep_alive::KeepAlive;
 use crate::record::{Record, Version};
 use crate::requests;
 use crate::servers::{self, Servers, Timeouts};
@@ -47,8 +45,6 @@ pub(crate) struct EtcdSessions {
     pub(crate) granted_ttl: Arc<OnceLock<Duration>>,
     /// The task that compares the servers. Dropping it aborts the task.
     pub(crate) _comparison: JoinSet<()>,
-    #[cfg(zoo)]
-    pub(crate) keep_alive: tokio::sync::Mutex<KeepAlive>,
 }
 
 impl EtcdSessions {
@@ -103,14 +99,7 @@ impl SessionService for EtcdSessions {
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
-        let renewal = async {
-            #[cfg(zoo)]
-            if election_core::zoo::planted("etcd-keep-alive-trusted") {
-                let lease = session.lease().0;
-                return self.keep_alive.lock().await.renew(&self.servers, &session.state, lease).await;
-            }
-            replace_lease(&self.servers, session, self.config.ttl_seconds()).await
-        };
+        let renewal = async { replace_lease(&self.servers, session, self.config.ttl_seconds()).await };
         tokio::pin!(renewal);
         // Moving thousands of records is slow under load. If it takes long, make other requests yield.
         let renewed = match timeout(session.state.timing().renew_every / 8, &mut renewal).await {
@@ -377,17 +366,6 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
     };
     // Keep the value, even if another client wrote it.
     let put = PutOptions::new().with_ignore_value().with_lease(lease);
-    #[cfg(zoo)]
-    if election_core::zoo::planted("etcd-unguarded-renewal") {
-        let put = PutOptions::new().with_lease(lease);
-        let puts = batch.iter().map(|record| TxnOp::put(record.key.as_slice(), "", Some(put.clone())));
-        let timeouts = Timeouts { attempt, total: attempt * 2 };
-        let txn = Txn::new().and_then(puts.collect::<Vec<_>>());
-        let response = requests::txn(servers, Operation::Renew, timeouts, txn).await?;
-        let modified = servers::header(response.header(), Operation::Renew)?.revision();
-        batch.iter().for_each(|record| record.set_version(Version { lease, modified }));
-        return Ok(());
-    }
     let txn = Txn::new()
         .when(batch.iter().map(compare).collect::<Vec<_>>())
         .and_then(

@@ -123,8 +123,6 @@ impl Node {
             Ok(node) => Self::Created(node.clone()),
             Err(error) => {
                 let absent = had_no_effect(error);
-                #[cfg(zoo)]
-                let absent = absent || election_core::zoo::planted("zk-second-record-after-a-lost-reply");
                 if absent { Self::Absent } else { Self::Unknown }
             }
         };
@@ -237,10 +235,6 @@ impl CandidateRecord for Record {
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("zk-cancelled-candidate-stays") {
-            return ControlFlow::Break(Ok(()));
-        }
         // Closing the session has deleted its records.
         let Some(session) = self.session.upgrade() else { return ControlFlow::Break(Ok(())) };
         session.yield_to_renewal().await;
@@ -314,8 +308,6 @@ impl OwnNode {
             return Err(zk::Error::UnexpectedError(format!("unexpected response to the create of {prefix}")));
         };
         let alone = stat.num_children == 1;
-        #[cfg(zoo)]
-        let alone = alone || election_core::zoo::planted("zk-any-rival-overlooked");
         // All operations of a transaction share one zxid. (The response has the record's own stat only from 3.8.2
         // on.)
         Ok(Self::new(path, stat.mzxid, alone))
@@ -341,12 +333,6 @@ impl OwnNode {
     fn new(path: &str, czxid: i64, alone: bool) -> Self {
         // A zxid is never negative: the epoch in its high half is below 2³¹.
         let token = czxid.unsigned_abs();
-        #[cfg(zoo)]
-        let token = if election_core::zoo::planted("zk-sequence-as-token") {
-            path.rsplit_once('-').and_then(|(_, digits)| digits.parse().ok()).unwrap_or(0)
-        } else {
-            token
-        };
         Self { path: path.into(), token: FencingToken::new(token), alone }
     }
 }
@@ -376,18 +362,9 @@ async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Re
                 }
                 // Free the list, which may be long. It is read again after the wait.
                 drop(std::mem::take(&mut children));
-                #[cfg(zoo)]
-                if election_core::zoo::planted("zk-no-ownership-check") {
-                    let _ = wait_for_deletion(session, own, &ahead, &mut watch).await;
-                    return Ok(watch);
-                }
                 let mut connection = session.connection();
                 wait_for_deletion(session, own, &ahead, &mut watch).await?;
-                #[cfg(zoo)]
-                let next = next || election_core::zoo::planted("zk-next-behind-anyone");
                 let lasts = connection.is_unbroken();
-                #[cfg(zoo)]
-                let lasts = lasts || election_core::zoo::planted("zk-events-in-any-order");
                 if next && lasts && has_not_fired(&mut watch) {
                     return Ok(watch);
                 }

@@ -102,13 +102,6 @@ impl Session {
         config: &Config,
     ) -> Self {
         let timing = config.timing(client.session_timeout());
-        #[cfg(zoo)]
-        let timing = if election_core::zoo::planted("zk-waits-for-expired") {
-            // Lead until the client reports `Expired`, which it does after 7/5 of the timeout.
-            Timing { ttl: timing.ttl * 10, ..timing }
-        } else {
-            timing
-        };
         let heartbeat = format!("{}/.sessions/{:016x}", config.root, client.session_id().0);
         let chroot = client.path().trim_end_matches('/').len();
         Self {
@@ -191,13 +184,6 @@ impl Session {
     /// Makes one committed write, which the ensemble's leader accepts only while the session is alive.
     pub(crate) async fn renew(&self) -> Result<Committed, zk::Error> {
         let clock = self.state.clock();
-        #[cfg(zoo)]
-        if election_core::zoo::planted("zk-pings-trusted") {
-            // Equivalent to a ping: the connected server answers it locally.
-            let sent = clock.now();
-            self.client.check_stat(&self.heartbeat).await?;
-            return Ok(Committed { sent, answered: clock.now() });
-        }
         let _renewing = Renewing::begin(&self.renewing);
         let sent = clock.now();
         // The leader's response to a `sync` shares a queue with the pings that collect touches. So once it arrives,

@@ -98,16 +98,6 @@ impl Clock for BootClock {
         const ID: rustix::time::ClockId = rustix::time::ClockId::Boottime;
         #[cfg(not(any(target_os = "linux", target_os = "android")))]
         const ID: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
-        #[cfg(zoo)]
-        if crate::zoo::planted("monotonic-clock") {
-            let t = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-            return Instant(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64);
-        }
-        #[cfg(zoo)]
-        if crate::zoo::planted("wall-clock") {
-            let t = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
-            return Instant(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64);
-        }
         let t = rustix::time::clock_gettime(ID);
         // Neither field is negative: the kernel counts from boot.
         Instant(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64)

@@ -155,8 +155,6 @@ impl SessionState {
     /// # Errors
     /// The reason the session ended. This includes a proof that arrives after the deadline.
     pub fn prove(&self, sent: Instant) -> Result<Instant, Loss> {
-        #[cfg(zoo)]
-        let sent = if crate::zoo::planted("deadline-from-receipt") { self.clock.now() } else { sent };
         let new = (sent + self.timing.validity()).as_nanos();
         loop {
             let seen = self.valid()?.as_nanos();
@@ -193,10 +191,6 @@ impl SessionState {
             if let Some(loss) = Loss::from_code(seen) {
                 return Err(loss);
             }
-            #[cfg(zoo)]
-            if crate::zoo::planted("flag-set-by-a-timer") {
-                return Ok(Instant::from_nanos(seen));
-            }
             // Read the clock after the deadline: a pause between the two reads can then only make the check fail.
             if self.clock.now().as_nanos() < seen {
                 return Ok(Instant::from_nanos(seen));
@@ -228,10 +222,6 @@ impl SessionState {
                     tokio::select! {
                         () = changed => {}
                         () = tokio::time::sleep(remaining) => {}
-                    }
-                    #[cfg(zoo)]
-                    if crate::zoo::planted("flag-set-by-a-timer") && self.clock.now() >= deadline {
-                        self.end(Loss::Unproven);
                     }
                 }
             }

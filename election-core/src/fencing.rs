@@ -161,16 +161,6 @@ pub struct MemoryFence {
 
 impl Fence for MemoryFence {
     fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
-        #[cfg(zoo)]
-        if crate::zoo::planted("fence-compares-for-equality") {
-            return match self.highest.insert(election.clone(), token) {
-                Some(first) if first != token => {
-                    self.highest.insert(election.clone(), first);
-                    Err(Fenced { token, highest: first }.into())
-                }
-                _ => Ok(()),
-            };
-        }
         match self.highest.get_mut(election) {
             // `<`, not `!=`: a successor's token also differs from the stored one.
             Some(highest) if token < *highest => Err(Fenced { token, highest: *highest }.into()),

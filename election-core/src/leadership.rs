@@ -459,13 +459,7 @@ impl Leadership {
     /// Dropping the future does not cancel the resignation; only the confirmation is lost.
     pub fn resign(self) -> impl Future<Output = Result<()>> + Send + 'static {
         let lost = self.handle.0.valid().err();
-        #[cfg(zoo)]
-        let ends = !crate::zoo::planted("claim-outlives-resign");
-        #[cfg(not(zoo))]
-        let ends = true;
-        if ends {
-            self.handle.0.end(Loss::Closed);
-        }
+        self.handle.0.end(Loss::Closed);
         let removed = self.handle.0.remove_record(lost);
         async move { self.resigned(lost, removed).await }
     }

@@ -34,8 +34,6 @@ mod runtime;
 #[cfg(test)]
 mod tests;
 mod timing;
-#[cfg(zoo)]
-pub mod zoo;
 
 pub use backoff::Backoff;
 pub use candidate::{Candidate, CandidateId, ElectionName, MAX_NAME_BYTES, MAX_VALUE_BYTES};

@@ -57,8 +57,6 @@ impl Timing {
     #[must_use]
     pub fn validity(&self) -> Duration {
         let trusted = if self.drift.is_nan() { 0.0 } else { (1.0 - self.drift).clamp(0.0, 1.0) };
-        #[cfg(zoo)]
-        let trusted = if crate::zoo::planted("drift-ignored") { 1.0 } else { trusted };
         // `validate` rejects longer TTLs; the cap keeps the multiplication from overflowing.
         self.ttl.min(Self::MAX_TTL).mul_f64(trusted).saturating_sub(self.margin)
     }

@@ -30,31 +30,31 @@ pub(crate) enum Task {
     Test(TestArguments),
     /// Plant known defects, one at a time, and check that a test catches each
     ///
-    /// Builds the workspace once more with `--cfg zoo`, and prints a table: defect, verdict, test. As root: some defects show in
-    /// network namespaces only.
-    Zoo(ZooArguments),
+    /// Applies the patches in verification/mutants to a copy of the sources, and builds that once. Run it as root: some
+    /// tests need network namespaces.
+    Mutants(MutantsArguments),
     /// Run the static checks: format, lints per feature set, docs, the architecture's invariants
     Check,
     /// Inject faults into a cluster of etcd, ZooKeeper or Raft, and check every law of the contract
     ///
-    /// `cargo xtask chaos --help` tells the options and has examples.
+    /// `cargo xtask chaos --help` lists the options and has examples.
     #[command(disable_help_flag = true)]
     Chaos(RunnerArguments),
     /// Inject the same faults into elections of this and of other libraries, and count how often two lead at the same time
     ///
-    /// `cargo xtask faults --help` tells the options and has examples.
+    /// `cargo xtask faults --help` lists the options and has examples.
     #[command(disable_help_flag = true)]
     Faults(RunnerArguments),
     /// Start and end elections for half an hour, and check that memory, tasks and open files do not grow
     ///
-    /// `cargo xtask soak --backend etcd --minutes 30`; `cargo xtask soak --help` tells the options.
+    /// `cargo xtask soak --backend etcd --minutes 30`; `cargo xtask soak --help` lists the options.
     #[command(disable_help_flag = true)]
     Soak(RunnerArguments),
     /// Make a page of what `cargo bench -p bench` has measured: target/report/index.html
     Report(ReportArguments),
     /// Simulate a Raft group, seed by seed, on simulated networks, disks and clocks, and check every law
     ///
-    /// `cargo xtask sim --help` tells the options and has examples.
+    /// `cargo xtask sim --help` lists the options and has examples.
     #[command(disable_help_flag = true)]
     Sim(RunnerArguments),
     /// Check licences, bans and sources of all dependencies (installs cargo-deny when missing)
@@ -88,13 +88,13 @@ pub(crate) struct TestArguments {
     pub(crate) filter: Vec<String>,
 }
 
-/// What to plant.
+/// Which mutants to run.
 #[derive(Debug, Args)]
-pub(crate) struct ZooArguments {
-    /// Only these defects; all, if none is named
-    #[arg(value_name = "DEFECT")]
+pub(crate) struct MutantsArguments {
+    /// Only these mutants; all, if none is named
+    #[arg(value_name = "MUTANT")]
     pub(crate) names: Vec<String>,
-    /// List the defects and end
+    /// List the mutants and exit
     #[arg(long)]
     pub(crate) list: bool,
 }
@@ -114,7 +114,7 @@ pub(crate) struct ReportArguments {
     pub(crate) output: Option<std::path::PathBuf>,
 }
 
-/// What a runner is told.
+/// The arguments of another program.
 #[derive(Debug, Args)]
 pub(crate) struct RunnerArguments {
     /// Its own options

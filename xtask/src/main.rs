@@ -7,12 +7,12 @@ mod cli;
 mod clock;
 mod machine;
 mod metadata;
+mod mutants;
 mod report;
 mod run;
 mod runner;
 mod steps;
 mod test;
-mod zoo;
 
 use std::{env, path::Path, process::ExitCode};
 
@@ -23,8 +23,7 @@ use cli::{Cli, Task};
 use steps::Steps;
 
 fn main() -> ExitCode {
-    let outcome = zoo::compile().unwrap_or_else(|| perform(Cli::parse().task));
-    match outcome {
+    match perform(Cli::parse().task) {
         Ok(code) => code,
         Err(error) => {
             steps::print_error(&error);
@@ -41,7 +40,7 @@ fn perform(task: Task) -> Result<ExitCode> {
     match task {
         Task::Setup => steps.run("what the tests need", || machine::provide(machine::EVERYTHING).map(drop)),
         Task::Test(arguments) => test::all(&mut steps, &arguments),
-        Task::Zoo(arguments) => zoo::all(&mut steps, &arguments),
+        Task::Mutants(arguments) => mutants::all(&mut steps, &arguments)?,
         Task::Check => check::all(&mut steps),
         Task::Chaos(arguments) => return Ok(runner::code(runner::chaos(&arguments))),
         Task::Faults(arguments) => return Ok(runner::code(runner::faults(&arguments))),

@@ -79,10 +79,6 @@ pub(super) async fn owns_directory(
     id: NodeId,
     incarnation: Incarnation,
 ) -> io::Result<bool> {
-    #[cfg(zoo)]
-    if election_core::zoo::planted("raft-any-disk-will-do") {
-        return Ok(true);
-    }
     match replica.incarnation(id) {
         Some(known) => Ok(known == incarnation),
         None => log.check_incarnation(id, incarnation).await,

@@ -109,10 +109,6 @@ impl Engine for RaftEngine {
 
     fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>> {
         let confirmed = timeout(self.timeout, async {
-            #[cfg(zoo)]
-            if election_core::zoo::planted("raft-renewal-without-quorum") {
-                return Ok(0);
-            }
             tokio::select! {
                 confirmed = self.confirm_by_heartbeat() => confirmed,
                 Some(index) = self.confirm_by_entry() => Ok(index),

@@ -103,10 +103,6 @@ async fn wait_for<T>(ctx: &NodeContext, condition: impl Fn() -> Option<T>) -> T 
 
 /// Whether a quorum has acknowledged this leader within the election timeout. If not, another may have been elected.
 fn has_quorum(ctx: &NodeContext) -> bool {
-    #[cfg(zoo)]
-    if election_core::zoo::planted("raft-renewal-without-quorum") {
-        return true;
-    }
     let metrics = ctx.raft.metrics();
     let metrics = metrics.borrow_watched();
     let only_voter = metrics.membership_config.membership().voter_ids().count() == 1;

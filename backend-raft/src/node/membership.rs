@@ -107,10 +107,6 @@ impl MembershipChanger {
     }
 
     async fn complete_interrupted_change(&self) {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("raft-change-left-half-done") {
-            return;
-        }
         // A running change does this itself, as its first step.
         if let Ok(_changing) = self.changing.try_lock() {
             leave_joint_consensus(&self.ctx).await;

@@ -166,20 +166,12 @@ impl RaftService {
     /// A restarted node does not vote for one election timeout. It has forgotten when it last heard from the leader,
     /// and could otherwise help to depose a leader that still relies on its acknowledgement.
     fn check_may_vote(&self) -> Result<(), Failure> {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("raft-votes-right-after-a-restart") {
-            return Ok(());
-        }
         if Instant::now() < self.may_vote_from { Err(Failure::VotingSuspended) } else { Ok(()) }
     }
 
     /// Rejects a removed id. Only the removed incarnation is told of the removal, because that stops it permanently:
     /// a group that was formed anew may have given the id to a different node.
     fn check_not_removed(&self, id: NodeId, incarnation: Incarnation) -> Result<(), HandshakeError> {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("raft-removed-member-not-told") {
-            return Ok(());
-        }
         if !self.ctx.was_removed(id) {
             Ok(())
         } else if self.ctx.replica.incarnation(id) == Some(incarnation) {

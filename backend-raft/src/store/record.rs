@@ -25,8 +25,6 @@ pub(crate) fn decode<T: DeserializeOwned>(record: &[u8]) -> io::Result<T> {
     let damaged = |why: &str| io::Error::new(io::ErrorKind::InvalidData, format!("a damaged record: {why}"));
     let (sum, body) = record.split_first_chunk::<CHECKSUM>().ok_or_else(|| damaged("too short"))?;
     let matches = crc32fast::hash(body) == u32::from_be_bytes(*sum);
-    #[cfg(zoo)]
-    let matches = matches || election_core::zoo::planted("raft-row-without-checksum");
     if !matches {
         return Err(damaged("its checksum does not match"));
     }

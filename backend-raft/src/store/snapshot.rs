@@ -77,11 +77,6 @@ impl SnapshotFile {
         let bytes = record::encode(&(meta, snapshot))?;
         self.directory.write(UNFINISHED, &bytes)?;
         self.directory.rename(UNFINISHED, SNAPSHOT)?;
-        #[cfg(zoo)]
-        if election_core::zoo::planted("raft-snapshot-name-not-synced") {
-            self.set_newest(meta.last_log_id);
-            return Ok(());
-        }
         // The rename is durable only after the directory is synced.
         self.directory.sync()?;
         tracing::info!(bytes = bytes.len(), upto = ?meta.last_log_id.map(|id| id.index), "a snapshot is on disk");

@@ -230,9 +230,6 @@ impl Wal {
             (newest, used) = (number, used + length);
         }
         let highest = highest(&bytes[used..], head.secret).map_err(io)?.max(marked);
-        #[cfg(zoo)]
-        let highest =
-            if election_core::zoo::planted("raft-lost-commit-unnoticed") { newest } else { highest };
         if newest < highest {
             return Err(StoreError::Lost { path: directory.path().into(), commits: highest - newest });
         }
@@ -258,12 +255,6 @@ impl Wal {
         contents: Contents,
     ) -> io::Result<Self> {
         let secret = rand::rng().random();
-        #[cfg(zoo)]
-        let secret = if election_core::zoo::planted("raft-log-without-secret") {
-            identity.incarnation
-        } else {
-            secret
-        };
         let head = Head { identity, secret, before };
         let mut bytes = [&MAGIC[..], &FORMAT.to_be_bytes(), &frame(&head)?].concat();
         let (mut newest, mut changes, mut size) = (before, Vec::new(), 0);
@@ -313,13 +304,7 @@ impl Wal {
         bytes.resize(bytes.len() + room, 0);
         self.file.write(self.used, &bytes)?;
         self.length = self.length.max(self.used + bytes.len());
-        #[cfg(zoo)]
-        let synced = election_core::zoo::planted("raft-vote-without-fsync");
-        #[cfg(not(zoo))]
-        let synced = false;
-        if !synced {
-            self.file.sync()?;
-        }
+        self.file.sync()?;
         (self.used, self.newest) = (end, self.newest + 1);
         self.mark()?;
         changes.into_iter().try_for_each(|change| self.contents.apply(change))?;

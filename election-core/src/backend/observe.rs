@@ -111,13 +111,7 @@ fn shared_watch<O: Observe>(coordinator: &Arc<O>, election: &ElectionName) -> Ar
     let (coordinator, election, mut observers_left) =
         (coordinator.clone(), election.clone(), feed.read_requests.clone());
     observers.runtime.spawn(async move {
-        let unobserved = async {
-            while observers_left.changed().await.is_ok() {}
-            #[cfg(zoo)]
-            if crate::zoo::planted("raft-observation-left-behind") {
-                std::future::pending::<()>().await;
-            }
-        };
+        let unobserved = async { while observers_left.changed().await.is_ok() {} };
         let error = tokio::select! {
             biased;
             () = coordinator.closed() => Error::new(Kind::Closed, Operation::Observe),
@@ -303,8 +297,6 @@ impl EventFilter {
         match &mut event {
             LeaderEvent::Elected(leader) => {
                 let late = self.highest.is_some_and(|highest| leader.token < highest);
-                #[cfg(zoo)]
-                let late = late && !crate::zoo::planted("late-watch-event-applied");
                 if late {
                     return None;
                 }

@@ -152,10 +152,6 @@ impl Queue {
 impl State {
     /// Encodes a snapshot.
     pub fn encode(&self) -> postcard::Result<Vec<u8>> {
-        #[cfg(zoo)]
-        if election_core::zoo::planted("raft-snapshot-forgets-used-ids") {
-            return postcard::to_stdvec(&Self { members: MemberIds::default(), ..self.clone() });
-        }
         postcard::to_stdvec(self)
     }
 
@@ -421,9 +417,6 @@ impl State {
     /// If the election has no leader, grants the leadership to the head of the queue and returns it. Drops an empty
     /// queue. It is called at most once per log entry and election, which makes the entry's position a unique token.
     fn grant(&mut self, position: u64, election: &str, effects: &mut Vec<Effect>) -> Option<CandidacyId> {
-        #[cfg(zoo)]
-        // A term stays what it is from one grant to the next.
-        let position = if election_core::zoo::planted("raft-term-as-token") { 1 } else { position };
         let queue = Arc::make_mut(self.elections.get_mut(election)?);
         // Skip candidacies whose session has ended.
         while let Some(first) = queue.entries.values().next().map(|first| first.candidacy)

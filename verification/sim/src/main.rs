@@ -64,7 +64,7 @@ fn perform(args: &Args) -> Result<ExitCode> {
     let summary = many(args, &runner)?;
     println!("{summary}");
     for (seed, violations) in &summary.violated {
-        println!("seed {seed}: {}", violations[0]);
+        violations.iter().for_each(|violation| println!("seed {seed}: {violation}"));
         println!("{}", replay_hint(*seed));
     }
     let missing = summary.missing();

@@ -26,8 +26,6 @@ const REPEAT_EVERY: u64 = 100;
 #[derive(Debug)]
 pub struct SeedRunner {
     program: PathBuf,
-    /// The planted defect to enable in the children.
-    defect: Option<&'static str>,
     library: PathBuf,
     /// Holds `library`, and is deleted on drop.
     _folder: TempDir,
@@ -47,21 +45,12 @@ impl SeedRunner {
         let output = compiler.output().context("cannot start cc: a C compiler is needed")?;
         ensure!(output.status.success(), "cc: {}", String::from_utf8_lossy(&output.stderr));
         let program = program.to_owned();
-        Ok(Self { program, defect: None, library, _folder: folder })
-    }
-
-    /// Enables a planted defect in the runs, if the program was built with it.
-    #[must_use]
-    pub fn with_defect(mut self, defect: &'static str) -> Self {
-        self.defect = Some(defect);
-        self
+        Ok(Self { program, library, _folder: folder })
     }
 
     fn command(&self, seed: u64) -> Command {
         let mut command = Command::new(&self.program);
         command.args(["--child", &seed.to_string()]).stdin(Stdio::null());
-        // A defect selected in this process's environment must not leak into the run.
-        command.env_remove("ELECTION_ZOO").envs(self.defect.map(|defect| ("ELECTION_ZOO", defect)));
         command.env("LD_PRELOAD", &self.library).env("ELECTION_SIM_SEED", seed.to_string());
         command
     }

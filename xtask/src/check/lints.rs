@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result};
 
-use crate::{machine::Provided, metadata, run::Run, steps::Steps, zoo};
+use crate::{machine::Provided, metadata, mutants, run::Run, steps::Steps};
 
 /// The package whose features users choose from.
 const FACADE: &str = "election";
@@ -24,7 +24,7 @@ pub(super) fn all(steps: &mut Steps, provided: &Provided) {
         let mut backends = facade.features.iter().filter(|feature| *feature != "default");
         backends.try_for_each(|backend| deny_warnings(provided, alone().args(["--features", backend])))
     });
-    steps.run("the planted defects", || zoo::check(provided));
+    steps.run("the mutants apply and compile", || mutants::check(provided));
     steps.run("docs", || {
         let doc = Run::cargo().args(["doc", "--workspace", "--all-features", "--no-deps"]);
         provided.to(doc).env("RUSTDOCFLAGS", "-D warnings").succeed()

@@ -1,0 +1,289 @@
+//! `cargo xtask mutants`: plants known defects in a copy of the sources, and checks that a test catches each.
+//!
+//! `verification/mutants/README.md` describes the patches.
+
+use std::{
+    collections::BTreeSet,
+    fmt, fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::{
+    binaries::{self, Binary},
+    cli::MutantsArguments,
+    machine::{self, Provided},
+    run::{self, Run},
+    steps::Steps,
+    test::SAFETY_BROKEN,
+};
+
+const PATCHES: &str = "verification/mutants";
+
+/// The environment variable that names the active mutant.
+const ACTIVE: &str = "MUTANT";
+
+/// In seconds, far above what any test takes. A test that hangs has caught nothing.
+const TIMEOUT: &str = "600";
+
+/// The simulation must find a mutant within this many seeds.
+const SEEDS: usize = 600;
+const SEEDS_PER_BATCH: usize = 6;
+
+/// One patch.
+#[derive(Debug)]
+struct Mutant {
+    name: String,
+    description: String,
+    detectors: Vec<Detector>,
+}
+
+/// What must catch a mutant.
+#[derive(Debug, PartialEq, Eq)]
+enum Detector {
+    /// `target` is `lib`, or the name of an integration test.
+    Test { package: String, target: String, test: String },
+    /// The simulation reports a violation that contains this text.
+    Simulation(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Passed,
+    Failed,
+    /// The test hung, did not exercise its fault, or failed only because something was late.
+    Inconclusive,
+}
+
+/// Runs the mutants that `arguments` names, or all of them.
+pub(crate) fn all(steps: &mut Steps, arguments: &MutantsArguments) -> Result<()> {
+    let mutants = select(&arguments.names)?;
+    if arguments.list {
+        mutants.iter().for_each(|mutant| println!("{:<36} {}", mutant.name, mutant.description));
+        return Ok(());
+    }
+    let mut binaries = Vec::new();
+    steps.run("build the tests with all mutants", || {
+        binaries = build(&machine::provide(machine::EVERYTHING)?, &mutants)?;
+        Ok(())
+    });
+    if steps.any_failed() {
+        return Ok(());
+    }
+    steps.run("activate one mutant at a time", || {
+        let mut missed = BTreeSet::new();
+        for mutant in &mutants {
+            for detector in &mutant.detectors {
+                let caught = detector.catches(&mutant.name, &binaries)?;
+                println!("{:<36} {}  {detector}", mutant.name, if caught { "caught" } else { "MISSED" });
+                missed.extend((!caught).then_some(mutant.name.as_str()));
+            }
+        }
+        ensure!(missed.is_empty(), "not caught: {}", Vec::from_iter(missed).join(", "));
+        println!("\nall {} mutants were caught", mutants.len());
+        Ok(())
+    });
+    Ok(())
+}
+
+/// Checks that the patches apply, and that the result compiles.
+pub(crate) fn check(provided: &Provided) -> Result<()> {
+    // With a test among the targets, the dependencies are those that clippy has just checked.
+    cargo_in_copy(provided)?
+        .args(["check", "--workspace", "--all-features", "--lib", "--test", "axum"])
+        .succeed()
+}
+
+/// All patches, in the order in which they are applied.
+fn patches() -> Result<Vec<PathBuf>> {
+    let mut files = fs::read_dir(PATCHES)?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "patch"));
+    files.sort();
+    Ok(files)
+}
+
+fn select(names: &[String]) -> Result<Vec<Mutant>> {
+    let read = |file: &PathBuf| {
+        let name = file.file_stem().unwrap_or_default().to_string_lossy();
+        parse(&name, &fs::read_to_string(file)?).with_context(|| file.display().to_string())
+    };
+    let mut mutants = patches()?.iter().map(read).collect::<Result<Vec<_>>>()?;
+    if let Some(name) = names.iter().find(|name| mutants.iter().all(|mutant| mutant.name != **name)) {
+        bail!("there is no mutant {name:?}: see `cargo xtask mutants --list`");
+    }
+    mutants.retain(|mutant| names.is_empty() || names.contains(&mutant.name));
+    Ok(mutants)
+}
+
+fn parse(name: &str, patch: &str) -> Result<Mutant> {
+    let (header, diff) = patch.split_once("\n--- ").context("it has no diff")?;
+    // Otherwise a flaky test could appear to catch a mutant that is never active.
+    ensure!(diff.contains(&format!("\"{name}\"")), "its code does not compare {ACTIVE} with {name:?}");
+    let mut detectors = Vec::new();
+    for line in header.lines() {
+        if let Some(test) = line.strip_prefix("Test: ") {
+            let words: Vec<String> = test.split_whitespace().map(str::to_owned).collect();
+            let Ok([package, target, test]) = <[String; 3]>::try_from(words) else {
+                bail!("{line:?} is not `Test: PACKAGE TARGET TEST`");
+            };
+            detectors.push(Detector::Test { package, target, test });
+        } else if let Some(violation) = line.strip_prefix("Simulation: ") {
+            detectors.push(Detector::Simulation(violation.to_owned()));
+        }
+    }
+    ensure!(!detectors.is_empty(), "it has no line `Test: …` or `Simulation: …`");
+    let description = header.lines().next().unwrap_or_default().to_owned();
+    Ok(Mutant { name: name.to_owned(), description, detectors })
+}
+
+/// The folder of the patched copy.
+fn copy() -> PathBuf {
+    run::target_dir().join("mutants")
+}
+
+/// Brings the patched copy up to date, and returns a cargo that builds it with the workspace's compiled dependencies.
+fn cargo_in_copy(provided: &Provided) -> Result<Run> {
+    let mut files = run::source_files()?;
+    files.retain(|file| Path::new(file).is_file());
+    let patched = tempfile::tempdir()?;
+    for file in &files {
+        update(&patched.path().join(file), &fs::read(file)?)?;
+    }
+    for patch in patches()? {
+        let apply = Run::new("git").args(["apply", "-C1"]).args([patch.canonicalize()?]);
+        let apply =
+            apply.env("GIT_CEILING_DIRECTORIES", patched.path().join("..")).current_dir(patched.path());
+        apply.output().with_context(|| format!("{} no longer fits the code: update it", patch.display()))?;
+    }
+    // The copy of an earlier run may have files that no longer exist.
+    let (listing, list) = (copy().join("files.txt"), files.join("\n"));
+    if copy().exists() && fs::read_to_string(&listing).ok().as_ref() != Some(&list) {
+        fs::remove_dir_all(copy())?;
+    }
+    update(&listing, list.as_bytes())?;
+    for file in &files {
+        update(&copy().join(file), &fs::read(patched.path().join(file))?)?;
+    }
+    let cargo = provided.to(Run::cargo()).current_dir(&copy());
+    let cargo =
+        cargo.env("CARGO_TARGET_DIR", copy().join("target")).env("CARGO_BUILD_BUILD_DIR", run::target_dir());
+    // Cargo keeps crates apart that were built through another wrapper, so the copy's do not replace the workspace's.
+    Ok(cargo.env("RUSTC_WORKSPACE_WRAPPER", "nice"))
+}
+
+/// Writes the file only if it differs, so that cargo rebuilds only what has changed.
+fn update(file: &Path, contents: &[u8]) -> Result<()> {
+    if fs::read(file).ok().as_deref() != Some(contents) {
+        fs::create_dir_all(file.parent().context("a file has a folder")?)?;
+        fs::write(file, contents)?;
+    }
+    Ok(())
+}
+
+fn build(provided: &Provided, mutants: &[Mutant]) -> Result<Vec<Binary>> {
+    let targets = mutants.iter().flat_map(|mutant| &mutant.detectors).map(|detector| match detector {
+        Detector::Test { target, .. } if target == "lib" => "--lib".to_owned(),
+        Detector::Test { target, .. } => format!("--test={target}"),
+        // Cargo builds the simulator for this test of its package.
+        Detector::Simulation(_) => "--test=runner".to_owned(),
+    });
+    let cargo = cargo_in_copy(provided)?.args(["test", "--workspace", "--all-features"]);
+    binaries::build(cargo.args(targets.collect::<BTreeSet<_>>()))
+}
+
+impl Detector {
+    fn catches(&self, mutant: &str, binaries: &[Binary]) -> Result<bool> {
+        match self {
+            Self::Simulation(violation) => simulation_finds(mutant, violation),
+            Self::Test { package, target, test } => {
+                let binary = binaries.iter().find(|binary| binary.is(package, target));
+                let binary = binary.with_context(|| format!("{package} has no test target {target}"))?;
+                // It must fail twice, because a test can fail for another reason.
+                Ok(run_test(binary, test, None)? == Outcome::Passed
+                    && run_test(binary, test, Some(mutant))? == Outcome::Failed
+                    && run_test(binary, test, Some(mutant))? == Outcome::Failed)
+            }
+        }
+    }
+}
+
+impl fmt::Display for Detector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Test { package, test, .. } => write!(f, "{package} {test}"),
+            Self::Simulation(violation) => write!(f, "simulation: {violation}"),
+        }
+    }
+}
+
+fn run_test(binary: &Binary, test: &str, mutant: Option<&str>) -> Result<Outcome> {
+    let mut command = Command::new("timeout");
+    command.args(["--kill-after=5", TIMEOUT]).arg(&binary.program).args([
+        "--exact",
+        "--include-ignored",
+        test,
+    ]);
+    command.current_dir(&binary.folder).stdin(Stdio::null()).env(ACTIVE, mutant.unwrap_or_default());
+    command.env("CI", "true").env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "yes");
+    if mutant.is_some() {
+        // Not every trial of a fault shows the defect.
+        command.env("HARD_TRIALS", "3");
+    }
+    let output = command.output().context("cannot start `timeout` of coreutils")?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    ensure!(!text.contains("running 0 tests"), "{binary} has no test {test}");
+    let outcome = match output.status.code() {
+        Some(0) => Outcome::Passed,
+        // The exit codes of `timeout`.
+        Some(124 | 137) => Outcome::Inconclusive,
+        _ if text.contains("NOT EXERCISED") => Outcome::Inconclusive,
+        _ if binary.is("testkit", "hard_cases") && !text.contains(SAFETY_BROKEN) => Outcome::Inconclusive,
+        _ => Outcome::Failed,
+    };
+    match (mutant, outcome) {
+        (None, Outcome::Failed | Outcome::Inconclusive) => println!("{test} fails without a mutant:\n{text}"),
+        (Some(_), Outcome::Inconclusive) => println!("{test} hung, missed its fault, or broke no safety law"),
+        _ => {}
+    }
+    Ok(outcome)
+}
+
+fn simulation_finds(mutant: &str, violation: &str) -> Result<bool> {
+    for first in (1..SEEDS).step_by(SEEDS_PER_BATCH) {
+        let mut simulator = Command::new(copy().join("target/debug/election-sim"));
+        simulator.args(["--keep-going", &format!("--first={first}"), &format!("--seeds={SEEDS_PER_BATCH}")]);
+        let output = simulator.env(ACTIVE, mutant).output().context("cannot start the simulator")?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        if text.lines().any(|line| line.starts_with("seed ") && line.contains(violation)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIFF: &str = "\n--- a/x.rs\n+++ b/x.rs\n+if mutant == Ok(\"late\") {}\n";
+
+    #[test]
+    fn the_header_names_what_catches_the_mutant() -> Result<()> {
+        let mutant =
+            parse("late", &format!("Too late.\n\nTest: core lib a::b\nSimulation: still led\n{DIFF}"))?;
+        assert_eq!(mutant.description, "Too late.");
+        let detectors: Vec<String> = mutant.detectors.iter().map(Detector::to_string).collect();
+        assert_eq!(detectors, ["core a::b", "simulation: still led"]);
+        Ok(())
+    }
+
+    #[test]
+    fn a_patch_that_could_prove_nothing_is_refused() {
+        let error = |name, header| parse(name, &format!("{header}{DIFF}")).unwrap_err().to_string();
+        assert!(error("late", "Too late.").contains("no line `Test"));
+        assert!(error("late", "Test: a::b").contains("PACKAGE TARGET TEST"));
+        assert!(error("early", "Test: core lib a::b").contains("does not compare"));
+    }
+}
