@@ -14,9 +14,7 @@ mod log;
 pub(crate) mod record;
 mod snapshot;
 #[cfg(test)]
-pub(crate) mod testing;
-#[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod wal;
 
 use std::io;

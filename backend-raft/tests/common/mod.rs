@@ -160,7 +160,10 @@ impl Process {
     fn start(command: &mut Command, level: &str, log: PathBuf) -> Self {
         let mut output = File::options().create(true).append(true).open(&log).unwrap();
         writeln!(output, "{STARTED}").unwrap();
-        command.env("RUST_LOG", format!("election_raft={level},election_embedded={level},openraft=warn"));
+        command.env(
+            "RUST_LOG",
+            format!("election_core=info,election_raft={level},election_embedded={level},openraft=warn"),
+        );
         let child = testkit::process::Process::start(command, |command| {
             command.stdout(Stdio::piped()).stderr(output);
         });

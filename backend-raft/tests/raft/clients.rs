@@ -1,8 +1,7 @@
 //! Client behaviour that is specific to this backend, beyond the conformance laws.
 
-use std::time::Duration;
-
 use crate::common::admin::{admin, wait_until_idle};
+use crate::common::worker::Worker;
 use crate::common::workloads::raft_leader_terms;
 use crate::common::{Cluster, PATIENCE, TTL, candidate, elapsed, eventually, next_leader, soon, win};
 
@@ -197,45 +196,27 @@ fn close_works_after_the_first_runtime_has_ended() {
     });
 }
 
-#[tokio::test]
-async fn a_waiting_candidate_logs_the_leader() {
-    let log = tempfile::NamedTempFile::new().unwrap();
-    let writer = log.reopen().unwrap();
-    let subscriber =
-        tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.try_clone().unwrap());
-    // Captures only this thread, which polls the campaign.
-    let _logging = tracing::subscriber::set_default(subscriber.finish());
+/// The waiter has its own process, because the rate limit of these log lines is shared by a whole process.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_candidate_logs_each_leader() {
     let cluster = Cluster::start("profile=wan");
     let client = cluster.client(TTL).await;
+    let first = win(&client, "e").await;
     let elector = client.elector("e").unwrap();
-    let logs = |token: FencingToken| {
-        let log = std::fs::read_to_string(log.path()).unwrap();
-        log.lines().any(|line| line.contains("waiting for") && line.contains(&format!("token={token}")))
-    };
-    let mut first = soon("won", elector.campaign(candidate("a"))).await.unwrap();
-    let next = tokio::spawn({
-        let elector = client.elector("e").unwrap();
-        async move { elector.campaign(candidate("b")).await.unwrap() }
-    });
-    let mut next = Some(next);
+    let second = tokio::spawn(async move { elector.campaign(candidate("second")).await.unwrap() });
     wait_for_queue(&admin(&cluster), &ElectionName::new("e").unwrap(), 2).await;
-    let mut waiting = elector.campaign(candidate("c"));
-    for _ in 0..2 {
-        soon("the leader to be logged", async {
-            loop {
-                tokio::select! {
-                    won = &mut waiting => panic!("{won:?}"),
-                    () = tokio::time::sleep(Duration::from_millis(20)) => if logs(first.token()) { return },
-                }
-            }
-        })
-        .await;
-        // The next leader is logged too.
-        if let Some(next) = next.take() {
-            first.resign().await.unwrap();
-            first = soon("won", next).await.unwrap();
-        }
-    }
+    let log = cluster.dir.path().join("waiter.log");
+    let _waiter =
+        Worker::start(&format!("raft://{}?profile=wan", cluster.members.join(",")), "e", log.clone());
+    let logs = async |token: FencingToken| {
+        let names_it = |line: &str| line.contains("waiting for") && line.contains(&format!("token={token} "));
+        let found = async || std::fs::read_to_string(&log).unwrap().lines().any(names_it).then_some(());
+        eventually("the leader to be logged", found).await;
+    };
+    logs(first.token()).await;
+    first.resign().await.unwrap();
+    let second = soon("won", second).await.unwrap();
+    logs(second.token()).await;
 }
 
 /// An application that blocks its runtime does not stall its embedded member.

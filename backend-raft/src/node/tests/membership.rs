@@ -18,7 +18,7 @@ use crate::network::{
 };
 use crate::node::Node;
 use crate::state_machine::{Command, SessionEvent};
-use crate::store::testing::Disk;
+use crate::store::tests::faulty_disk::Disk;
 use election_embedded::testing::members as testing;
 
 /// Waits until the node's latest membership satisfies `wanted`.

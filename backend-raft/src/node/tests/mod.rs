@@ -23,7 +23,7 @@ use crate::network::{
 use crate::raft_messages::{RaftRequest, encode};
 use crate::state_machine::{CandidacyId, Command, Outcome, SessionEvent};
 use crate::store::Store;
-use crate::store::testing::Disk;
+use crate::store::tests::faulty_disk::Disk;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

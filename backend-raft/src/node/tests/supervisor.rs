@@ -14,7 +14,7 @@ use crate::network::{Answer, Failure, LocalNode, Request, Response, Security, Se
 use crate::node::Node;
 use crate::node::supervisor::{RESTART_DELAY, Supervisor};
 use crate::state_machine::{CandidacyId, Outcome};
-use crate::store::testing::Disk;
+use crate::store::tests::faulty_disk::Disk;
 
 async fn call(member: &Arc<dyn LocalNode>, request: Request) -> Result<Response, Failure> {
     match member.clone().call(request).await {

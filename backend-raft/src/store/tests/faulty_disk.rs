@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use election_embedded::directory::{DataFile, Directory, RealDirectory};
 
-use super::Store;
+use crate::store::Store;
 
 /// The faults and counters of a test directory.
 #[derive(Debug, Clone, Default)]

@@ -1,5 +1,7 @@
 //! The store: openraft's own suite, restarts, and disks that fail.
 
+pub(crate) mod faulty_disk;
+
 use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -15,7 +17,7 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, RaftLogReader};
 use tempfile::TempDir;
 
-use super::testing::Disk;
+use self::faulty_disk::Disk;
 use super::{Change, LogStore, Store, StoreError};
 use crate::raft_adapter::StateMachineAdapter;
 use crate::state_machine::{Command, Replica, State};
