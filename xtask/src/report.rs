@@ -1,4 +1,4 @@
-//! `cargo xtask report`: what the benches measured. `report/page.html` is the page, `report/comparison.md` the table in
+//! `cargo xtask report`: what the benches measured. `report/page.html` is the page, `report/comparison.md.jinja` the table in
 //! `docs/choosing.md`; both are templates that ask for charts, tables and single numbers by bench, case and measure.
 
 mod chart;
@@ -65,7 +65,7 @@ fn render(figures: Vec<Figure>) -> Result<(String, String)> {
     let mut env = Environment::new();
     env.set_undefined_behavior(minijinja::UndefinedBehavior::Strict);
     env.add_template("page.html", include_str!("report/page.html"))?;
-    env.add_template("comparison.md", include_str!("report/comparison.md"))?;
+    env.add_template("comparison.md", include_str!("report/comparison.md.jinja"))?;
     env.add_global("style", Value::from_safe_string(include_str!("report/style.css").to_owned()));
     env.add_global("run", Value::from_serialize(run));
     let figures = Arc::clone(&all);
