@@ -40,13 +40,13 @@
 
 pub mod campaign;
 pub mod cancel;
-pub mod candidates;
 pub mod close;
 mod fixture;
 mod helpers;
 pub mod isolation;
 pub mod lead;
 pub mod leaks;
+pub mod list_candidates;
 pub mod loss;
 pub mod observe;
 pub mod outage;

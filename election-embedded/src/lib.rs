@@ -12,7 +12,7 @@
 //! | [`read_index`] | proves renewals and reads, with one quorum round per batch |
 //! | [`session_auth`] | session ownership |
 //! | [`network`] | protocol, server, clients, TLS and limits |
-//! | [`host`], [`directory`] | threads, sockets and files: the operating system's, or the simulation's |
+//! | [`host`], [`data_dir`] | threads, sockets and files: the operating system's, or the simulation's |
 //!
 //! [`Replica`]: state_machine::Replica
 
@@ -20,7 +20,7 @@ pub mod blocking;
 pub mod client_service;
 #[cfg(test)]
 mod corruption_tests;
-pub mod directory;
+pub mod data_dir;
 pub mod elector;
 mod engine;
 pub mod error;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Poll, ready};
 
 use election_core::clock::Instant;
-use election_embedded::directory::Directory;
+use election_embedded::data_dir::Directory;
 use election_embedded::host::{BlockingWork, host};
 use futures::stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};

@@ -21,7 +21,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use election_embedded::directory::Directory;
+use election_embedded::data_dir::Directory;
 use election_embedded::host::host;
 
 pub(crate) use error::{Failure, StoreError};

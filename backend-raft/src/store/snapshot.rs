@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
-use election_embedded::directory::Directory;
+use election_embedded::data_dir::Directory;
 
 use super::error::{Failure, StoreError};
 use super::record;

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
-use election_embedded::directory::{DataFile, Directory};
+use election_embedded::data_dir::{DataFile, Directory};
 use openraft::entry::RaftEntry;
 use rand::Rng;
 use serde::{Deserialize, Serialize};

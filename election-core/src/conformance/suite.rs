@@ -108,7 +108,7 @@ macro_rules! conformance_tests {
                 a_deposed_leader_changes_no_value
                 set_value_in_a_partition_fails_with_the_leadership
             }
-            candidates Shared {
+            list_candidates Shared {
                 candidates_are_listed_in_the_order_of_the_queue
                 a_list_is_never_older_than_a_claim_before_it
                 many_large_values_are_listed

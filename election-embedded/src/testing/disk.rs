@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::directory::{DataFile, Directory};
+use crate::data_dir::{DataFile, Directory};
 
 /// A change to a file that is not synced yet.
 #[derive(Debug, Clone)]

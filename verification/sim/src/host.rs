@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use election_embedded::directory::Directory;
+use election_embedded::data_dir::Directory;
 use election_embedded::host::{BlockingWork, Host, Listener, MemberRuntime, Socket};
 use election_embedded::testing::disk::SimulatedDisk;
 use futures::future::{self, BoxFuture};

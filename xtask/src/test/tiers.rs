@@ -16,7 +16,7 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
     ("election-raft", "many_elections"),
     ("election-raft", "flood"),
     ("election-raft", "many_sessions"),
-    ("election-zookeeper", "many"),
+    ("election-zookeeper", "load"),
     ("bench", EVERY),
     ("sim", EVERY),
     ("xtask", EVERY),

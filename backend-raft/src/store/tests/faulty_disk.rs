@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use election_embedded::directory::{DataFile, Directory, RealDirectory};
+use election_embedded::data_dir::{DataFile, Directory, RealDirectory};
 
 use crate::store::Store;
 

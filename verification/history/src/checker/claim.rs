@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use super::clock_skew::{Clocks, Deadline};
+use super::faked_clocks::{Clocks, Deadline};
 use crate::{Event, Op, Phase};
 
 /// An instant known only by the timestamps before and after it.

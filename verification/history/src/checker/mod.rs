@@ -12,7 +12,7 @@
 //! apply only while no fault is active.
 
 mod claim;
-mod clock_skew;
+mod faked_clocks;
 mod fault_coverage;
 mod liveness;
 mod metadata;

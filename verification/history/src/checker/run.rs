@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::claim::{Builder, Claim};
-use super::clock_skew::Clocks;
+use super::faked_clocks::Clocks;
 use super::metadata::Bounds;
 use crate::{Effect, Event, Fault, History, Op, Phase, View};
 

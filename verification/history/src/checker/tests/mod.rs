@@ -1,6 +1,6 @@
 //! Small hand-written histories that satisfy and break each law.
 
-mod clock_skew;
+mod faked_clocks;
 mod fault_coverage;
 mod liveness;
 mod observers;
