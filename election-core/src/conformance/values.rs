@@ -2,12 +2,12 @@
 
 use tokio::time::timeout;
 
-use super::candidates::list;
 use super::fixture::{Fixture, Process};
 use super::helpers::{
     Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, drop_at_poll, elector, lead, records, renewed,
     setup, within,
 };
+use super::list_candidates::list;
 use super::observe::Observer;
 use crate::{Candidate, ElectionName, Kind, Leadership, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 
