@@ -12,7 +12,7 @@ use crate::error;
 use crate::network::{CallError, ClusterClient, MembershipChange, NodeClient, Request, Response, Status};
 use crate::state_machine::{CandidacyId, Command, ElectionSummary, Outcome, QueueEntry};
 
-/// The least timeout of a membership change, which may have to copy the state to a new member.
+/// The minimum timeout of a membership change, which may have to copy the state to a new member.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An administrative client of a group. It opens no session.
@@ -30,7 +30,7 @@ pub struct RaftAdmin {
 pub struct CandidateRecord {
     /// The session it belongs to.
     pub session: u64,
-    /// Its number within the session.
+    /// The number that distinguishes it from the other candidacies of that session.
     pub number: u64,
     /// The candidate's id.
     pub id: String,
@@ -125,7 +125,7 @@ impl GroupStatus {
     }
 }
 
-/// A summarize of one election.
+/// A summary of one election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ElectionStatus {
@@ -133,7 +133,7 @@ pub struct ElectionStatus {
     pub election: String,
     /// The leader's candidate id, if there is a leader.
     pub leader: Option<String>,
-    /// Its token.
+    /// The leader's fencing token.
     pub token: Option<FencingToken>,
     /// How many candidates wait.
     pub waiting: u64,

@@ -31,7 +31,7 @@ pub struct RaftConfig {
     /// Every member as `host:port` or `id@host:port`. Without an id, a member's id is its position in the list, from 1.
     /// After a membership change it is enough that one entry is still a member: it reports the others.
     pub members: Vec<String>,
-    /// The group's name. Processes and data directories of another name are refused.
+    /// The group's name. Processes and data directories that carry another cluster name are refused.
     pub cluster: String,
     /// The member that this process embeds; without it the process is a client.
     pub node: Option<NodeConfig>,
@@ -130,15 +130,15 @@ pub struct RaftTiming {
 /// A named set of timings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Profile {
-    /// One rack or one availability zone: heartbeat 10 ms, election 20–40 ms, session 100 ms. A crash of the Raft
-    /// leader ends every leadership.
+    /// One rack or one availability zone: heartbeat 10 ms, election timeout 20–40 ms, session TTL 100 ms. A crash of
+    /// the Raft leader ends every leadership.
     Lan,
-    /// One region: heartbeat 30 ms, election 60–120 ms, session 600 ms. A crashed leader is replaced within a second,
-    /// even if the Raft leader crashed with it. Leaderships in other processes survive that.
+    /// One region: heartbeat 30 ms, election timeout 60–120 ms, session TTL 600 ms. A crashed election leader is
+    /// replaced within a second, even if the Raft leader crashed with it. Leaderships in other processes survive that.
     #[default]
     Default,
-    /// Between regions: heartbeat 300 ms, election 750–1500 ms, session 5 s. Leaderships survive a crash of the
-    /// Raft leader.
+    /// Between regions: heartbeat 300 ms, election timeout 750–1500 ms, session TTL 5 s. Leaderships survive a crash of
+    /// the Raft leader.
     Wan,
 }
 
@@ -224,8 +224,8 @@ impl RaftConfig {
         self
     }
 
-    /// The least validity that a session has left when the Raft leader crashes, one renewal interval after its last
-    /// renewal.
+    /// How long a session stays valid after a crash of the Raft leader, in the worst case: the crash comes just before
+    /// the next renewal, one renewal interval after the last.
     #[must_use]
     pub fn validity_at_crash(&self) -> Duration {
         self.session.validity().saturating_sub(self.session.renew_every)
@@ -281,7 +281,7 @@ impl RaftConfig {
         self.raft.validate()?;
         self.session.validate(0).map_err(|error| error.backend(BACKEND))?;
         let ttl = self.session.ttl;
-        // The group truncates to milliseconds, and would expire the session before this process stops trusting it.
+        // The group truncates the TTL to milliseconds, so it could expire the session before this process's deadline.
         if !ttl.subsec_nanos().is_multiple_of(1_000_000) {
             return invalid(format!("ttl is {ttl:?}: give whole milliseconds"));
         }
@@ -446,7 +446,7 @@ pub(crate) fn host(address: &str) -> &str {
 /// Whether `host:port` is a loopback address.
 pub(crate) fn is_loopback(address: &str) -> bool {
     let host = host(address);
-    // Other names may resolve to anything. This one is reserved (RFC 6761).
+    // `localhost` is reserved for loopback (RFC 6761). Any other name may resolve to anything.
     host.eq_ignore_ascii_case("localhost")
         || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }

@@ -33,7 +33,7 @@ pub(crate) enum NodeError {
     /// Another member permanently refuses this one.
     #[error("node {by} refuses this node: {refused}")]
     Refused { by: NodeId, refused: HandshakeError },
-    /// The member was removed. `by` reported it, and is this node itself if the removal was read from its disk.
+    /// This node was removed. `by` is the member that reported it, or this node if it read that from its own disk.
     #[error("this node was removed from the group, as node {by} says: {refused}")]
     Removed { by: NodeId, refused: HandshakeError },
     /// The configured member list conflicts with the group's.
@@ -75,8 +75,8 @@ impl NodeError {
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::Removed { .. } | Self::NotAdmitted { .. } => true,
-            // Only refusals of this member's data are permanent. A version or list mismatch may be fixed on the other
-            // side.
+            // A refusal is permanent only if it concerns this member's id or data directory. A mismatch of version or
+            // member list may be fixed by restarting the other member.
             Self::Refused { refused, .. } => {
                 matches!(
                     refused,

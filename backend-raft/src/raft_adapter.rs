@@ -32,7 +32,8 @@ impl StateMachineAdapter {
     }
 }
 
-/// During joint consensus the old voters are reported, because their majority is still required.
+/// Converts openraft's membership. During a joint consensus only the old voters are reported as voters, because their
+/// majority is still required.
 fn members(membership: &Membership) -> Vec<Member> {
     let membership = membership.membership();
     let voters = membership.get_joint_config().first().cloned().unwrap_or_default();

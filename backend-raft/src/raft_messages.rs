@@ -13,7 +13,7 @@ use crate::types::{LogId, NodeId, SnapshotMeta, TypeConfig, Vote};
 /// Chunks are sent in order. The last one is answered once the snapshot is installed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
-    /// The Raft leader's vote.
+    /// The Raft leader's vote: in openraft, its term and node id.
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
     /// The position of `bytes` in the snapshot.
@@ -43,9 +43,10 @@ pub(crate) enum RaftRequest {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum RaftResponse {
-    /// With the number of commits in the responder's data directory.
+    /// Answers `Append`. The number counts the responder's WAL commits (fsyncs; not Raft's commit index). The caller
+    /// remembers it, to notice if the responder later restarts from an older copy of its data directory.
     Append(AppendEntriesResponse<TypeConfig>, u64),
-    /// Answers `Vote` and `PreVote`, with the number of commits as above.
+    /// Answers `Vote` and `PreVote`. The number is as in `Append`.
     Vote(VoteResponse<TypeConfig>, u64),
     /// Answers the last chunk of a snapshot, with the responder's vote.
     Snapshot(Vote),

@@ -29,8 +29,9 @@ use crate::types::{NodeId, Snapshot, TypeConfig, Vote};
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Long, because the reply includes the follower's fsync and possibly a slow link. Entries that time out are sent again
-/// behind their first copy, which stalls replication. A broken or silent connection ends the wait sooner.
+/// The timeout of `AppendEntries` with entries. Long, because the reply waits for the follower's fsync and possibly a
+/// slow link. After a timeout the entries are sent again and queue behind their first copy, which stalls replication.
+/// A broken or silent connection ends the wait sooner.
 const APPEND_TIMEOUT: Duration = limits::WRITE_TIMEOUT;
 const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
 /// Short, so that a node that comes back gets its entries soon. The client has its own backoff for reconnecting.
@@ -266,8 +267,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     where
         S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // Heartbeats carry the commit index too, on their own connection. So holding it back here for one heartbeat
-        // interval, which is what `option` offers, delays nothing.
+        // `option.hard_ttl()` is one heartbeat interval. Holding back a request that only advances the commit index for
+        // that long delays nothing: heartbeats carry the commit index too, on their own connection.
         let input = coalesce(input, option.hard_ttl());
         stream_append_sequential(self, input, RPCOption::new(APPEND_TIMEOUT))
     }
@@ -277,7 +278,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        // The hard limit, because the reply includes the voter's fsync. openraft would not wait longer.
+        // Use the longer of openraft's two timeouts (`hard_ttl`), because the reply waits for the voter's fsync.
         match self.call(RPCTypes::Vote, &RaftRequest::Vote(rpc), option.hard_ttl()).await? {
             RaftResponse::Vote(response, commits) => {
                 self.boots.record_commits(self.target, commits);

@@ -1,7 +1,7 @@
 //! openraft's runtime: tokio, with a clock that counts suspended time.
 //!
-//! openraft measures leases and election timeouts with `AsyncRuntime::Instant`. Tokio's clock stops while the machine
-//! is suspended, so a leader that slept for an hour would wake up inside its old lease.
+//! openraft measures leader leases and election timeouts with `AsyncRuntime::Instant`. Tokio's clock stops while the
+//! machine is suspended, so a Raft leader that slept for an hour would wake up and take its old lease for valid.
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -98,8 +98,8 @@ impl AsyncRuntime for BootRuntime {
         TokioRuntime::sleep(duration)
     }
 
-    /// openraft sleeps for a microsecond between two flush reports, and tokio's timers have a resolution of one
-    /// millisecond. So a sleep that short completes immediately.
+    /// A sleep of under two microseconds completes immediately. openraft sleeps for one microsecond between two
+    /// notifications that the log was flushed, and tokio would round that up to a millisecond.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let remaining = deadline.remaining();
         if remaining < Duration::from_micros(2) {

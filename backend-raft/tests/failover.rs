@@ -126,7 +126,7 @@ fn the_crash_of_the_raft_leader_ends_no_leadership_elsewhere() {
     assert_eq!(raft_leader_ends(&parameters, crash), 0);
 }
 
-/// The sessions are too short to outlive a crash of the Raft leader.
+/// The sessions are too short to outlive a crash of the Raft leader, so they survive only if the transfer works.
 #[test]
 fn a_clean_stop_transfers_the_raft_leadership_and_ends_no_leadership() {
     const HANDED_OVER: &str = "the Raft leadership was transferred";
@@ -200,8 +200,8 @@ fn schedule(policy: &str, priority: &str) {
 #[ignore = "takes an hour and needs root"]
 fn idle_on_busy_cores() {
     let seconds = env_or("IDLE_SECONDS", 3600);
-    // Before the first process: testkit starts all of them from one thread, which inherits the priority when it is
-    // created.
+    // Set the priority before starting any process. testkit starts all processes from one thread, which inherits the
+    // priority only when it is created, for the first process.
     schedule("--rr", "1");
     let groups = ["profile=default", "profile=lan"].map(|profile| {
         let cluster = Cluster::start(profile);

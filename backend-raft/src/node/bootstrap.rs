@@ -38,12 +38,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// How often a node that is still waiting logs why.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Copying the state can take longer, but a repeated request waits for the same change.
+/// The timeout of one join request. Copying the state can take longer, which is harmless: the repeated request waits
+/// for the change that is already running.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the future that makes this node a member, and fails if the group will not accept it. A node that is about to
-/// form a group probes the others once before this returns, so that a wrong member list fails the start itself.
+/// Returns a future that makes this node a member; that future fails if the group will not accept the node. A node that
+/// is about to form a group probes the others once before `start` returns, so that a wrong member list fails the start.
 pub(super) async fn start(
     ctx: Arc<NodeContext>,
     config: &RaftConfig,
@@ -129,8 +130,9 @@ async fn probe_all(ctx: &NodeContext, clients: &[(NodeId, NodeClient)]) -> Resul
 
 /// Returns the status of a listed node, or `None` if it does not answer yet.
 ///
-/// The lists are compared anonymously first, so that a node started with a wrong list is not recorded under the id it
-/// has there. A second call, as a member, finds out whether the peer knows this id with another data directory.
+/// The first call is anonymous and compares the member lists. Otherwise a node with a wrong list would be recorded by
+/// the peer as the owner of an id that belongs to another node. The second call is made as a member, and finds out
+/// whether the peer knows this node's id with another data directory.
 async fn probe(ctx: &NodeContext, id: NodeId, anonymous: &NodeClient) -> Result<Option<Status>, NodeError> {
     let mut answer = fetch_status(anonymous, PROBE_TIMEOUT).await;
     if let Ok(status) = &answer {
@@ -230,8 +232,8 @@ async fn join_group(
 
 /// Fails if the data directory belongs to another group than the listed nodes do.
 ///
-/// It is the same group if the log knows one of the other listed ids, or if one of those nodes reports this one as a
-/// member (all others may have been replaced while it was down). Keeps waiting while neither can be determined.
+/// The group is the same if this node's log knows one of the other listed ids, or if a listed node reports this node as
+/// a member (all other members may have been replaced while it was down). Waits until some listed node can tell.
 async fn check_data_belongs_to_group(ctx: Arc<NodeContext>) -> Result<(), NodeError> {
     if ctx.started_empty {
         return Ok(());
@@ -272,7 +274,7 @@ pub(super) async fn applied_membership(
     Some(membership)
 }
 
-/// Until a Raft leader contacts this node, asks the others at which address they expect it, and logs what to fix.
+/// Until a Raft leader contacts this node, asks the others which address they have for it, and logs what to fix.
 async fn diagnose_missing_leader(ctx: Arc<NodeContext>) {
     let own = ctx.id;
     let Some(ours) = ctx.peers.list().get(&own) else { return };

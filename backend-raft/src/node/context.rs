@@ -40,7 +40,8 @@ pub(super) struct NodeContext {
 }
 
 impl NodeContext {
-    /// Whether this node is the Raft leader, has passed its barrier, and is in contact with a quorum.
+    /// Whether this node is the Raft leader, has committed its barrier entry (see `leader.rs`), and is in contact with
+    /// a quorum.
     pub(super) fn is_serving(&self) -> bool {
         self.replica.serving().is_some()
     }

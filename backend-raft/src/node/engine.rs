@@ -87,11 +87,12 @@ impl RaftEngine {
         }
     }
 
-    /// The fallback for a busy machine, where heartbeats miss the single interval that openraft allows for a reply.
+    /// Confirms the Raft leadership by committing a blank entry, and returns its index. This is the fallback for a busy
+    /// machine, where replies to heartbeats take longer than the one heartbeat interval that openraft waits for them.
     ///
-    /// Committing a blank entry proves the same (a member that accepts it has not voted for a later leader) and has no
-    /// such limit. But it costs an fsync, and followers answer no heartbeat until that is done, so it starts only after
-    /// two heartbeats in a row have gone unanswered.
+    /// A committed entry proves as much as a round of heartbeats (a member that accepts it has not voted for a later
+    /// leader), and has no such time limit. But it costs an fsync, during which followers answer no heartbeat. So the
+    /// entry is written only after two heartbeats in a row have gone unanswered.
     async fn confirm_by_entry(&self) -> Option<u64> {
         // Separate sleeps, so that a pause of this process, however long, counts as one interval.
         for _ in 0..3 {

@@ -42,7 +42,7 @@ pub(super) async fn monitor(
         () = stop.cancelled() => return,
         Err(error) = bootstrap => error,
         error = raft_failure(&ctx) => error,
-        // The node would remain Raft leader without serving clients or expiring sessions.
+        // Without this task the node would remain Raft leader, but neither serve clients nor expire sessions.
         _ = leader_task => NodeError::stopped("a task of the Raft leader panicked"),
         error = rejection(&ctx) => error,
         () = probe_members(&ctx) => return,
@@ -92,14 +92,16 @@ async fn rejection(ctx: &NodeContext) -> NodeError {
         }
         for (by, refused) in &rejections {
             if let HandshakeError::DataLost { commits, .. } = refused {
-                // Persist it: the members that know this node's earlier commit count keep it only in memory.
+                // Persist the loss. The other members know how many WAL commits this node once had, but they keep that
+                // only in memory, and forget it when they restart.
                 if let Err(error) = ctx.log.note_loss(*commits).await {
                     tracing::error!(%error, "cannot record that this data directory is an older copy");
                 }
                 return NodeError::Refused { by: *by, refused: refused.clone() };
             }
         }
-        // Only current members count, including those not contacted yet. Until they are known, every peer does.
+        // Only refusals by current members count, and the majority is of all of them, contacted or not. While this
+        // node knows no members yet, every peer counts.
         let mut others: Vec<NodeId> = ctx.members().iter().map(|member| member.id).collect();
         if others.is_empty() {
             others.extend(clients.iter().map(|(id, _)| *id));
@@ -126,7 +128,7 @@ async fn probe_members(ctx: &NodeContext) {
         let next = others.iter().find(|(id, _)| **id > last).or(others.first_key_value());
         if let Some((id, address)) = next.filter(|_| !ctx.is_serving()) {
             last = *id;
-            // The client remembers a rejection.
+            // If the handshake is refused, the `NodeClient` keeps the reason, and `rejection` reads it there.
             if let Ok(status) = fetch_status(&ctx.peers.client(*id, address), PROBE_TIMEOUT).await {
                 ctx.peers.boots().record_commits(*id, status.commits);
             }
@@ -136,7 +138,8 @@ async fn probe_members(ctx: &NodeContext) {
 }
 
 /// The other members according to the log, and the listed nodes whose ids this group has used and not removed. No other
-/// node may be probed, because it would record this node's identity.
+/// node may be probed: it may belong to another group, and would record this node's data directory as the owner of
+/// this node's id there.
 fn other_members(ctx: &NodeContext) -> BTreeMap<NodeId, String> {
     let (_, used) = ctx.replica.used_ids();
     let mut all = ctx.peers.list().clone();

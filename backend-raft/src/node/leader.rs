@@ -1,5 +1,5 @@
-//! Duties of the Raft leader. It serves clients from its barrier until it is deposed or loses contact with a quorum.
-//! Meanwhile it expires sessions and tracks which followers are up.
+//! Duties of the Raft leader. It first commits an entry, the *barrier*, and then serves clients until it is deposed or
+//! loses contact with a quorum. While it serves, it expires sessions and tracks which followers are up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,8 @@ use crate::types::{CommittedLeaderId, NodeId};
 const MAX_EXPIRIES_PER_ENTRY: usize = 1000;
 pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Serves whenever this node is the Raft leader, until `stop` is cancelled. Tokens will be of `epoch` or a later one.
+/// Serves whenever this node is the Raft leader, until `stop` is cancelled. Before it serves, it raises the group's
+/// epoch (the high bits of fencing tokens) to `epoch`, if it is lower.
 pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationToken) {
     let (raft, node) = (&ctx.raft, ctx.id);
     let mut unreachable = Vec::new();
@@ -62,7 +63,8 @@ fn stop_serving(ctx: &NodeContext) {
     ctx.replica.stop_leading();
 }
 
-/// Commits an entry as the current leader, which decides the fate of every earlier entry. Returns whether it succeeded.
+/// Commits an entry as the current leader. After that, every earlier entry is either applied or lost for good. Returns
+/// whether it succeeded.
 ///
 /// A quorum confirmation would not be enough. This node may have served before in the same term, stopped for lack of
 /// a quorum, and left an uncommitted proposal to expire a session. If sessions got a fresh TTL before that proposal is
@@ -116,13 +118,14 @@ async fn expire_sessions(ctx: &NodeContext, leader: CommittedLeaderId, term: Ter
     loop {
         let (due, next_deadline) = ctx.replica.mark_due(term);
         pending.extend(due);
-        // A marked session can no longer be renewed. If its proposal fails, it stays marked and is proposed again.
+        // `mark_due` has marked these sessions as expiring, so they can no longer be renewed. If a proposal fails, its
+        // sessions stay marked and are proposed again.
         for sessions in std::mem::take(&mut pending).chunks(MAX_EXPIRIES_PER_ENTRY) {
             if !propose_expiry(&ctx.raft, leader, sessions.to_vec()).await {
                 pending.extend_from_slice(sessions);
             }
         }
-        // The candidacies of a large session are removed over several entries.
+        // One entry removes only a limited number of an ended session's candidacies. Empty expiries remove the rest.
         while ctx.replica.has_leftovers() && propose_expiry(&ctx.raft, leader, Vec::new()).await {}
         let pause = match next_deadline {
             _ if !pending.is_empty() => Duration::from_millis(5),
@@ -133,8 +136,8 @@ async fn expire_sessions(ctx: &NodeContext, leader: CommittedLeaderId, term: Ter
     }
 }
 
-/// Returns whether the entry was applied. The proposal is valid only under `leader`: deadlines from an earlier term
-/// ignore the renewals that another leader has granted since.
+/// Proposes to expire `sessions`, and returns whether the entry was applied. openraft accepts the proposal only while
+/// `leader` (a term and a node id) still leads: in a later term, another leader may have renewed these sessions.
 async fn propose_expiry(raft: &Raft, leader: CommittedLeaderId, sessions: Vec<SessionId>) -> bool {
     tracing::debug!(?sessions, "proposing to expire sessions");
     let (responder, result) = ProgressResponder::complete_only();
@@ -191,7 +194,7 @@ pub(super) fn transfer_leadership(ctx: &NodeContext) -> BoxFuture<'_, ()> {
             }
             role.changed().await.ok()?;
         };
-        // Within this time only the target starts an election.
+        // For this long the followers' leader lease holds, so only the target can start an election.
         if let Ok(Some(leader)) = timeout(ctx.timing.election_max, new_leader()).await {
             tracing::info!(leader, "the Raft leadership was transferred");
             return;
@@ -220,7 +223,7 @@ fn transfer_target(ctx: &NodeContext) -> Option<NodeId> {
     }
     let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let others = metrics.replication.as_ref()?.iter().filter(|(id, _)| **id != ctx.id && voters.contains(id));
-    // Ties go to the voter heard from last: in an idle group, a dead member has the whole log too.
+    // Ties go to the voter heard from most recently: in an idle group, a dead member has the whole log too.
     let heard = |id: &NodeId| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| **at);
     others.max_by_key(|(id, matched)| (**matched, heard(id))).map(|(id, _)| *id)
 }

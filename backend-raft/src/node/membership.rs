@@ -31,7 +31,7 @@ use crate::raft_network::fetch_status;
 use crate::state_machine::{Command, Incarnation, Member, Outcome};
 use crate::types::NodeId;
 
-/// More members make every commit slower, and none safer.
+/// A larger group makes every commit slower, for no useful gain in fault tolerance.
 const MAX_MEMBERS: usize = 9;
 const NEW_NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -116,7 +116,8 @@ impl MembershipChanger {
 
 async fn execute(ctx: &NodeContext, change: &MembershipChange) -> Result<Vec<Member>, Failure> {
     ctx.reads.confirm().await?;
-    // The request is validated against the members, which a joint consensus leaves ambiguous.
+    // Finish an interrupted change first: the request is validated against the members, and during a joint consensus
+    // there are two sets of them.
     leave_joint_consensus(ctx).await;
     // That step may have transferred the leadership.
     ctx.reads.confirm().await?;
@@ -138,7 +139,8 @@ struct ChangeSteps<'a> {
 }
 
 impl ChangeSteps<'_> {
-    /// `incarnation` is given if the node asks for itself, and not if an administrator asks.
+    /// Adds `node` as a voter. `incarnation` is given if the node itself asks to join, and `None` if an administrator
+    /// asks.
     async fn add(
         &self,
         node: NodeId,
@@ -150,7 +152,8 @@ impl ChangeSteps<'_> {
         match (existing, incarnation) {
             // Otherwise a member that lost its disk would be told that it has joined.
             (Some(_), Some(incarnation)) => check_directory(ctx, node, incarnation).await?,
-            // A mistyped id: the replaced member would leave, and no new one would join.
+            // The id is that of a member at another address, so it is probably mistyped. Going on would remove the
+            // member to be replaced, and add none.
             (Some(Member { address: known, .. }), None) if known != address => {
                 let free = ctx.free_id();
                 return invalid(format!(
@@ -263,8 +266,8 @@ impl ChangeSteps<'_> {
     }
 
     /// Fails while the data directory of some member is not in the registry. A new node has seen no peer yet, so it
-    /// would accept that member even after it lost its disk, and with it its votes. The replaced member is exempt: it
-    /// leaves in the step that makes the new node a voter.
+    /// depends on the registry: without an entry, it would accept a member that has lost its disk and forgotten its
+    /// votes. The replaced member is exempt, because it leaves in the step that makes the new node a voter.
     async fn check_all_enrolled(&self, replaced: Option<NodeId>) -> Result<(), Failure> {
         enroll_members(self.ctx).await;
         let mut ids = self.members.iter().map(|member| member.id);
@@ -291,7 +294,7 @@ impl ChangeSteps<'_> {
                 "it is the last member: to end the group, stop it and remove its data directory".into(),
             );
         }
-        // A node that is not a member yet has just answered its enrollment.
+        // A node that is not a member yet counts as up: it has just answered `enroll_new_node`.
         let is_up = |id| self.member(id).is_none() || leader::is_up(self.ctx, id);
         // A new Raft leader may not have heard from every member yet.
         let deadline = Instant::now() + leader::liveness_timeout(self.ctx);
@@ -334,7 +337,7 @@ async fn enroll_new_node(ctx: &NodeContext, node: NodeId, address: &str) -> Resu
             "node {node} at {address} was not started to join a group: give it join=yes"
         ));
     }
-    // Last, because it records the incarnation.
+    // This check comes last because it also records the incarnation, which must not happen for a refused node.
     check_directory(ctx, node, status.incarnation).await?;
     match ctx.engine.write(Command::Enroll { node, incarnation: status.incarnation }).await?.1 {
         Outcome::Enrolled => {
@@ -357,7 +360,7 @@ async fn enroll_members(ctx: &NodeContext) {
         let incarnation = if node == ctx.id {
             ctx.boot.incarnation
         } else {
-            // The handshake has checked this incarnation against the one first seen.
+            // The status can be trusted: the handshake fails unless the member has the incarnation first seen for it.
             let Ok(status) = fetch_status(&ctx.peers.client(node, &address), MEMBER_TIMEOUT).await else {
                 continue;
             };
@@ -378,15 +381,16 @@ async fn check_directory(ctx: &NodeContext, node: NodeId, incarnation: Incarnati
     if same {
         return Ok(());
     }
-    // `node` itself may not be in the registry yet.
+    // `node` may not be in the registry yet, and then `free_id` could suggest that very id.
     let free = ctx.free_id().max(node.saturating_add(1));
     invalid(format!(
         "node {node} was seen before with another data directory, and no id is ever used twice: start it as node {free}"
     ))
 }
 
-/// Waits until a learner has replicated a round's backlog within one election timeout (Raft thesis, 4.2.1). A limit on
-/// its lag in entries would not work: the leader's view of a distant node is always a round trip old.
+/// Waits until a learner has caught up (Raft thesis, 4.2.1). In each round the learner must reach what was the leader's
+/// last index when the round began. It has caught up once a round takes at most one election timeout. A limit on its
+/// lag in entries would not work: the leader's view of a distant node is always a round trip old.
 async fn wait_caught_up(ctx: &NodeContext, node: NodeId, address: &str) -> Result<(), Failure> {
     let mut metrics = ctx.raft.metrics();
     let (mut progress, mut progress_at) = (None, Instant::now());

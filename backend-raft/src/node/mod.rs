@@ -1,6 +1,6 @@
 //! [`Node`]: one member of the group. This file starts and stops it.
 //!
-//! Each module imports only from those below it:
+//! Each module imports only from those below it in this table:
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -89,7 +89,8 @@ impl Node {
         Self::restart(None, config, own, security)
     }
 
-    /// Like [`start`](Self::start). With `min_commits`, the data directory must exist and have that many commits.
+    /// Like [`start`](Self::start). With `min_commits`, the data directory must exist and have at least that many WAL
+    /// commits, which shows that it is not an older copy.
     fn restart(
         min_commits: Option<u64>,
         config: RaftConfig,
@@ -97,7 +98,7 @@ impl Node {
         security: Security,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
         let open = async move {
-            // The port first: that it is in use is cheaper to find out.
+            // Bind the port before reading the log: if another process is running, that is the cheaper way to find out.
             let listener = listen(&config, &own).await?;
             let store = open_store(min_commits, &config, &own).await?;
             Self::run(&config, &own, &security, listener, store).await
@@ -328,11 +329,12 @@ fn openraft_config(config: &RaftConfig, own: &NodeConfig) -> Result<Config, Node
         election_timeout_max: millis(election_max),
         // A node that returns from a partition must not depose a healthy leader.
         enable_pre_vote: Some(true),
-        // A restarted leader has forgotten the renewals it granted, so it must win a new election.
+        // A restarted leader has forgotten the session renewals it granted, so it must not resume its old term.
         enable_leader_restore: Some(false),
         // A leader without a quorum stops its heartbeats, so that the followers it still reaches can elect another.
         quorum_loss_probe_interval: Some(millis(election_max * 2)),
-        // The last chunk is answered only once the snapshot is on disk. A broken connection is detected separately.
+        // Long, because a snapshot's last chunk is answered only once the snapshot is on disk. A broken connection is
+        // detected without this timeout.
         install_snapshot_timeout: millis(Duration::from_secs(60)),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(own.snapshot_every),
         max_in_snapshot_log_to_keep: own.keep_entries,

@@ -39,8 +39,8 @@ pub(super) struct RaftService {
     snapshot: Mutex<SnapshotReceiver>,
     /// See [`check_may_vote`](Self::check_may_vote).
     may_vote_from: Instant,
-    /// The identity of in-process requests. It is the one that this process has towards other members, because its
-    /// session moves between them.
+    /// The identity of in-process requests. It is the identity that other members see when this process connects to
+    /// them, because the process's session is served by whichever member is the Raft leader.
     local_caller: ConnectionInfo,
     /// The node's runtime, on which in-process requests are served.
     runtime: Handle,
@@ -87,7 +87,8 @@ impl RaftService {
         })
     }
 
-    /// These requests never queue behind those of clients. For any other request a member connects as a client.
+    /// Serves a request on a member's connection: a status, a read index or a Raft RPC. These never queue behind
+    /// clients' requests. For any other request a member connects as a client.
     async fn serve_member(&self, id: NodeId, boot: BootInfo, request: Request) -> Result<Response, Failure> {
         // Since its handshake, the member may have been removed, or superseded by another process.
         self.check_not_removed(id, boot.incarnation).map_err(Failure::Removed)?;
@@ -125,7 +126,7 @@ impl RaftService {
                 Ok(RaftResponse::Append(response, log.commits()))
             }
             RaftRequest::Vote(rpc) => {
-                // In a leadership transfer the leader itself asked for the election.
+                // A leadership transfer is exempt from the delay after a restart: the leader itself asked for the vote.
                 let transfer = rpc.leadership_transfer;
                 if !transfer {
                     self.check_may_vote()?;
@@ -194,8 +195,8 @@ impl RaftService {
         if boots.is_current(id, boot.nonce) == Some(true) {
             return Ok(());
         }
-        // An unknown id is accepted. It may have been added, and even elected, while this node was behind, and then
-        // this node could never catch up.
+        // An id without a known address is accepted with no callback. That member may have been added, and even
+        // elected, while this node was behind. If this node refused it, this node could never catch up.
         let Some(address) = ctx.address_of(id) else { return Ok(()) };
         match fetch_status(&ctx.peers.anonymous_client(id, &address), CALLBACK_TIMEOUT).await {
             Ok(status) if status.nonce == boot.nonce => boots.register(id, boot),

@@ -17,11 +17,12 @@ use crate::error::NodeError;
 use crate::network::{Answer, Failure, LocalNode, Request, Security};
 use crate::types::NodeId;
 
-/// Not shorter, because a likely cause is a full disk, and every attempt logs to that disk.
+/// The wait before a failed node is restarted. It is long because a likely cause is a full disk, and every attempt
+/// writes log messages to that disk.
 pub(super) const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 type Starting = BoxFuture<'static, Result<Node, NodeError>>;
-/// Starts the node. On a restart it gets the number of commits that the data directory had.
+/// Starts the node. On a restart the argument is the number of WAL commits that the data directory had.
 type Starter = Box<dyn FnMut(Option<u64>) -> Starting + Send>;
 /// The service of the running node; `None` while it is down.
 type CurrentService = watch::Receiver<Option<Arc<RaftService>>>;

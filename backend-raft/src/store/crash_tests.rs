@@ -258,7 +258,7 @@ async fn endings() -> [(SimulatedDisk, &'static str); 3] {
     [(image, "killed"), (without_marker, POWER_LOST), (killed.killed(), "ended")]
 }
 
-/// Without the marker, a corrupt last commit is indistinguishable from a torn one.
+/// The ending in which the commit marker is lost. Without it, a corrupt last WAL commit looks like a torn one.
 const POWER_LOST: &str = "lost power";
 
 #[tokio::test]

@@ -36,7 +36,7 @@ pub(crate) enum StoreError {
          directory again; let it join with an empty one, under a new id"
     )]
     Damaged { path: PathBuf, why: String },
-    /// The log is older than what was acknowledged.
+    /// The log lacks `commits` WAL commits that this member has acknowledged.
     #[error(
         "{commits} acknowledged commits are missing in the data directory {path:?}: its log is damaged, or an older copy. Do \
          not start the node on this directory again; let it join with an empty one, under a new id"

@@ -71,7 +71,8 @@ impl LogStore {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of commits acknowledged since this data directory was created.
+    /// The number of WAL commits (fsynced batches; not Raft commits) since this data directory was created. It only
+    /// grows, so a lower number reveals an older copy of the directory.
     pub(crate) fn commits(&self) -> u64 {
         self.lock().commits
     }
@@ -101,18 +102,19 @@ impl LogStore {
         self.lock().contents.is_pristine()
     }
 
-    /// Durably records that this member was removed. `free` is an id that was unused then, for the error message.
+    /// Durably records that this member was removed from the group, so that it refuses to start again. `free` is a
+    /// member id that the group had not used yet: the error message suggests it to the operator for rejoining.
     pub(crate) async fn note_removal(&self, free: NodeId) -> io::Result<()> {
         self.write(Change::Removed(free)).await
     }
 
-    /// If this member was removed, an id that was unused then.
+    /// `Some` if this member was removed from the group. The value is the id to suggest for rejoining.
     pub(crate) fn removal(&self) -> Option<NodeId> {
         self.lock().contents.removed
     }
 
-    /// Durably records that this directory is an older copy that lacks `commits` acknowledged commits. It will never
-    /// open again.
+    /// Durably records that this directory is an older copy that lacks `commits` acknowledged WAL commits. From then
+    /// on, opening the directory fails.
     pub(crate) async fn note_loss(&self, commits: u64) -> io::Result<()> {
         self.write(Change::Lost(commits)).await
     }
@@ -137,7 +139,7 @@ impl LogStore {
         self.lock().contents.apply(change)
     }
 
-    /// The entries in `range`, up to and including the first one that exceeds `limit` bytes.
+    /// The entries in `range`, up to and including the one with which their total size reaches `limit` bytes.
     fn read(&self, range: &impl RangeBounds<u64>, limit: usize) -> Vec<Entry> {
         let start = match range.start_bound() {
             Bound::Included(index) => *index,
@@ -216,14 +218,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }
                 memory.contents.apply(change.clone())?;
             }
-            // Piggyback the commit index. It only tells a restart how far it may apply at once, so it is not worth its
-            // own fsync.
+            // Write Raft's commit index along with the entries. It only tells a restarted member how far it may apply
+            // without hearing from a leader, so it is not worth its own fsync.
             changes.extend(memory.contents.committed.map(Change::Committed));
         }
         self.submit(Job::Write { changes, done: Box::new(|result| flushed.io_completed(result)) })
     }
 
-    /// Awaited, so that the flush of an older append is not taken for that of a newer entry with the same index.
+    /// Waits until the truncation, and so every earlier append, is on disk. Otherwise openraft could take the late
+    /// flush of a truncated entry for that of a new entry with the same index.
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.write(Change::Truncate(last.map_or(0, |id| id.index + 1))).await
     }
@@ -240,7 +243,7 @@ struct Writer {
     failure: Arc<OnceLock<Failure>>,
 }
 
-/// It ends when every sender is gone, after it has written what was queued.
+/// Starts the writer thread and returns its queue. The thread ends when every sender is gone and the queue is written.
 fn start(writer: Writer) -> io::Result<UnboundedSender<Job>> {
     let (jobs, mut queue) = unbounded_channel();
     let writer = Arc::new(Mutex::new(writer));
@@ -259,7 +262,7 @@ fn start(writer: Writer) -> io::Result<UnboundedSender<Job>> {
 }
 
 impl Writer {
-    /// Makes a batch durable in one commit, and notifies the waiters.
+    /// Makes a batch durable in one WAL commit, and notifies the waiters.
     fn serve(&mut self, batch: &mut Vec<Job>) {
         let (mut changes, mut waiting, mut peers) = (Vec::new(), Vec::new(), Vec::new());
         for job in batch.drain(..) {
@@ -287,7 +290,7 @@ impl Writer {
         }
     }
 
-    /// Commits `changes`. `jobs` is the batch size, for metrics.
+    /// Writes `changes` as one WAL commit. `jobs` is the batch size, for metrics.
     fn write(&mut self, changes: Vec<Change>, jobs: usize) -> Result<(), Failure> {
         // Write nothing after a failure: an acknowledged commit must never follow a lost one.
         if let Some(failure) = self.failure.get() {

@@ -3,7 +3,7 @@
 //! ```text
 //! <data>/log           identity, vote and log: see [`wal`]
 //! <data>/snapshot      the newest snapshot, replaced by rename
-//! <data>/acknowledged  the commit marker: the number of the last acknowledged commit, to detect a lost one
+//! <data>/acknowledged  the commit marker: the number of the last acknowledged WAL commit, to detect a lost one
 //! <data>/lock          held while the directory is in use
 //! ```
 
@@ -52,7 +52,7 @@ impl Store {
         Self::on(directory, cluster, node)
     }
 
-    /// Reopens a directory in which this process had already `reached` that many commits. Fails if the directory is
+    /// Reopens a directory that had `reached` WAL commits when this process last used it. Fails if the directory is
     /// empty (its volume is not mounted) or holds an older copy.
     pub(crate) fn reopen(path: &Path, cluster: &str, node: u64, reached: u64) -> Result<Self, StoreError> {
         let log = path.join(wal::LOG);
@@ -77,7 +77,7 @@ impl Store {
             let path = directory.path().join(snapshot::SNAPSHOT);
             return Err(StoreError::Damaged { path, why: "it is missing, or older than the log".into() });
         }
-        // Another member detected the loss earlier, and may not be up to report it again.
+        // In an earlier run, another member found that this directory is an older copy. That member may be down now.
         if let Some(commits) = contents.lost {
             return Err(StoreError::Lost { path: directory.path().into(), commits });
         }

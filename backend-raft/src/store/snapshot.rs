@@ -24,7 +24,7 @@ pub(crate) struct SnapshotFile {
     /// The last log id in the snapshot on disk. Never locked during I/O, because the thread that answers heartbeats
     /// reads it.
     newest: Mutex<Option<LogId>>,
-    /// Shared with the log.
+    /// The first write error. Shared with the log, which writes nothing more once it is set.
     failure: Arc<OnceLock<Failure>>,
 }
 

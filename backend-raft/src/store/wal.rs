@@ -5,7 +5,8 @@
 //! Head, commit   u32 length, then a record (see `record`)
 //! ```
 //!
-//! A commit is one write and one fsync. When purged entries make up more than half of the file, the live ones are
+//! A *commit* here (elsewhere "WAL commit") is a numbered batch of changes, made durable by one write and one fsync. It
+//! is unrelated to Raft's commit index. When purged entries make up more than half of the file, the live ones are
 //! written to a new file, which replaces the old one by rename.
 //!
 //! A crash can tear the last commit, which is harmless because it was never acknowledged. But if an acknowledged commit
@@ -35,8 +36,8 @@ const UNFINISHED: &str = "log.new";
 pub(super) const MARKER: &str = "acknowledged";
 
 const MAGIC: &[u8; 4] = b"ELRL";
-/// The format of the data directory. Raise it with every change that an older version cannot read, and keep reading the one
-/// before.
+/// The format of the data directory. Raise it with every change that an older version cannot read, and keep the
+/// previous format readable.
 pub(crate) const FORMAT: u32 = 1;
 /// The size of a record's length prefix. A length of zero ends the log.
 const LENGTH: usize = 4;
@@ -58,7 +59,7 @@ struct Head {
     /// A random prefix of every commit. Clients never learn it, so recovery cannot mistake a candidate's value for a
     /// commit.
     secret: u128,
-    /// The number of the last commit before this file.
+    /// The number of the last commit in the file that this file replaced, or 0. Numbering continues from there.
     before: u64,
 }
 
@@ -66,7 +67,7 @@ struct Head {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Change {
     Vote(Vote),
-    /// How far the log is known to be committed.
+    /// Raft's commit index: the last entry known to be committed by a quorum.
     Committed(LogId),
     /// Adds an entry at the end.
     Append(Entry),
@@ -76,7 +77,7 @@ pub(crate) enum Change {
     Purge(LogId),
     /// Records the incarnation (data directory) of a peer.
     Peer(NodeId, Incarnation),
-    /// This member was removed. The id is one that was unused then.
+    /// This member was removed from the group. The value is an unused member id, to suggest for rejoining.
     Removed(NodeId),
     /// Another member found that this many acknowledged commits are missing here.
     Lost(u64),
@@ -247,7 +248,7 @@ impl Wal {
         })
     }
 
-    /// Writes a new log that begins after the commit `before`.
+    /// Writes a new log file that holds `contents`, in commits numbered from `before + 1`.
     fn create(
         directory: Arc<dyn Directory>,
         identity: Identity,
@@ -298,8 +299,8 @@ impl Wal {
     pub(super) fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
         let mut bytes = frame(&(self.head.secret, self.newest + 1, &changes))?;
         let end = self.used + bytes.len();
-        // Follow it with zeros, to cut off the remains of a torn commit. Grow the file in large steps, so that most
-        // fsyncs need not update its length.
+        // Write zeros after the commit, so that recovery stops there and not in the remains of an earlier torn commit.
+        // Grow the file in large steps, so that most fsyncs need not update its length.
         let room = if end + LENGTH > self.length { self.directory.growth() } else { LENGTH };
         bytes.resize(bytes.len() + room, 0);
         self.file.write(self.used, &bytes)?;

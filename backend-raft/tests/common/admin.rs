@@ -46,8 +46,8 @@ pub(crate) async fn wait_until_idle(admin: &RaftAdmin) -> u64 {
     .await
 }
 
-/// Removes a member, retrying while another change is in progress: a node that has joined repeats its request if the
-/// Raft leader died before responding.
+/// Removes a member, retrying while another change is in progress. That can happen even after a join is complete: the
+/// new node repeats its join request if the Raft leader died before responding.
 pub(crate) async fn remove_member(admin: &RaftAdmin, node: u64) -> Vec<(u64, String)> {
     eventually("the removal", async || match admin.remove_member(node, false).await {
         Err(error) if error.to_string().contains("retry when it is done") => None,

@@ -244,7 +244,7 @@ pub(crate) struct Cluster {
     nodes: Vec<Option<Process>>,
     pub(crate) dir: TempDir,
     pub(crate) members: Vec<String>,
-    /// Leased for the last_run of the cluster, so that stopped nodes can come back.
+    /// Reserved for the life of the cluster, so that stopped nodes can come back.
     ports: Vec<Port>,
     parameters: String,
     /// URLs that replace the default one, by node id.
@@ -416,7 +416,7 @@ impl Cluster {
 
     /// Waits until nodes have logged `text` more often than `seen` times.
     pub(crate) async fn logs_more(&self, text: &str, seen: usize) {
-        // Polls fast: callers interrupt what the line announces.
+        // Polls fast, because callers want to interrupt the step that the log line announces.
         let logged = async {
             while self.count(text) <= seen {
                 tokio::time::sleep(Duration::from_millis(2)).await;

@@ -15,7 +15,7 @@ use super::{Cluster, TTL, candidate, eventually, soon};
 /// A leadership that is checked every few milliseconds, and must never be lost.
 pub(crate) struct MonitoredLeadership {
     leadership: Leadership,
-    /// It owns the session.
+    /// Keeps the leadership's session open.
     _client: RaftCoordinator,
     checks: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,

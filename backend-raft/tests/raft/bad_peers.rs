@@ -23,7 +23,8 @@ async fn monitored(cluster: &Cluster) -> MonitoredLeadership {
     MonitoredLeadership::lead(cluster, cluster.client(TTL).await).await
 }
 
-/// A TLS connection to node 1 with the certificate in `files`. Retries, because a stall of two seconds closes it.
+/// A TLS connection to node 1 with the certificate in `files`. Retries, because the node closes the connection if a
+/// busy machine delays the handshake by two seconds.
 async fn to_node_1(cluster: &Cluster, files: &Files) -> TlsStream<TcpStream> {
     eventually("a TLS handshake", async || {
         let stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
@@ -128,7 +129,7 @@ async fn certificates_for_another_identity_are_refused() {
     ] {
         assert_eq!(greeting(&cluster, &files, &member(2)).await, identity(shown, "node-2.election"));
     }
-    // Node 1 has remembered none of these claims, so it still knows the real node 2.
+    // Node 1 has recorded none of these impostors: it still knows the real node 2's data directory, and refuses others.
     assert_eq!(greeting(&cluster, &two, &member(2)).await, Err(Refused::Incarnation { id: 2 }));
     // An unknown id with a valid certificate is accepted: the others may have added it meanwhile.
     assert!(greeting(&cluster, &authority.node(4, "election"), &member(4)).await.is_ok());

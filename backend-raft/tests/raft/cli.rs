@@ -140,7 +140,7 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     wait_until_ready("1").await;
 }
 
-/// Its standard error is on a full disk.
+/// The member's standard error is `/dev/full`, as if it were a file on a full disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_serves_when_stderr_cannot_be_written() {
     const TTL: Duration = Duration::from_secs(5);
@@ -162,7 +162,7 @@ async fn a_member_serves_when_stderr_cannot_be_written() {
     leadership.check().unwrap();
 }
 
-/// One response holds a thousand elections.
+/// One response holds at most a thousand elections, so this listing needs a second page.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_election_is_listed_however_many_there_are() {
     const MANY: usize = 1001;

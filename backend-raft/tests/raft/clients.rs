@@ -18,7 +18,8 @@ async fn wait_for_queue(admin: &RaftAdmin, election: &ElectionName, length: usiz
         .await;
 }
 
-/// Otherwise each group would elect a leader. The two clients list the groups in opposite orders.
+/// If such a list were accepted, each group could elect its own leader for the same election. The two clients list the
+/// groups in opposite orders.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_of_two_groups_in_one_list_are_refused() {
     let (a, b) = (Cluster::start("profile=wan"), Cluster::start("profile=wan"));
@@ -34,7 +35,7 @@ async fn members_of_two_groups_in_one_list_are_refused() {
     tokio::join!(refused([&a.members[0], &b.members[1]]), refused([&b.members[0], &a.members[1]]));
 }
 
-/// The second group is out of reach at first.
+/// The client's list mixes two groups. The second is unreachable at first, so the client notices only once it leads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_ends_when_the_list_turns_out_to_be_two_groups() {
     let (a, mut b) = (Cluster::start("profile=wan"), Cluster::start("profile=wan"));
@@ -54,7 +55,7 @@ async fn a_leader_ends_when_the_list_turns_out_to_be_two_groups() {
     soon("the end of the observation", async { while let Some(Ok(_)) = events.next().await {} }).await;
 }
 
-/// A token is the index of the entry that granted it, so tokens count what is written.
+/// A token is the index of the entry that granted it, so the difference of two tokens counts the entries between them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_is_one_entry_a_resign_is_one_and_a_handover_is_the_resign() {
     let cluster = Cluster::start("profile=wan");

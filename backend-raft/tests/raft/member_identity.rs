@@ -28,7 +28,7 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
         fails(&cluster, &url, "seen before with another data directory");
     }
 
-    // Under a new id it replaces itself, at its old address.
+    // Under a new id, and at its old address, the node can join and replace its former id.
     let url = format!(
         "raft://4@{four},5@{address}?node=5&data={}&profile=wan&join=yes&replaces={lost}",
         cluster.data(5).display()
@@ -113,7 +113,7 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     let leader = cluster.raft_leader();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let known = cluster.members[follower as usize - 1].clone();
-    // Otherwise a no-op: it is a member already.
+    // The follower is a member already, so this request changes nothing if it is not refused.
     let refused = soon("an answer", admin.add_member(follower, &known, None)).await;
     if let Err(error) = refused {
         assert_eq!(error.kind(), Kind::Unavailable, "{error}");
@@ -216,7 +216,7 @@ async fn an_older_copy_of_a_data_directory_is_refused_permanently() {
     // The group is not affected.
     win(&client, "e").await.check().unwrap();
 
-    // It remembers the refusal when the others are down.
+    // The restored node has recorded the refusal on disk, so it fails to start even when the others are down.
     cluster.running().into_iter().for_each(|id| cluster.kill(id));
     cluster.start_node(restored);
     let (success, log) = cluster.ended(restored);

@@ -145,14 +145,14 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     tokio::time::sleep(TTL + TTL / 4).await;
     leadership.check().unwrap();
 
-    // Restart all of them with lists in which every other entry is gone.
+    // Restart the new members. Each one's member list names only itself and members that have been removed.
     [4, 5, 6].into_iter().for_each(|id| cluster.kill(id));
     [4, 5, 6].into_iter().for_each(|id| cluster.start_node(id));
     [4, 5, 6].into_iter().for_each(|id| assert!([4, 5, 6].contains(&cluster.node(id).ready())));
     let again = win(&client, "again");
     assert!(again.await.token() > leadership.token());
 
-    // The first three still have their disks, and would be a quorum of the membership that they remember.
+    // The three removed founders still have their disks, and would be a quorum of the membership that they remember.
     for id in [1, 2, 3] {
         cluster.start_node(id);
     }
@@ -165,7 +165,7 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
     let mut cluster = Cluster::start("profile=wan");
-    // Eventually no founder is left.
+    // New nodes must list each other, because eventually no founder is left.
     cluster.lists_newcomers = true;
     let admin = admin(&cluster);
     // Wait until the group has recorded every member's data directory. Until then it refuses a replacement while a
@@ -208,7 +208,7 @@ async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
 async fn five_members_survive_the_loss_of_two() {
     let mut cluster = Cluster::start("profile=wan");
     let admin = admin(&cluster);
-    // An election among the last three of five needs all their votes, and can take several rounds.
+    // A long TTL: with three of five members up, a Raft election needs all three votes and can take several rounds.
     let client = cluster.client(TTL * 4).await;
     let leadership = soon("won", client.elector("e").unwrap().campaign(candidate("c"))).await.unwrap();
     // Both ask at once, and are added one after the other.
@@ -283,7 +283,7 @@ async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
         let error = error.await.to_string();
         assert!(error.contains("formed anew") && error.contains("epoch=1"), "{error}");
     }
-    // The observer must not report anything from the new group as a continuation.
+    // The observer must end with an error, and not report the new group's leaders as if the group were the same.
     let error = soon("the end", async {
         loop {
             match events.next().await.unwrap() {

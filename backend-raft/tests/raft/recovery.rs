@@ -44,7 +44,7 @@ async fn after_a_crash_of_everything_the_state_is_recovered_from_disk() {
     assert!(next.token() > token);
 }
 
-/// The Raft leader that it remembers from disk does not make it ready.
+/// A restarted member remembers the last Raft leader from its disk. That alone must not make it ready.
 #[test]
 fn a_member_that_comes_back_alone_is_not_ready() {
     let mut cluster = Cluster::start("profile=wan");
@@ -148,8 +148,8 @@ async fn missing_and_unresponsive_members_are_logged() {
     cluster.logs_somewhere("a member answers the Raft leader again").await;
 }
 
-/// The Raft leader waits for heartbeats that a stall has delayed. Writing an entry instead would make it worse: a
-/// follower answers no heartbeat until it has synced what it was sent.
+/// When a stall delays the heartbeats that confirm a read, the Raft leader should wait for them. Falling back to a
+/// blank entry would prolong the stall: a follower answers no heartbeat until it has synced what it was sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_short_stall_of_the_group_writes_nothing() {
     let mut cluster = Cluster::start("profile=wan");

@@ -34,12 +34,13 @@ pub(crate) struct ProcessContext {
     pub(crate) time: Arc<MachineClock>,
     pub(crate) disk: SimulatedDisk,
     pub(crate) rng: Mutex<StdRng>,
-    /// The shortest and longest duration of a disk write.
+    /// The shortest and longest duration of a disk write, in nanoseconds.
     pub(crate) disk_latency: Mutex<(u64, u64)>,
-    /// If an earlier process has voted: the time, on the machine's clock, before which this one must not vote.
+    /// If an earlier process on this disk has voted: the time, on the machine's clock, before which this process must
+    /// not vote.
     pub(crate) votes_from: Option<u64>,
     pub(crate) voted: AtomicBool,
-    /// Why its member has stopped, if the member would be restarted later.
+    /// Why its member has stopped, if the failure is transient, so that the supervisor would restart the member.
     pub(crate) member_stopped: SetOnce<String>,
 }
 
@@ -64,8 +65,8 @@ impl ProcessContext {
     }
 }
 
-/// A simulated process has one runtime and no threads. Blocking work takes as long as a disk write, and happens at its
-/// end.
+/// The threads, network and disk of a simulated process. It has one runtime and no threads: blocking work first waits
+/// for the duration of a disk write, and then runs in no time.
 pub(crate) struct SimulatedHost;
 
 impl Host for SimulatedHost {

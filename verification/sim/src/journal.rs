@@ -22,8 +22,9 @@ impl Recorder {
     /// Stamps and records an event.
     pub(crate) fn record(&self, election: &str, event: Event) {
         let (pid, incarnation, id) = (self.pid, self.incarnation, self.id.clone());
-        // The checker infers a process's clock from its checks, which it cannot do for a process killed after its first
-        // check (seed 324). So convert clock readings to true time; the distance to the deadline stays the same.
+        // Convert the event's clock readings from the machine's time to true time; the distance to the deadline stays
+        // the same. The history checker would otherwise infer the machine's clock from the process's `check()` calls,
+        // which fails for a process that is killed after its first one (seed 324).
         let shift =
             |at: u64| (u128::from(at) + u128::from(self.time.now())).saturating_sub(self.time.own().into());
         let shift = |at: Option<u64>| at.map(|at| u64::try_from(shift(at)).unwrap_or(u64::MAX));

@@ -91,7 +91,7 @@ impl Machine {
         self.incarnation == 0
     }
 
-    /// When its next millisecond begins; `None` without a process.
+    /// The true time at which its next millisecond begins; `None` without a process.
     pub(crate) fn next(&self) -> Option<u64> {
         self.process.as_ref()?;
         Some((self.next.0 as u64).max(self.resumes.map_or(0, |(at, _)| at)))

@@ -33,7 +33,7 @@ pub struct Outcome {
     pub takeovers: usize,
     /// Leaderships that were lost rather than resigned.
     pub lost: usize,
-    /// Checks made.
+    /// Calls of `Leadership::check`.
     pub checks: usize,
     /// Units of work committed, and requests refused by the fence (even if their sender no longer waited).
     pub units: (usize, usize),
@@ -53,8 +53,9 @@ pub struct Outcome {
     pub digest: String,
 }
 
-/// The liveness bounds that apply once faults are over. Simulated machines are never busy, so the allowance only covers
-/// a retransmission and a Raft failover. The bounds must fit into the run's calm phase, or some laws are never decided.
+/// The liveness bounds that apply once faults are over. Simulated machines are never busy, so the allowance for delays
+/// only covers a retransmission and a Raft failover. The bounds must fit into the time after the last fault (`CALM` in
+/// `world.rs`), or the checker can never decide whether some liveness laws hold.
 fn bounds(settings: &Settings) -> Bounds {
     Bounds::with_allowance(settings.config.session.ttl, Duration::from_millis(300))
 }

@@ -3,8 +3,8 @@
 //! - State machine safety: every member applies the same entry at each index, in order, and has the same state after
 //!   it. This also shows that [`State::apply`] is deterministic.
 //! - Leader completeness: an applied entry is never undone.
-//! - Log matching: the leader ids in the log never decrease.
-//! - Election safety: a member only serves under a leader id that names it.
+//! - Log matching: the leader ids in the log (openraft's pairs of term and node id) never decrease.
+//! - Election safety: a member serves as Raft leader only under a leader id that has its own node id.
 //! - Specific to this backend: a removed member never returns, and an id belongs to one data directory for ever.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,7 +166,7 @@ impl RaftChecker {
         }
     }
 
-    /// A member begins to serve as Raft leader, under a leader id that names `elected`.
+    /// `member` begins to serve as Raft leader, in a term for which `elected` was elected. The two must be equal.
     pub(crate) fn on_leadership(&self, member: NodeId, elected: NodeId) {
         let mut inner = self.lock();
         inner.leaderships += 1;

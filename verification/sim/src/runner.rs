@@ -64,7 +64,7 @@ impl SeedRunner {
         command.args(verbose.then_some("--loud"));
         let output = command.output().context("cannot start a run")?;
         if !output.status.success() {
-            // Show the events that led to the failure, if the run was loud.
+            // Show the events that led to the failure, if the run was verbose.
             std::io::stdout().write_all(&output.stdout)?;
             let (status, stderr) = (output.status, last_lines(&output.stderr));
             bail!("the run of seed {seed} failed ({status}): {stderr}\n{}", replay_hint(seed));

@@ -82,7 +82,7 @@ impl Settings {
         roles.extend([Role::Observer, Role::Administrator]);
         roles.extend([Role::Member { campaigns: false, join: Join::Ask }; SPARE_MACHINES]);
         let drift = if rng.random_bool(0.5) { 0.01 } else { 0.1 };
-        // (1 − d/2) / (1 + d/2) is above 1 − d.
+        // Each rate is within 1 ± drift/2, so the slowest divided by the fastest is above 1 − drift, as required.
         let rates = roles.iter().map(|_| draw_clock_rate(rng, drift / 2.0)).collect();
         let raft = Profile::Lan.raft();
         let ttl = Duration::from_millis(rng.random_range(100..=300));
@@ -239,7 +239,8 @@ pub(crate) fn draw_faults(rng: &mut StdRng) -> Vec<PlannedFault> {
         let fault =
             PlannedFault { at, lasts: rng.random_range(5..600) * MILLI, kind, target, seed: rng.random() };
         faults.push(fault);
-        // Make the last response a late one: a leader that counts its deadline from receipt would lead for too long.
+        // Sometimes also mute the machine while its responses are delayed, so that the last renewal it gets confirmed
+        // is a late one. A leader that counted its deadline from the response, not the request, would lead too long.
         if kind == Kind::LateAnswers && rng.random() {
             let at = at + rng.random_range(MILLI..=fault.lasts);
             faults.push(PlannedFault { at, kind: Kind::Mute, seed: rng.random(), ..fault });

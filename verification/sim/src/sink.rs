@@ -22,7 +22,7 @@ struct Request {
     answer: oneshot::Sender<Answer>,
 }
 
-/// The next or the written unit; `Err` if the fence refused the token.
+/// The number of the next unit of work, or of the one just written; `Err` if the fence refused the token.
 pub(crate) type Answer = Result<u64, ()>;
 
 #[derive(Default)]

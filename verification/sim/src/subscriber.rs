@@ -21,8 +21,8 @@ pub(crate) fn install(verbose: bool) {
     // On another thread, so that it draws none of the run's random numbers and a verbose run equals a quiet one.
     let install = move || {
         let checks = Checks.with_filter(filter_fn(|metadata| metadata.name().starts_with("raft.")));
-        // Filtered off rather than absent: `None` as a layer would keep `tracing` from disabling unused call sites for
-        // good.
+        // A quiet run has the layer too, with the filter `off`. With `None` as the layer, `tracing` could not disable
+        // the unused call sites permanently.
         let filter = if verbose { EnvFilter::from_default_env() } else { EnvFilter::new("off") };
         // Without timestamps: the journal's lines around them have the simulated time.
         let log = tracing_subscriber::fmt::layer().without_time().with_filter(filter);

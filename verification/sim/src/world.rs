@@ -228,7 +228,7 @@ impl World {
                 self.signal_stop(|stop| {
                     stop.drain.take_if(|drained| *drained == index);
                 });
-                // It was drained: restart it.
+                // The process exited gracefully. Unless the run is ending, a `Drain` fault caused that: restart it.
                 if !stop.all && !stop.candidates && !self.is_down(index) {
                     self.starts.push((self.now + RESTART_DELAY, index));
                 }

@@ -90,7 +90,7 @@ async fn closing_a_large_session_removes_all_its_candidacies() {
     node.shutdown().await;
 }
 
-/// Administrators could not query or remove such a candidacy.
+/// If it were accepted, administrators could neither query nor remove it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_candidacy_with_an_invalid_name_is_refused() {
     let (_dir, node) = single_node().await;
@@ -132,7 +132,7 @@ async fn a_removed_member_loses_its_admin_rights() {
         let refused = ask_as(&node, &other, request).await.unwrap_err();
         assert!(refused.to_string().contains("node 2, which was removed"), "{refused}");
     }
-    // It keeps the rights of a client.
+    // The removed member keeps the rights of a client.
     ask_as(&node, &other, Request::Open { key: SessionKey::of(1), ttl_ms: 1000 }).await.unwrap();
     node.shutdown().await;
 }

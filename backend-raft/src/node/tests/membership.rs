@@ -45,7 +45,8 @@ async fn an_interrupted_change_is_completed() {
     node.shutdown().await;
 }
 
-/// It may have been deposed, and the session opened since. The simulation found that valid leaderships ended this way.
+/// That leader may have been deposed, and the session opened under its successor. The simulation found that valid
+/// leaderships ended this way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_without_a_quorum_does_not_report_a_session_as_gone() {
     let (_dir, node) = single_node().await;
@@ -97,7 +98,7 @@ async fn invalid_changes_are_refused_and_members_are_enrolled() {
         MembershipChange::Add { node: 1, address: "h:1".into(), replaces: None, incarnation: Some(7) };
     let why = refused(other).await;
     assert!(why.contains("node 1 was seen before with another data directory"), "{why}");
-    // The registry records the member, for those that join later.
+    // The member registry records node 1, so that nodes that join later can verify its data directory.
     let enrolled = async {
         loop {
             match ask(&node, Request::Status).await {
@@ -197,7 +198,8 @@ async fn only_the_removed_incarnation_is_told_of_the_removal() {
     node.shutdown().await;
 }
 
-/// Its key may have been stolen. A node that believed it would record its own removal and never start again.
+/// A removed member's key may have been stolen. If a node believed that member's claim that the node was removed, it
+/// would record the removal on disk and never start again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejections_by_a_removed_member_are_ignored() {
     let dir = tempfile::tempdir().unwrap();

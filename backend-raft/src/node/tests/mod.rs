@@ -53,7 +53,7 @@ async fn start_on(store: Store, dir: &std::path::Path, profile: Profile) -> Node
     let address = listener.local_addr().unwrap().to_string();
     let own = NodeConfig::new(1, dir);
     let mut config = RaftConfig::new([address]).with_profile(profile);
-    // Writes time out after four times this. On a busy disk an fsync can exceed the default of half a second.
+    // Writes time out after 4 × `election_max`. By default that is half a second, which a busy disk can exceed.
     config.raft.election_max = config.raft.election_max.max(Duration::from_secs(1));
     config.cluster = "test".into();
     Node::run(&config, &own, &Security::Plaintext, listener.into(), store).await.unwrap()

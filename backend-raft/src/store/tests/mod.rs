@@ -155,7 +155,8 @@ async fn an_acknowledged_write_is_already_in_the_file() {
     assert_eq!(recovered.log.get_log_state().await.unwrap().last_log_id, Some(log_id(1)));
 }
 
-/// Clients learn the incarnation in the handshake, so it cannot serve as the commit prefix.
+/// A client could forge a WAL commit inside a candidate's value if it knew the prefix of commits. Clients learn the
+/// incarnation in the handshake, so the incarnation cannot serve as that prefix.
 #[tokio::test]
 async fn a_value_that_looks_like_a_commit_is_none() {
     let dir = tempfile::tempdir().unwrap();

@@ -53,8 +53,8 @@ where
     }
 }
 
-/// Deletes the leader's record, if there is a leader. The fault lasts until a definite response: an abandoned request
-/// may still take effect before that, but not afterwards.
+/// Deletes the leader's record, if there is a leader. The journal shows the fault as active until the group gives a
+/// definite response: until then, an attempt that timed out may still take effect.
 async fn delete(
     admin: &RaftAdmin,
     election: &ElectionName,

@@ -72,13 +72,13 @@ impl World {
         true
     }
 
-    /// Records the change as a disturbance, as long as any other fault.
+    /// Records the membership change in the journal as a disturbance that lasts as long as the planned fault.
     fn note(&mut self, fault: &PlannedFault, machine: usize) {
         let until = (self.now + fault.lasts).min(FAULTS_UNTIL);
         self.disturb(machine, fault.kind, until);
     }
 
-    /// Queues a task for the administrator, and starts it on first use.
+    /// Queues a task for the administrator, and starts the administrator's process on first use.
     fn ask(&mut self, task: Task) {
         self.shared.tasks.add(task);
         let machine = self.machines.iter_mut().find(|machine| machine.role == Role::Administrator);
@@ -92,7 +92,7 @@ impl World {
     pub(super) fn rejoin_under_old_id(&mut self, index: usize) {
         let again = Role::Member { campaigns: false, join: Join::Ask };
         let machine = &mut self.machines[index];
-        // Only once.
+        // Each machine tries only once, and only while faults are still being injected.
         if machine.tried_to_rejoin || self.now > FAULTS_UNTIL {
             return;
         }
