@@ -144,7 +144,7 @@ impl Future for DetachOnDrop {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(future) = &mut self.future else { return Poll::Pending };
-        // Create its timers on the library's runtime: they must outlive the caller's.
+        // Poll inside the library's runtime, so that the join's timers still work if the caller's runtime shuts down.
         let runtime = runtime();
         let _entered = runtime.enter();
         let joined = ready!(future.as_mut().poll(context));
@@ -201,8 +201,8 @@ impl Join {
         let joined = self.join(&key.key, &mut uncertain).await;
         match &joined {
             Ok(joined) if !uncertain => *joined.candidacy.record().reusable() = Some((self.keys, key)),
-            // Delete the record that an unanswered request may have created. If that request is applied even later,
-            // its record disappears at the next renewal, which revokes the lease that the request names.
+            // An unanswered create may have been applied: dropping a candidacy for the key deletes that record. If the
+            // create is applied after this delete, its record goes when the next renewal revokes the lease it names.
             Err(_) if uncertain => drop(self.candidacy(key.key, None)),
             _ => {}
         }
@@ -214,8 +214,9 @@ impl Join {
         let timeouts = self.shared.timeouts();
         let (mut backoff, mut held) = (Backoff::default(), Vec::new());
         loop {
-            // Hold every lease that was tried until the record is registered. An attempt whose response was lost may
-            // have attached the record to it, so it must not be revoked yet.
+            // A renewal revokes a replaced lease only when no clone of its `Arc` is left. An attempt whose response was
+            // lost may have created the record on the lease it named, and revoking that lease would delete the record.
+            // So `held` keeps a clone of every lease tried, until the record is on the current lease and registered.
             let lease = self.session.lease();
             held.push(lease.clone());
             let request = (self.prefix.as_slice(), key, self.candidate.value().as_ref(), lease.0);
@@ -302,8 +303,8 @@ impl Join {
 /// The key of a local candidate, from creation to deletion.
 struct OwnKey {
     shared: Arc<Shared>,
-    /// Keeps the session from being closed as unused. Otherwise a missing key could be either our doing or another
-    /// client's.
+    /// Keeps the session from being closed as unused. Closing revokes its lease, which deletes the key, and `remove`
+    /// could then not tell whether we or another client had deleted it.
     session: Arc<Session>,
     election: ElectionName,
     key: Vec<u8>,
@@ -342,7 +343,8 @@ impl CandidateRecord for OwnKey {
         let Some(record) = &self.record else {
             return Err(error::new(Kind::NotLeader, Operation::SetValue));
         };
-        // A renewal compares the record's mod revision. Let a late one finish, so that our writes cannot starve it.
+        // A renewal moves the record only if its mod revision is unchanged, and each write here changes it. So wait for
+        // a late renewal to finish: a series of writes could otherwise make it fail again and again.
         let mut late = self.shared.servers.renewal_is_late.subscribe();
         let _ = late.wait_for(|late| !late).await;
         requests::set_value(&self.shared.servers, self.shared.timeouts(), record, &value).await
@@ -398,9 +400,9 @@ impl CandidateRecord for OwnKey {
 /// campaign, on etcd's single apply thread).
 ///
 /// A key is reused only if no request for it can be in flight: its create and its delete were each sent once and
-/// answered. So from its create revision on, a key still identifies one candidacy and never a later one. A watch may
-/// start before that revision and report the deletion of the key's previous record, so every watcher compares
-/// revisions.
+/// answered. So a delayed request of one candidacy never affects the record of a later one. A watch, however, may start
+/// before the new record was created and report the deletion of the key's previous record. So every watcher ignores
+/// deletions that are older than the create revision of the record it watches.
 #[derive(Debug, Default)]
 pub(crate) struct KeyReuse(Mutex<Option<ReusableKey>>);
 
@@ -463,7 +465,8 @@ impl Waiter<'_> {
         let prefix = record::prefix(&self.shared.config.root, &self.record.election);
         loop {
             record::check_format(&prefix, &ahead.key)?;
-            // If the predecessor is a local record that has led, it was the head of the queue.
+            // If the predecessor belongs to our own session and has led, it was the head of the queue. After its
+            // deletion we then need to check only that our record exists. Look it up now, while it is still registered.
             let local = self.session.record(ahead.created);
             let id = record::candidate_id(&prefix, &ahead.key).unwrap_or_default();
             let token = FencingToken::new(ahead.created.unsigned_abs());
@@ -563,8 +566,8 @@ impl Waiter<'_> {
         }
     }
 
-    /// The watch starts now, not at the revision of the join: etcd serves a watch on a past revision from a catch-up
-    /// loop that runs only every 100 ms.
+    /// What to watch for the predecessor's deletion. The watch starts at the current revision, not at that of the join:
+    /// etcd serves a watch on a past revision from a catch-up loop that runs only every 100 ms.
     fn spec(&self, ahead: &Predecessor) -> WatchSpec {
         let (ahead_key, own) = (&ahead.key, &self.record.key);
         let (key, range) = if ahead.first {

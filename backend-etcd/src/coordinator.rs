@@ -37,7 +37,7 @@ pub(crate) struct Shared {
     pub(crate) watches: Watches,
     pub(crate) own_records: OwnRecordWatch,
     pub(crate) observers: Observers,
-    /// Runs on the application's runtime, which it monitors.
+    /// Logs a warning when the application's runtime is blocked. It runs on that runtime.
     _busy: BusyWarning,
 }
 
@@ -98,7 +98,7 @@ impl EtcdCoordinator {
         };
         let sessions = Sessions::start(sessions, config.timeout);
         sessions.connected().await?;
-        // A hung server is detected after 2.5 heartbeats: within the TTL, and within 5 s.
+        // The watch stream gives up on a silent server after 2.5 heartbeat intervals: within the TTL, and within 5 s.
         let heartbeat = config.timing(Duration::MAX).renew_every.min(Duration::from_secs(2));
         let watches = Watches::start(servers.clone(), heartbeat);
         let own_records = OwnRecordWatch::start(watches.clone());

@@ -52,7 +52,6 @@ mod config;
 mod coordinator;
 mod error;
 mod fence;
-/// Renewal by keep-alives, which is unsafe. Exists only as a mutant.
 mod observe;
 mod own_record_watch;
 mod record;

@@ -25,8 +25,8 @@ use crate::watch::{Change, KeyRange, Put, WatchEvent, WatchSpec};
 /// Interruptions shorter than this, such as a failover to another server, are hidden from observers.
 const DISCONNECT_GRACE: Duration = Duration::from_millis(250);
 
-/// How long we tolerate reads older than a revision already seen. A server that was paused serves them briefly; a
-/// cluster restored from a backup does until it has caught up.
+/// How long we keep retrying reads that return a revision older than one already seen. A server that was paused does so
+/// briefly; a cluster restored from a backup does so until its revision has passed the one we saw.
 const STALE_LIMIT: Duration = Duration::from_secs(10);
 
 impl Observe for Shared {
@@ -128,7 +128,7 @@ impl<'a> ElectionWatcher<'a> {
                     }
                     let seen = *seen;
                     match self.leader(queue).await {
-                        // Otherwise a newer state has already been published.
+                        // Skip this state if a read for a new observer has already published a newer one.
                         Ok(leader) if seen >= self.published => {
                             self.published = seen;
                             feed.publish(leader)?;
@@ -271,8 +271,8 @@ impl<'a> ElectionWatcher<'a> {
     }
 }
 
-/// The create revision of this process's newest record. No read may be older: after a server pause, even a
-/// linearizable read can be stale (etcd #20418).
+/// The create revision of this process's newest record. Reads at an older revision are rejected: after a server pause,
+/// even a linearizable read can be stale (etcd #20418).
 fn newest_own_record(shared: &Shared) -> i64 {
     shared.sessions.get().map_or(0, |session| session.newest())
 }

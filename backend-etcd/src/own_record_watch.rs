@@ -106,8 +106,8 @@ impl Task {
             if let Some((_, record)) = record
                 && record.mark_watched()
             {
-                // Never start at a future revision: newer servers then ignore progress requests on the stream (etcd
-                // #20229).
+                // Start at the create revision, not the one after it, which may not exist yet: while a watch waits for
+                // a future revision, newer servers ignore the stream's progress requests, our heartbeats (etcd #20229).
                 let from = record.created;
                 self.watch(record, from);
             }
@@ -140,8 +140,8 @@ impl Task {
     fn on_event(&mut self, created: i64, event: WatchEvent) {
         let Some(watched) = self.watched.get(&created) else { return };
         match event {
-            // The watch reports only deletions. A lagging member may report that of an earlier record with the same
-            // key.
+            // The watch reports only deletions. Check the revision, because a lagging member may report the deletion of
+            // an earlier record with the same key.
             WatchEvent::Changes(changes) if changes.iter().any(|change| change.revision > created) => {
                 watched.record.mark_gone();
                 self.watched.remove(&created);

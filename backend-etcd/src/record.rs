@@ -24,7 +24,7 @@ pub(crate) fn prefix(root: &str, election: &ElectionName) -> Vec<u8> {
     if root.is_empty() { format!("{election}/") } else { format!("{root}/{election}/") }.into_bytes()
 }
 
-/// Generates a key. It contains the lease that the candidacy started with, and keeps it when the record is moved.
+/// Generates a key that contains the id of the current lease. The key stays the same when renewals change the lease.
 pub(crate) fn new_key(prefix: &[u8], lease: i64, id: &CandidateId) -> Vec<u8> {
     let nonce = rand::random::<u64>();
     let name = format!("{lease:x}-{nonce:0NONCE_DIGITS$x}-{id}");
@@ -89,7 +89,8 @@ pub(crate) struct Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Version {
     pub(crate) lease: i64,
-    /// The mod revision. A move compares it, so that a delayed duplicate of an earlier move has no effect.
+    /// The mod revision. Moving the record to a new lease is conditional on it, so that a delayed duplicate of an
+    /// earlier move has no effect.
     pub(crate) modified: i64,
 }
 

@@ -81,10 +81,10 @@ pub(crate) async fn create(
     let view = match range.kvs().get(1) {
         _ if !response.succeeded() => None,
         None => Some(None),
-        // A foreign key may hide older candidates.
+        // The preceding key is not a candidate key, and older candidates may be ahead of it: the caller must read.
         Some(kv) => record::candidate_id(prefix, kv.key()).is_some().then(|| Some(ahead(kv, first))),
     };
-    // An earlier attempt, whose response was lost, may have attached it to another lease.
+    // If the record already existed, an earlier attempt whose response was lost created it, perhaps on another lease.
     let lease = if response.succeeded() { lease } else { own.lease() };
     let version = Version { lease, modified: own.mod_revision() };
     Ok(Created { created: own.create_revision(), version, revision, view, once })
@@ -168,7 +168,7 @@ pub(crate) async fn first(
             .with_prefix()
             .with_sort(SortTarget::Create, SortOrder::Ascend)
             .with_limit(limit);
-        // That many values could exceed the response size limit.
+        // With a raised limit, read keys only: that many values could exceed the response size limit.
         let options = if limit == 1 { first } else { first.with_keys_only() };
         let response = get(servers, Operation::Observe, timeouts, prefix, options).await?;
         let revision = header(response.header(), Operation::Observe)?.revision();
@@ -287,9 +287,9 @@ pub(crate) async fn exist(
 /// Reads at revision `not_before` or later: first serializably, which needs no quorum, then linearizably if the
 /// member lags.
 ///
-/// No newer revision is needed: a deleted predecessor never comes back, because a recreated key has a higher create
-/// revision. The revision is checked even for a linearizable read, which can be stale after a server pause (etcd
-/// #20418).
+/// The result need not be the latest state: a predecessor that is deleted at that revision never comes back, because a
+/// recreated key has a higher create revision. The revision is checked even for a linearizable read, which can be stale
+/// after a server pause (etcd #20418).
 async fn at_least<T, F>(
     not_before: i64,
     timeouts: Timeouts,

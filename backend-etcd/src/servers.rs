@@ -87,9 +87,9 @@ impl Servers {
     pub(crate) async fn from_url(address: &ParsedUrl) -> Result<Self> {
         let timeout = address.config.timeout;
         let mut options = ConnectOptions::new()
-            // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. etcd answers pings
-            // less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`); the heartbeat of the watch stream detects
-            // a failure sooner.
+            // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. We cannot ping much more
+            // often: etcd answers pings less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`). The watch stream
+            // has its own heartbeat, which detects a failure sooner.
             .with_keep_alive(Duration::from_secs(6), Duration::from_secs(3))
             .with_keep_alive_while_idle(true)
             .with_connect_timeout(timeout)
@@ -202,7 +202,7 @@ impl Servers {
             // Back off only after every server has failed.
             let pause = if failures % self.len() == 0 { backoff.next_delay() } else { Duration::ZERO };
             if start.elapsed() + pause >= timeouts.total {
-                // Do not blame servers that were not tried.
+                // The message of `retries_exhausted` names all servers, so use it only if all were tried.
                 let all_failed = failures >= self.len();
                 return Err(if all_failed { self.retries_exhausted(error, timeouts.total) } else { error });
             }
@@ -305,9 +305,9 @@ impl Servers {
         let _ = self.preferred.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Refreshes the auth tokens, unless that has happened since the rejected request was `sent`: a change of users
-    /// rejects all requests in flight, and logins are deliberately slow. Returns `false` if the credentials are no
-    /// longer valid.
+    /// Logs in again on every connected server, unless that has happened since the rejected request was `sent`. A
+    /// change to etcd's users makes all requests in flight fail, and one refresh should serve them all, because etcd's
+    /// password check is deliberately slow. Returns `false` if the credentials are no longer valid.
     pub(crate) async fn refresh_tokens(&self, timeouts: Duration, sent: Instant) -> bool {
         let Ok(mut refreshed) = timeout(timeouts, self.refreshed.lock()).await else { return true };
         if let Some((at, known)) = *refreshed
@@ -338,8 +338,8 @@ impl Servers {
             {
                 return Ok(client);
             }
-            // The connection attempt outlives a request that times out, and the next request waits for it. Logins are
-            // deliberately slow: if every process kept restarting its own, none would finish.
+            // Connect on a task that outlives a request that times out; the next request waits for the same task. The
+            // password check is deliberately slow: if every process kept restarting its login, none would finish.
             let connected = connecting.get_or_insert_with(|| {
                 let (url, options) = (endpoint.url.clone(), endpoint.options.clone());
                 runtime().spawn(async move {
@@ -520,9 +520,10 @@ impl ClusterId {
 
 /// Checks that the servers of a URL are one cluster.
 ///
-/// Two clusters in one URL would elect two leaders. So every response must carry the cluster id of the first, and the
-/// reachable servers are compared before the first session opens. The others are compared in the background as soon
-/// as they respond.
+/// Two clusters in one URL would elect two leaders. So every response must carry the same cluster id as the first one.
+/// Equal ids do not rule out a copy of the cluster, so servers are also *compared*: a lease granted through one must be
+/// revocable through another. Reachable servers are compared before the first session opens, and the others in the
+/// background as soon as they respond.
 ///
 /// A single endpoint is not compared, even if its name resolves to several servers, because they cannot be addressed
 /// individually. Its responses are still checked, so a replaced cluster is detected.
@@ -619,7 +620,8 @@ impl Servers {
                     compared.clear();
                     return false;
                 }
-                // The reference server may be down by now. It is compared again when it responds.
+                // Inconclusive. `other` may be down by now, so stop using it as the reference; it is compared again
+                // when it responds.
                 Err(_) => compared.retain(|member| member.index != other.index),
             }
         }
@@ -640,8 +642,9 @@ impl Servers {
 
     /// Returns an error message if two servers belong to different clusters. `lease` was granted by `other`.
     ///
-    /// A copy of a cluster has the same id, but not its new leases. The test revokes the lease instead of reading it:
-    /// a revocation goes through the Raft log, so a lagging member cannot give a wrong answer.
+    /// A copy of a cluster has the same id, but does not know leases granted since the copy was made. So we test
+    /// whether `one` knows `lease`, by revoking it there. Unlike a read, a revocation goes through the Raft log, so a
+    /// lagging member cannot give a wrong answer.
     async fn conflict(&self, one: Member, other: Member, lease: i64) -> Result<Option<String>> {
         let (names, id) = ([one, other].map(|member| self.name(member.index)), one.cluster);
         if id != other.cluster {

@@ -1,8 +1,9 @@
 //! A session: a lease and the records attached to it. A renewal grants a new lease and moves the records to it.
 //!
-//! Why that proves the renewal: the new lease was granted after `sent`, by a committed Raft entry. The etcd leader at
-//! that time, and every later one, keeps it for a full TTL from the grant, and a deposed leader that hangs does not
-//! know it. So a record on that lease exists until `sent` + TTL, unless it is deleted.
+//! Why that proves the renewal: let `sent` be the time just before we requested the new lease. The grant is a Raft
+//! entry that was committed after `sent`. The etcd leader at that time, and every later one, keeps the lease for a full
+//! TTL from the grant. A deposed etcd leader that still runs does not know the lease, so it cannot expire it. So a
+//! record on that lease exists until `sent` + TTL, unless it is deleted.
 //!
 //! Failure cases:
 //! - *A request fails after some records were moved.* The rest is retried on the same new lease, until all are moved
@@ -117,7 +118,8 @@ impl SessionService for EtcdSessions {
 
     /// Ends the session if its cluster is replaced, or if the servers turn out to be several clusters.
     async fn watch(&self, session: &Arc<Session>) {
-        // This future is dropped when the session ends. No renewal is late after that, even if no session follows.
+        // This future is dropped when the session ends. Clear the flag then: if no session follows, no renewal would
+        // clear it, and other requests would keep yielding.
         let _clear = ClearOnDrop(&self.servers.renewal_is_late);
         let error = self.servers.cluster.lost(session.cluster, Operation::Renew).await;
         tracing::error!(%error, "etcd: the session ends");
@@ -146,7 +148,8 @@ impl Drop for ClearOnDrop<'_> {
     }
 }
 
-/// A lease id. A request that uses it holds a clone of its `Arc` until the response, which delays the revocation.
+/// A lease id. A replaced lease is not revoked while clones of its `Arc` exist, so a request that names the lease holds
+/// a clone until its response.
 #[derive(Debug)]
 pub(crate) struct Lease(pub(crate) i64);
 
@@ -239,7 +242,8 @@ impl Session {
     /// Takes the retired leases that no request in flight uses. Once all records are moved, they are safe to revoke.
     fn take_revocable(&self) -> Vec<i64> {
         let mut inner = self.inner();
-        // A retired lease is never handed out again, so a count of one cannot grow.
+        // A reference count of one means that no request uses the lease. None can start to: `lease()` hands out only
+        // the current one.
         let (unused, used) = inner.retired.drain(..).partition(|lease| Arc::strong_count(lease) == 1);
         inner.retired = used;
         let unused: Vec<Arc<Lease>> = unused;
@@ -311,7 +315,8 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
             session.unregister(record);
         }
     }
-    // After a configuration change, the server may grant a shorter TTL than it did at first.
+    // A reconfigured server may grant a shorter TTL than the session's timing assumes. Backdate the proof by the
+    // validity that this costs.
     let timing = state.timing();
     let less = timing.validity().saturating_sub(Timing { ttl: granted.ttl, ..*timing }.validity());
     state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;
@@ -347,7 +352,7 @@ pub(crate) async fn move_all(
             }
             // Permission for one election was revoked, which fails the whole batch. Bisect it to find the record.
             Some((batch, Err(error))) if error::is_key_forbidden(&error) => match batch {
-                // The record expires with its old lease.
+                // Give up on this record. It stays on the old lease, and is deleted with it.
                 [record] => {
                     tracing::warn!(%error, election = %record.election, "no permission to renew a record");
                     record.mark_gone();

@@ -67,7 +67,8 @@ pub(crate) enum WatchEvent {
     Changes(Vec<Change>),
     /// The stream broke and is being reopened.
     Interrupted,
-    /// The next revision was compacted, which ends the watch. Read the current state and start a new one.
+    /// The revision that the watch needs next was compacted, which ends the watch. Read the current state and start a
+    /// new watch.
     Compacted,
     /// The server denied the watch, or cannot serve our watches at all. The watch has ended.
     Refused(Error),
@@ -104,11 +105,11 @@ fn changes(response: &WatchResponse) -> Vec<Change> {
     response.events().iter().filter_map(change).collect()
 }
 
-/// A watch ends after this many consecutive denials. One is not conclusive: older servers also answer a stale token
-/// with "permission denied", and users may change again during a token refresh.
+/// A watch ends after this many consecutive denials. A single denial is not conclusive: older servers also answer a
+/// stale auth token with "permission denied", and a refreshed token goes stale again if etcd's users change once more.
 const MAX_REFUSALS: u8 = 5;
 
-/// The message of a server that requires authentication to a client without credentials.
+/// What a server that requires authentication answers to a client without credentials.
 const NO_USER: &str = "user name is empty";
 
 /// Receives a watcher's events. It runs on the stream's task, so it must not block.
@@ -291,7 +292,8 @@ impl Task {
                         if let Err(error) = self.dispatch(&stream, &response) {
                             break Err(error);
                         }
-                        // Wait until all other watches are acknowledged, so that a denied one does not starve them.
+                        // Retrying a denied watch reopens the stream. Wait until all other watches are acknowledged,
+                        // or they might never be established.
                         if self.unacknowledged.is_empty()
                             && !self.refused.is_empty()
                             && let Err(error) = self.retry_denied().await
@@ -331,7 +333,7 @@ impl Task {
             Command::Watch(id, spec, _) => {
                 let (key, options) = (spec.key.clone(), spec.options(*id, spec.from));
                 self.unacknowledged.push_back(*id);
-                // No heartbeats were sent while there were no watches.
+                // No heartbeats were sent while there were no watches, so the server's silence so far is no failure.
                 if self.watches.is_empty() {
                     stream.reset_heartbeat();
                 }
@@ -390,10 +392,11 @@ impl Task {
     }
 
     fn cancelled(&mut self, stream: &Stream, id: i64, response: &WatchResponse) -> Result<()> {
-        // Some versions deny a watch with the id -1. They respond in request order.
+        // Some etcd versions send a denial with the watch id -1. Responses come in request order, so it is for the
+        // oldest unacknowledged watch.
         let id = if id < 0 { self.unacknowledged.front().copied().unwrap_or(id) } else { id };
         self.answered(id);
-        // An unknown id confirms our own cancellation.
+        // If we no longer know the id, the server is only confirming that we cancelled that watch.
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
         if response.compact_revision() > 0 {
             (watch.sink)(WatchEvent::Compacted);
@@ -517,7 +520,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Restarts the heartbeat timeout after a period without heartticks.
+    /// Restarts the heartbeat timeout after a period in which no heartbeats were sent.
     fn reset_heartbeat(&mut self) {
         self.last_response = Instant::now();
     }

@@ -90,8 +90,8 @@ async fn elect(shared: &Shared, session: &Arc<Session>, record: &Record) -> Resu
 
 /// A candidate's record, from the create request to the delete.
 struct Record {
-    /// Weak, because a session stays open until its last strong reference is dropped. `_shared` keeps it alive while
-    /// it is current.
+    /// Weak, because a strong reference would keep the session open on the servers after it has ended for us. While it
+    /// is the coordinator's current session, `_shared` keeps it alive.
     session: Weak<Session>,
     _shared: Arc<Shared>,
     /// The path of the election's znode.
@@ -203,7 +203,7 @@ impl Record {
 
     async fn try_remove(&self, session: &Session) -> Result<(), zk::Error> {
         let mut node = self.node.lock().await;
-        // Ignore the error: `node` now holds all that it tells us.
+        // Ignore the error: `await_create` has already stored in `node` whether the znode may exist.
         let _ = node.await_create().await;
         self.find_if_unknown(session, &mut node).await?;
         let Node::Created(own) = &*node else { return Ok(()) };
@@ -251,7 +251,8 @@ impl CandidateRecord for Record {
         if records.is_ok_and(|records| records.is_empty()) {
             return ControlFlow::Break(Ok(()));
         }
-        // The record would block the election for as long as the session is renewed.
+        // Only ending the session removes the record now. Otherwise it would block the election for as long as the
+        // session is renewed.
         tracing::error!(%error, "cannot delete a record: ending the session and its leaderships");
         session.state.end(Loss::SessionExpired);
         ControlFlow::Break(Err(ClientError(Operation::Resign, error).into()))
@@ -339,8 +340,8 @@ impl OwnNode {
 
 /// Waits until our record is first. Returns the watch on it, if one was set.
 ///
-/// Two things prove both that we are first and that our record exists: a list in which it is first, or the deletion
-/// of the only record ahead, if our own watch has not fired earlier on the same connection.
+/// Either of two things proves that our record exists and is first: a list of children in which it is first; or the
+/// deletion of the only record ahead, if there was no reconnect meanwhile and the watch on our record has not fired.
 async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Result<Option<Watch>> {
     let mut watch = None;
     let parent = own.path.strip_suffix(own.name()).unwrap_or_default();

@@ -18,7 +18,7 @@ use crate::error::{BACKEND, invalid};
 /// | `?root=/election` | [`root`](Self::root) | `/election` |
 /// | `?timeout=4s` | [`timeout`](Self::timeout) | 4 s |
 /// | `?drift=0.01` | [`drift`](Self::drift) | 0.01 |
-/// | `?margin=60ms` | [`margin`](Self::margin) | a hundredth of the timeout |
+/// | `?margin=60ms` | [`margin`](Self::margin) | a hundredth of the session timeout |
 ///
 /// Durations are written with their unit: `200ms`, `6s`, `1m`.
 ///
@@ -42,7 +42,8 @@ pub struct Config {
     /// [`Unavailable`](election_core::Kind::Unavailable).
     pub timeout: Duration,
     /// How much slower our clock may run than the servers' clocks: see [`Timing::drift`]. Above 0.1, a single server
-    /// that hangs at the wrong moment can end a leadership, because too little of the timeout is left to fail over.
+    /// that hangs at the wrong moment can end a leadership, because too little of the session timeout is left to fail
+    /// over.
     pub drift: f64,
     /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
     pub margin: Option<Duration>,
@@ -78,8 +79,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The number of renewals by which the proof lags: a write shows that the *previous* one reached the ensemble's
-    /// leader.
+    /// The number of renewals by which the proof lags: a committed renewal shows only that the *previous* renewal reset
+    /// the session's timeout at the ensemble's leader.
     pub(crate) const PROOF_LAG: u32 = 1;
 
     /// The largest drift bound that leaves renewals far enough apart to be proofs: see [`timing`](Self::timing).
@@ -123,9 +124,10 @@ impl Config {
 
     /// The session timing for the timeout that the servers granted.
     ///
-    /// Renewals are a third of the timeout apart. The proof is one renewal behind, which leaves room for one failed
-    /// attempt: 2/3 + 2/7 = 0.952 of the timeout is needed, and 0.98 is available. A third also exceeds the half tick
-    /// in which the ensemble's leader collects session touches from its followers, because a timeout is at least two
+    /// Renewals are a third of the session timeout apart, and an attempt may take a seventh. The proof is one renewal
+    /// behind, so a deadline must cover two intervals, one failed attempt and one that succeeds: 2/3 + 2/7 = 0.952 of
+    /// the timeout, of which 0.98 is left after the default drift and margin. A third also exceeds the half tick in
+    /// which the ensemble's leader collects session touches from its followers, because a timeout is at least two
     /// ticks. A drift above 0.25 would need a shorter interval, so `validate` rejects it.
     #[must_use]
     pub fn timing(&self, granted: Duration) -> Timing {

@@ -41,7 +41,7 @@ pub(crate) enum ClientSource {
 
 /// Opens, renews and closes the sessions of a coordinator.
 pub(crate) struct ZkSessions {
-    /// Locked while a session is being opened, and then for its lifetime.
+    /// Locked while a session is being opened, and then by `watch` for as long as that session lasts.
     factory: tokio::sync::Mutex<SessionFactory>,
     /// A session that was opened before the session task started.
     first: Mutex<Option<Session>>,
@@ -86,7 +86,8 @@ impl SessionService for ZkSessions {
                 tracing::info!(session = %id, ?timeout, "ZooKeeper session opened");
                 Ok(session)
             }
-            // The settings passed the first attempt, so the servers have changed, and may change back.
+            // The first attempt did not reject our settings, so the servers must have changed since. They may change
+            // back, so make the error retryable.
             Err(error) if again && error.kind() == Kind::InvalidConfig => {
                 Err(Error::new(Kind::Unavailable, Operation::Connect).message(error.reason()))
             }
@@ -96,7 +97,7 @@ impl SessionService for ZkSessions {
 
     async fn renew(&self, session: &Session) -> Result<()> {
         let last = session.last_renewal();
-        // Give the ensemble's leader time to collect the touches of the previous renewal.
+        // Give the ensemble's leader time to learn of the previous renewal from our server: see `proof.md`.
         let earliest = last.answered + session.renewal_gap();
         while session.state.clock().now() < earliest {
             sleep(earliest.saturating_duration_since(session.state.clock().now())).await;
@@ -108,7 +109,8 @@ impl SessionService for ZkSessions {
             Error::from(ClientError(Operation::Renew, error))
         })?;
         session.set_last_renewal(committed);
-        // The proof is one renewal behind: this write shows that the previous renewal's touches reached the leader.
+        // The proof is one renewal behind: this write shows that the previous renewal has reset the session's timeout
+        // at the ensemble's leader. So the deadline counts from when that one was sent.
         session.state.prove(last.sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
     }
 
@@ -198,9 +200,9 @@ impl SessionFactory {
         }
         let deadline = Instant::now() + config.timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-        // The client waits a quarter of the session timeout for a silent server. If that leaves no time to try
-        // another, restart it early: it picks a random server each time. Make four attempts, doubling the time,
-        // because a healthy server may be slow too.
+        // The client waits a quarter of the session timeout for a silent server. If that leaves no time to try another
+        // within the connect timeout, start a new client early: each picks a random server. A healthy server may be
+        // slow too, so the four attempts get 1, 2, 4 and 8 fifteenths of the connect timeout.
         let retried = config.endpoints.len() > 1 && config.ttl > config.timeout * 3;
         let mut attempt = config.timeout / if retried { 15 } else { 1 };
         // One server may be configured differently and reject us. Each attempt picks a random server, so conclude
@@ -257,8 +259,8 @@ impl SessionFactory {
                 if client.session_timeout() == asked {
                     client
                 } else {
-                    // Reconnect: the client derives its internal timeouts from the requested value, not the granted
-                    // one.
+                    // The servers granted another session timeout. Connect again and request exactly that, because the
+                    // client derives its internal timeouts from the requested value.
                     let fitting = *granted.insert(client.session_timeout());
                     drop(client);
                     sent = clock.now();
@@ -280,9 +282,9 @@ impl SessionFactory {
         let Self { config, clock, .. } = self;
         let ttl = client.session_timeout();
         if opening.answered.saturating_duration_since(opening.sent) > ttl / 5 {
-            // Connecting was slow, perhaps because of silent servers. The proof is one renewal behind, so a deadline
-            // counted from the start would pass before the second renewal extends it. Prove the session by renewals
-            // instead.
+            // Connecting was slow, perhaps because of silent servers. The first deadline would count from the start of
+            // connecting, and only the second renewal extends it (the proof is one renewal behind), which would be too
+            // late. So treat the session as one of unknown age, and prove it by two renewals now.
             let proven = timeout(ttl, Session::adopt(client, clock.clone(), config)).await;
             return proven.unwrap_or(Err(zk::Error::ConnectionLoss)).map_err(failed);
         }
@@ -395,8 +397,8 @@ async fn diagnose(server: &str) -> String {
 /// The first byte of a TLS alert, which a TLS port may send in response to plain text.
 const TLS_ALERT: u8 = 0x15;
 
-/// Whether the server answers an empty TLS `ClientHello` with an alert. Silence alone is no sign of TLS: a proxy whose
-/// server is down is silent, too, and observers must outlast that.
+/// Whether the server answers an empty TLS `ClientHello` with an alert. Closing without an answer is no sign of TLS: a
+/// proxy whose server is down does that too, and taking it for TLS would end observations with an error.
 async fn speaks_tls(server: &str) -> bool {
     let first_byte = async {
         let mut stream = TcpStream::connect(server).await?;

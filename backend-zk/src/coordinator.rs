@@ -130,7 +130,7 @@ impl ZkCoordinator {
         }
         let (config, clock): (_, Arc<dyn Clock>) = (Arc::new(config), Arc::new(BootClock));
         let mut factory = SessionFactory::new(config.clone(), clock.clone(), source);
-        // Open it now and return any error: with a single client there is no second attempt.
+        // A provided client has only one session, so it cannot be retried in the background: return any error now.
         let first = if is_provided { Some(factory.open().await?) } else { None };
         let sessions = ZkSessions::new(factory, first);
         let outage_is_permanent = sessions.outage_is_permanent();
@@ -183,8 +183,8 @@ impl fmt::Debug for ZkCoordinator {
     }
 }
 
-/// Runs a future on its own task, which is cancelled when the caller is dropped. If the caller ran it directly and
-/// stopped polling, it would keep the session open after the coordinator was closed.
+/// Runs a future on its own task, which is cancelled when the returned future is dropped. `future` holds a reference to
+/// the session: if the caller ran it directly and stopped polling, the session would stay open after `close`.
 pub(crate) async fn run_on_task<T: Send + 'static>(
     operation: Operation,
     future: impl Future<Output = Result<T>> + Send + 'static,

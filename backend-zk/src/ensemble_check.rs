@@ -35,7 +35,7 @@ pub(crate) struct EnsembleCheck {
     unverified: Vec<String>,
     /// A server that knows the session.
     member: Option<String>,
-    /// The last conflict that was found. It stands until all servers have confirmed one session.
+    /// The message about the last foreign server found. New sessions fail with it until all servers know one session.
     conflict: Option<String>,
 }
 
@@ -124,7 +124,8 @@ impl EnsembleCheck {
                 Some(clients) => clients(address.to_owned()).await?,
                 None => connector(&self.config, session.timing.ttl).connect(address).await?,
             };
-            // Without the `sync`, a server that uses local sessions may lag.
+            // `sync` first, or a lagging server could miss the write: with local sessions enabled, opening a session is
+            // no quorum write, so it does not make the server catch up.
             let (synced, found) =
                 join(client.sync(session.heartbeat()), client.check_stat(session.heartbeat())).await;
             synced?;
@@ -151,8 +152,8 @@ impl EnsembleCheck {
 pub(crate) fn connector(config: &Config, timeout: Duration) -> zk::Connector {
     let connector = zk::Client::connector()
         .with_session_timeout(timeout)
-        // Give up on a silent server after a quarter of the timeout, not the default two fifths. Another server can
-        // then prove the session before the deadline, which is one renewal behind.
+        // Give up on a silent server after a quarter of the session timeout, not the default two fifths. That leaves
+        // time to renew through another server before the deadline, although the proof is one renewal behind.
         .with_connection_timeout(timeout / 4)
         // Otherwise the client retries for a whole session timeout before it reports that no server responds.
         .with_fail_eagerly();

@@ -102,8 +102,8 @@ struct Queue {
     leader: Option<(String, Leader)>,
 }
 
-/// The watch on an election's znode. It holds the path's lock until the server has confirmed the watch's removal,
-/// which merely dropping the client's watcher would not wait for.
+/// The watch on an election's znode. When dropped, it removes the watch explicitly, and holds `path_lock` until the
+/// server has confirmed that (`WatchBudget::lock_path` says why). Just dropping the client's watcher would not wait.
 struct ElectionWatch {
     /// The request that sets the watch. It is never cancelled.
     setting: Option<BoxFuture<'static, Result<zk::PersistentWatcher, zk::Error>>>,
@@ -188,8 +188,9 @@ impl ElectionWatcher<'_> {
         let permit = permit.map_err(|_| Stop::Disconnected)?;
         session.yield_to_renewal().await;
         let ticket = feed.begin_read();
-        // Set the watch first, so that no change falls between it and the list. The write ensures that the list
-        // includes every leadership won before now. A `sync` would not: a deposed ensemble leader answers it too.
+        // Set the watch first, so that no change falls between it and the list. The heartbeat write makes our server
+        // catch up, so the list includes every leadership won before now. A `sync` would not guarantee that: a deposed
+        // ensemble leader answers it too.
         let (watching, path) = (client.clone(), election.to_owned());
         let set = async move { watching.watch(&path, zk::AddWatchMode::PersistentRecursive).await };
         let mut watch = ElectionWatch { setting: Some(set.boxed()), watcher: None, path_lock };
@@ -213,7 +214,8 @@ impl ElectionWatcher<'_> {
                 event = watcher.changed() => queue.apply(election, &event)?,
                 () = feed.read_requested() => {
                     ticket = Some(feed.begin_read());
-                    // The events of all earlier commits arrive before the response to this write.
+                    // Catch up for the new observer: the watch events of all earlier transactions arrive before the
+                    // response to this write.
                     session.write_heartbeat().await?;
                 }
             }
@@ -263,7 +265,8 @@ impl ElectionWatcher<'_> {
                 }
                 Ok((value, stat)) => {
                     let token = FencingToken::new(stat.czxid.unsigned_abs());
-                    // The servers have resurrected a deleted record, which no candidate holds: see `own_records`.
+                    // A token below one already seen means that the servers have resurrected a deleted record, which no
+                    // candidate holds: see `own_records`.
                     if self.newest > Some(token) {
                         tracing::warn!(
                             record = name,
@@ -334,7 +337,7 @@ pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Resu
 
 /// Lists the queue, then reads each record. `None` if all of them were deleted in between.
 async fn list(session: &Session, path: &str) -> Result<Option<Vec<CandidateStatus>>, zk::Error> {
-    // After this write, our server has applied every earlier commit.
+    // Make our server catch up: after this write it has applied every transaction that was committed earlier.
     session.write_heartbeat().await?;
     let queue = record::queue(session.candidates(path).await?);
     let reads = queue.into_iter().map(|name| read(session, path, name));

@@ -5,8 +5,9 @@
 //! back, with its old `czxid` (ZOOKEEPER-4712 and related bugs). So the session deletes such records after each
 //! reconnect.
 //!
-//! The size limit ensures that the session can be closed. Since 3.6, closing is one transaction with the paths of all
-//! its records. One that is too large for the servers to read crashes them, also on every restart (ZOOKEEPER-4306).
+//! The size limit ensures that the session can be closed. Since ZooKeeper 3.6, closing a session is one transaction
+//! that lists the paths of all its records. If that transaction is too large for the servers to read, they crash, and
+//! do so again on every restart (ZOOKEEPER-4306).
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,7 +23,7 @@ use crate::record;
 /// 1,048,575. Servers read up to twice that, which leaves room for records that are still being deleted.
 const MAX_PATH_BYTES: usize = 1_000_000;
 
-/// The bytes per record in that transaction besides its prefix: the sequence, and a four-byte length.
+/// What a record adds to the close-session transaction besides its prefix: the ten-digit sequence and a length field.
 const RECORD_OVERHEAD: usize = 10 + 4;
 
 /// The records, identified by their paths without the sequence, which are known before the create.

@@ -5,8 +5,8 @@
 //! both can share an election.
 //!
 //! Other recipes (kazoo's `Lock` and `Election`, Curator's mutex) use other names, but draw from the same sequence
-//! counter. Every ephemeral sequential child has a position in the queue, so that we do not lead while it holds its
-//! lock.
+//! counter. We count every ephemeral sequential child as part of the queue, so that we do not lead while a client of
+//! such a recipe holds its lock.
 //!
 //! A later version may append fields to the id: see [`record_id`].
 

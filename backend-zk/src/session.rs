@@ -42,8 +42,8 @@ pub(crate) struct Session {
     pub(crate) leaving: Arc<RequestLimiter>,
     /// Limits the reads of observers.
     pub(crate) observing: RequestLimiter,
-    /// Whether a renewal is in progress. Other requests wait for it: it is several sequential requests, and must not
-    /// queue behind a full backlog for each.
+    /// Whether a renewal is in progress. Other requests then wait: a renewal is two or more requests in sequence, and
+    /// each would otherwise queue behind a new backlog.
     renewing: watch::Sender<bool>,
 }
 
@@ -69,8 +69,8 @@ impl Drop for Renewing<'_> {
     }
 }
 
-/// The client's connection at the time this was created. On one connection, events and responses arrive in the order
-/// of the changes. Events that were missed while disconnected arrive in any order.
+/// Detects whether the client has reconnected since this value was created. On one connection, events and responses
+/// arrive in the order of the changes. Events that were missed while disconnected arrive in any order.
 pub(crate) struct Connection(zk::StateWatcher);
 
 impl Connection {
@@ -159,8 +159,9 @@ impl Session {
         *self.last_renewal.lock().unwrap_or_else(PoisonError::into_inner) = committed;
     }
 
-    /// The minimum time from one renewal's response to the start of the next, so that the ensemble's leader collects
-    /// the first one's touches in between. It collects them every half tick, and a timeout is at least two ticks.
+    /// The minimum time from one renewal's response to the start of the next. In between, the ensemble's leader must
+    /// collect from its followers which sessions were active ("touched"). It does so every half tick, and a session
+    /// timeout is at least two ticks, so 0.3 of the timeout is enough.
     pub(crate) fn renewal_gap(&self) -> Duration {
         self.timing.ttl.mul_f64(0.3)
     }
@@ -186,9 +187,10 @@ impl Session {
         let clock = self.state.clock();
         let _renewing = Renewing::begin(&self.renewing);
         let sent = clock.now();
-        // The leader's response to a `sync` shares a queue with the pings that collect touches. So once it arrives,
-        // the previous renewal's touches have been sent, ahead of the write below. A slow response may come from a
-        // leader that has just resumed and not pinged yet; a second one cannot.
+        // The ensemble's leader sends its `sync` response to our server through the same queue as its pings, which our
+        // server answers with the session touches. So once the response arrives, the previous renewal's touch has been
+        // sent, ahead of the write below. A slow response may come from a leader that has just resumed from a pause and
+        // not pinged yet, so sync again: by the second response it has.
         self.client.sync(&self.heartbeat).await?;
         if clock.now().saturating_duration_since(sent) > self.timing.ttl / 16 {
             self.client.sync(&self.heartbeat).await?;

@@ -22,7 +22,7 @@ use crate::error::BACKEND;
 /// A leader gets a watch while all watched paths total at most this many bytes: about 300 watches.
 const LEADER_LIMIT: usize = 32 * 1024;
 
-/// The same limit for waiting candidates, which take over sooner with a watch: about 500 of them.
+/// The same limit for waiting candidates: enough for about 500. It is higher, because a watch speeds up their takeover.
 const WAITER_LIMIT: usize = 80 * 1024;
 
 /// The same limit for observed elections.

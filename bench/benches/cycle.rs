@@ -54,7 +54,8 @@ fn cycle(suite: &mut Suite) {
                     });
                 }
             }
-            // Candidates on embedded Raft share commits, so the bare disk is a baseline only for a single candidate.
+            // Concurrent candidates on embedded Raft share fsyncs (group commit), so the bare disk is a baseline only
+            // for a single candidate.
             if setting.backend != Backend::Memory && !(setting.is_embedded() && candidates > 1) {
                 suite.compare_with(None, raw(), async move |raw, iters| {
                     raw.rounds(Create::Plain, candidates, iters).await

@@ -14,8 +14,8 @@ fn main() {
 fn handover(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
         let environment = suite.environment(setting, true);
-        // A candidate that has only just queued must not be slower: etcd serves a watch from a past revision only every
-        // 100 ms.
+        // The 30 ms case checks that a handover to a candidate that has only just joined is not slower. On etcd it
+        // would be if its watch started at a past revision: such watches are served only every 100 ms.
         for &millis in suite.cases(&[150, 30]) {
             let mut figure = Figure::new(setting, format!("queued {millis} ms ago"), Goal::AtMostOfRaw(1.5));
             figure.samples = 20;

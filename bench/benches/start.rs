@@ -73,7 +73,7 @@ async fn start_all(program: &Path, args: Vec<Vec<String>>) -> Result<Duration> {
     let first = drivers.first_mut().context("no process")?;
     first.send("campaign bench")?;
     let time = Duration::from_nanos(first.leads().await?.saturating_sub(start));
-    // Its record must be gone before the next one campaigns.
+    // Let the timed process resign and exit, so that its record is gone before the next iteration campaigns.
     drivers.swap_remove(0).quit().await?;
     Ok(time)
 }

@@ -13,7 +13,7 @@ use election::{Candidate, Coordinator, Elector, Leadership};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
-/// The pause between two handovers, so that the commit of the requeued candidate does not overlap the next one.
+/// The pause between two handovers, so that the old leader's write to rejoin the queue does not overlap the next one.
 const REST: Duration = Duration::from_millis(10);
 
 fn main() {
@@ -63,7 +63,7 @@ impl Herd {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         herd.leader = Some(herd.next().await?.0);
-        // The trait does not expose the queue, so wait as long as the commits may take.
+        // Nothing signals that a campaign has joined the queue, so wait as long as all the joins may take.
         tokio::time::sleep(Duration::from_millis(500) + Duration::from_millis(2) * u32::try_from(queue)?)
             .await;
         Ok(herd)

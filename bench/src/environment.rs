@@ -268,7 +268,7 @@ impl Environment {
         }
     }
 
-    /// Starts a `driver` as the `i`-th candidate; for an embedded group, on the host of member `i`.
+    /// Starts a `driver` as the `i`-th candidate; in an embedded group, in the network namespace of member `i`, if any.
     pub(crate) fn start_candidate(&self, i: usize, args: &[String]) -> Result<Driver> {
         match &self.servers {
             Running::Raft(group) => group.start(&self.driver, i, args),

@@ -156,7 +156,7 @@ impl Sessions {
         let base = at_rest().await?;
         let session = session(environment).await?;
         let session = Footprint {
-            // Relative to the idle process, which this round may have left slightly larger.
+            // Subtract what this round has added to the idle heap, so that the difference from `rest` is the session's.
             heap: session.heap - base.heap + rest.heap,
             ..session
         };

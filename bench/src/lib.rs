@@ -1,8 +1,9 @@
 //! Benchmarks of every backend, and the `driver` program, which lets other programs measure the backends.
 //!
-//! `cargo bench -p bench --features etcd,zk,raft` measures everything, `cargo test -p bench --all-features` runs each bench
-//! once. `BENCH_QUICK=1` takes fewer samples, on single servers; `BENCH_SERVERS=3` measures groups of three only; a filter
-//! after `--` picks figures by name, e.g. `cycle/etcd`. `cargo xtask report` makes a page of it.
+//! `cargo bench -p bench --features etcd,zk,raft` measures everything; `cargo test -p bench --all-features` runs each
+//! bench once. `BENCH_QUICK=1` takes fewer samples, on single servers; `BENCH_SERVERS=3` measures groups of three only.
+//! A filter after `--` selects *figures* (single measurements) by name, e.g. `cycle/etcd`. `cargo xtask report` turns
+//! the results into a page.
 #![forbid(unsafe_code)]
 
 pub mod baseline;

@@ -231,8 +231,8 @@ impl Suite {
         self.held.clone()
     }
 
-    /// Compares the next figure with the baseline's delete notification, each after a pause of `rest`. The in-memory
-    /// backend has no baseline, so its goal is removed.
+    /// Compares the next figure with the baseline's time from a delete to its notification, with a pause of `rest`
+    /// before each delete. The in-memory backend has no baseline, so there the figure's goal is removed.
     pub fn compare_with_raw_pushes(
         &mut self,
         figure: &mut Figure,

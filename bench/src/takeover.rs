@@ -11,7 +11,7 @@ use crate::{clock, driver_process::Driver, environment::Environment};
 /// How long a candidate gets to enter the queue: far more than a round trip.
 const SETTLE: Duration = Duration::from_millis(300);
 
-/// The golden ratio: the fractions of its multiples fill an interval evenly, however few they are.
+/// The fractional part of the golden ratio. Its multiples modulo 1 spread evenly over 0..1, however few are taken.
 const GOLDEN: f64 = 0.618_033_988_75;
 
 /// The maximum number of attempts at one takeover.
@@ -101,7 +101,8 @@ impl Candidate {
         Ok(Some(self))
     }
 
-    /// Kills the process and heals its partition, which must have dropped a packet if the takeover is to count.
+    /// Kills the process and heals its partition. After a takeover, fails if the partition dropped no packet, because
+    /// it then cannot have been the cause.
     fn end(self, was_takeover: bool) -> Result<()> {
         self.driver.kill()?;
         if let Some(partition) = self.partition {

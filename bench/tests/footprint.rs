@@ -80,7 +80,7 @@ fn etcd_frees_the_memory_of_resigned_elections() {
         let before = Footprint::now().unwrap().heap;
         hold(&*coordinator, 5000).await;
         let kept = (Footprint::now().unwrap().heap - before) / 5000;
-        // A hash map of the watches that never shrinks would alone keep 170 bytes.
+        // Keeping the watches in a hash map, which never shrinks, would alone cost 170 bytes per election.
         assert!(kept < 100, "{kept} B for each election that was held");
     });
 }

@@ -67,7 +67,7 @@ async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()
     // This holds whether or not the loss has been noticed yet.
     assert_eq!(leader.resign().await.unwrap_err().kind(), Kind::NotLeader);
     let next = within(waiter).await???;
-    // Give a wrong background delete time to happen.
+    // If the old leader wrongly deleted its successor's record in the background, it would do so within this time.
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(next.check().is_ok());
     records(&etcd, "/election/billing/", 1).await?;

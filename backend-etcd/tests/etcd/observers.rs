@@ -99,7 +99,8 @@ async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()>
     Ok(())
 }
 
-/// For example after a disk replacement. Tokens start over, and observers would wait forever for a higher one.
+/// The data can be lost in a disk replacement, for example. Tokens then start over, and observers would wait forever
+/// for a higher one.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observation_ends_when_the_service_has_lost_its_data() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };

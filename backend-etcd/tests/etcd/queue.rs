@@ -91,7 +91,7 @@ async fn a_handover_to_a_candidate_that_just_joined_is_fast() -> Result<()> {
     writes.sort();
     let write = writes[writes.len() * 4 / 5];
     println!("handover: four in five within {:?}, max {:?}; writes: {write:?}", times[15], times[19]);
-    // Use the 80th percentile, because some of those delays would be short.
+    // Use the 80th percentile, not the median: the wait for etcd's 100 ms catch-up loop would often be short.
     assert!(times[15] < write + Duration::from_millis(40), "{times:?}, and a write {write:?}");
     Ok(())
 }

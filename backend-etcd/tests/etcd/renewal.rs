@@ -91,7 +91,8 @@ async fn an_idle_session_ends_and_the_next_campaign_opens_another() -> Result<()
     Ok(())
 }
 
-/// Reads yield to a late renewal for a third of the timeout. That must stop when the session ends, even if no other follows.
+/// While a renewal is late, each read waits for up to a third of the timeout. That must stop when the session ends,
+/// even if no other session follows.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_session_that_ends_after_a_failed_renewal_does_not_delay_observers() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };

@@ -62,7 +62,7 @@ async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     leader.check().unwrap();
 }
 
-/// Otherwise the record would block the election for as long as the session is renewed.
+/// If the session went on, the record would block the election for as long as the session is renewed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_undeletable_record_ends_its_session() {
     if !need::has(Tool::ZooKeeper) {

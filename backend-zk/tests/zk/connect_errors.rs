@@ -71,7 +71,7 @@ async fn connect_errors_diagnose_the_server() {
     expect_error(&zk.endpoints()[2], "has no quorum").await;
 }
 
-/// Such as a proxy whose server is down. It must not be taken for a TLS port that rejects us, which ends observers.
+/// A proxy whose server is down behaves like this. Mistaking it for a TLS port that rejects us would end observations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn observers_outlast_a_port_that_closes_without_an_answer() {
     let port = answering(b"").await;

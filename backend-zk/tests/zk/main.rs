@@ -1,4 +1,4 @@
-//! Tests of the backend against real ZooKeeper servers. The load tests are a separate binary, `many`.
+//! Tests of the backend against real ZooKeeper servers. The load tests are a separate binary, `load`.
 
 mod cancel;
 #[path = "../common/mod.rs"]

@@ -77,7 +77,8 @@ impl RawDisk {
 
 #[async_trait]
 impl Raw for RawDisk {
-    /// Concurrent entries share one commit and reads need no disk, so neither `create` nor `candidates` matters.
+    /// A round is two commits: the create and the delete. Concurrent candidates share them, and reads need no disk, so
+    /// neither `create` nor `candidates` matters.
     async fn rounds(&mut self, _create: Create, _candidates: usize, iters: u64) -> Result<Duration> {
         self.commits(2 * iters)
     }

@@ -79,7 +79,8 @@ async fn plain(client: &Client) -> Result<String> {
     Ok(format!("/raw/n-{sequence}"))
 }
 
-/// Also touches the parent, whose returned stat has the number of children.
+/// Creates a record as the backend does: the transaction also writes to the parent, whose returned stat has the number
+/// of children.
 async fn asking(client: &Client) -> Result<String> {
     let mut write = client.new_multi_writer();
     write.add_create("/raw/n-", b"", &CREATE)?;

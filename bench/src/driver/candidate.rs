@@ -186,8 +186,8 @@ impl Controller {
                 match (outcome, state) {
                     (Err(error), State::Resigning(ended)) if error.kind() == Kind::NotLeader => {
                         let loss = match ended.check() {
-                            // This resignation closed the handle, so the record had already been deleted without being
-                            // noticed.
+                            // The leadership was still valid when we resigned, yet its record was gone: another client
+                            // had deleted it, and we had not noticed.
                             Ok(_) | Err(Loss::Closed) => Loss::Deposed,
                             Err(loss) => loss,
                         };

@@ -14,7 +14,7 @@ use super::event::{Event, Measured, Output};
 use super::input::Input;
 use crate::clock;
 
-/// See [`queued`].
+/// The fixed part of the wait in [`queued`].
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// When one candidate led.
@@ -72,8 +72,8 @@ async fn candidate(
 
 /// Waits until every candidate is in the queue.
 ///
-/// The trait deliberately does not expose the queue. So this wins a later campaign on the same session, then waits long
-/// enough for any campaign that it overtook to commit.
+/// Nothing signals that a campaign has joined the queue. So this wins another election on the same session, with a
+/// campaign that starts after theirs, then waits long enough for any join that it overtook to be written.
 async fn queued(coordinator: &dyn Coordinator, args: &Args) -> Result<()> {
     tokio::task::yield_now().await;
     let probe = coordinator.elector(&format!("{}-probe", args.election))?;

@@ -1,5 +1,5 @@
 //! [`Group`]: the Raft group of a bench. Either the first member is embedded in this process and the others are
-//! `driver` processes, or all are `driver` processes, optionally on separate hosts.
+//! `driver` processes, or all are `driver` processes, optionally on separate "hosts" (network namespaces).
 
 use std::{path::Path, process::Command, sync::Arc, time::Duration};
 
@@ -68,8 +68,8 @@ impl Group {
         Ok(own)
     }
 
-    /// Makes the member in this process the Raft leader. That is the shortest path to the log, and the only one that
-    /// hashicorp/raft offers for comparison.
+    /// Makes the member in this process the Raft leader, so that proposals are not forwarded. That keeps the comparison
+    /// fair: hashicorp/raft accepts proposals only on its leader.
     pub(super) async fn lead_from_here(
         &self,
         driver: &Path,

@@ -18,7 +18,7 @@ pub struct Setting {
     pub tuning: Tuning,
     /// Whether the data directories are in memory (tmpfs).
     pub diskless: bool,
-    /// Whether each server is on a host of its own, which can be cut off.
+    /// Whether each server has a network namespace of its own (a "host"), so that it can be partitioned.
     pub apart: bool,
 }
 

@@ -22,7 +22,7 @@ fn max_growth(backend: Backend) -> f64 {
 #[derive(Debug, Default)]
 pub struct Rounds(Vec<Round>);
 
-/// The minimum number of rounds for a verdict: one per quarter.
+/// The minimum number of rounds for a verdict, which compares the four quarters of the run.
 const MIN_ROUNDS: usize = 4;
 
 impl Rounds {

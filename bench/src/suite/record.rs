@@ -264,12 +264,12 @@ fn time(nanos: f64) -> String {
     format!("{value:.digits$}\u{a0}{unit}")
 }
 
-/// The machine and the sources.
+/// The machine and the source version that a result was measured with.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Context {
     /// When this process started measuring, in seconds since 1970. Identifies the figures of one run.
     started: u64,
-    /// The commit, with `+` if the sources differ from it; `None` outside of a checkout.
+    /// The Git commit, with `+` if the sources differ from it; `None` outside of a checkout.
     commit: Option<String>,
     processor: String,
     /// The number of cores available to this process.
