@@ -1,7 +1,8 @@
 //! The conformance suite: the laws that every backend must satisfy, one function per law and one module per topic.
 //!
 //! A law is an `async fn(&dyn Fixture)` that panics if it is violated. It waits for events with a timeout instead of
-//! sleeping, and inspects the service directly through the [`Fixture`].
+//! sleeping, and inspects the service directly through the [`Fixture`]. In the laws, a *claim* is a successful `check`
+//! of a leadership: a moment at which a process believes that it leads.
 //!
 //! # Testing a backend
 //! Implement [`Fixture`] and [`Process`] for your coordination service, then generate one test per law:

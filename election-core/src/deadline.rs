@@ -12,8 +12,8 @@ use crate::error::{Error, Kind, Operation, Result};
 use crate::runtime::runtime;
 use crate::timing::Timing;
 
-/// Smaller values are [`Loss`] codes. One atomic word holds either the deadline or the loss, so that extending a
-/// session cannot race with ending it.
+/// The lowest value of `SessionState::deadline` that is a time; smaller values are [`Loss`] codes. One atomic word
+/// holds either the deadline or the loss, so that extending a session cannot race with ending it.
 const FIRST_DEADLINE: u64 = 16;
 
 /// The reason a leadership ended. A loss is final: to lead again, start a new campaign.

@@ -72,7 +72,7 @@ pub trait Elector: fmt::Debug + Send + Sync {
 
     /// Returns a stream of the election's leaders.
     ///
-    /// - The first item is the current state. It is never older than a claim made before the call.
+    /// - The first item is the current state. It is never from before a leader whose `check` succeeded before the call.
     /// - Tokens never decrease. A leader that [changes its value](crate::LeadershipHandle::set_value) is reported
     ///   again, with the same token.
     /// - Intermediate states may be skipped, but the latest one never is.

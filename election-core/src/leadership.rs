@@ -35,10 +35,11 @@ pub(crate) trait LeaderRecord: Send + Sync {
 /// Receives the outcome of a record's removal.
 pub(crate) type Removed = oneshot::Receiver<Result<()>>;
 
-/// The leadership is still valid, but its work must not start anything new. See [`LeadershipHandle::stop`].
+/// A value of `Shared::ended`: the leadership is still valid, but its work must not start anything new. See
+/// [`LeadershipHandle::stop`].
 const STOPPING: u8 = 0x80;
 
-/// The watchdog was never started.
+/// A value of `Shared::watchdog`: the watchdog was never started.
 const NEVER: u64 = u64::MAX;
 
 struct Shared {
@@ -110,11 +111,11 @@ impl Shared {
         }
     }
 
-    /// Starts removing the record, except in two cases:
+    /// Starts removing the leader's record from the service, except in two cases:
     /// - after [`Loss::Unproven`], the session task closes the session, which removes the record;
     /// - after [`Loss::Stalled`], the watchdog task removes it.
     ///
-    /// Both wait for a margin first, because an action whose check has just succeeded may still be in progress.
+    /// Both tasks wait a moment first, because an action whose check has just succeeded may still be in progress.
     fn remove_record(&self, lost: Option<Loss>) -> Option<Removed> {
         if lost == Some(Loss::Stalled) {
             return None;
@@ -408,8 +409,8 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Creates a leadership that is valid as long as `session` is. Fails, and removes the record, if the session has
-    /// already ended.
+    /// Creates a leadership that is valid as long as `session` is. Fails if the session has already ended; the record
+    /// then goes with the session.
     pub(crate) fn new(
         election: ElectionName,
         candidate: Candidate,

@@ -21,7 +21,8 @@ use crate::logging::log_due;
 #[must_use]
 pub fn runtime() -> Handle {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-        // The multi-threaded scheduler needs a system call to wake its worker only while that is parked.
+        // Not `new_current_thread`: that has no thread of its own to run the tasks. To wake its one worker, this
+        // scheduler makes a system call only if the worker is parked.
         let mut builder = Builder::new_multi_thread();
         builder
             .worker_threads(1)

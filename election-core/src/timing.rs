@@ -7,8 +7,8 @@ use crate::error::{Error, Result};
 /// The TTL of a session, its renewal schedule, and the safety allowances subtracted from the TTL.
 ///
 /// A leadership's deadline is the instant just before its last *proven* renewal was sent, plus the
-/// [`validity`](Self::validity): `ttl` × (1 − `drift`) − `margin`. See Gray and Cheriton, "Leases" (SOSP 1989); we
-/// bound the rates of the clocks, not their offset.
+/// [`validity`](Self::validity): `ttl` × (1 − `drift`) − `margin`. This is a lease as in Gray and Cheriton, "Leases"
+/// (SOSP 1989), except that it assumes a bound on how far the clocks' rates differ, not on their offset.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Timing {
     /// How long the service keeps a session that is not renewed. Must not exceed the TTL that the service granted.

@@ -21,7 +21,7 @@ use crate::{metrics, session_auth};
 /// Elections per page.
 const ELECTIONS_PAGE: usize = 1000;
 
-/// Serves clients on one member. Requests fail with [`Failure::NotLeader`] unless the member is the leader.
+/// Serves clients on one member. Requests fail with [`Failure::NotLeader`] unless the member is the Raft leader.
 pub struct ClientService {
     engine: Arc<dyn Engine>,
     replica: Replica,
@@ -72,7 +72,8 @@ impl ClientService {
                 if self.authorize(caller, session, key).await? {
                     self.write(caller, command).await?
                 } else {
-                    // Not proposed: another client's session could get this id before the entry is applied.
+                    // No such session. Do not propose the command: session ids are predictable, and another client's
+                    // session could get this id before the entry is applied. The command would then act on that one.
                     Response::Written { position: 0, outcome: if_missing }
                 }
             }
@@ -102,8 +103,8 @@ impl ClientService {
                 )
             }
             Request::WatchSession { session, key } => {
-                // An unknown session is reported as gone only after a quorum round. A deposed leader does not know the
-                // sessions opened since, and a false report would end their leaderships.
+                // `authorize` runs a quorum round before an unknown session is reported as gone. A deposed Raft leader
+                // does not know the sessions that its successor opened, and a false report would end their leaderships.
                 self.authorize(caller, session, key).await?;
                 let events = self.replica.watch_session(session).ok_or_else(|| self.not_leader())?;
                 return Ok(Answer::Stream(events.map(Item::Session).boxed()));
@@ -150,7 +151,7 @@ impl ClientService {
         if self.check_owner(caller, session, key)? {
             return Ok(true);
         }
-        // The session may just have been opened under another leader.
+        // This replica may be stale and not know a session that was just opened. Prove it current, then look again.
         self.reads.confirm().await?;
         self.check_owner(caller, session, key)
     }
@@ -174,7 +175,8 @@ impl ClientService {
         if let Err(refusal) = command.check().and_then(|()| check_names(&command)) {
             return Ok(Response::Written { position: 0, outcome: Outcome::Refused(refusal) });
         }
-        // The caller's own permit comes first, so a busy client queues behind itself and the shared queue stays short.
+        // Take the caller's own permit before the node-wide one. A busy client's excess writes then wait in its own
+        // queue, not in the one that all clients share.
         let acquire = async {
             let own = caller.quota.writes.clone().acquire_owned().await?;
             Ok::<_, AcquireError>((own, self.writes.clone().acquire_owned().await?))
@@ -235,8 +237,8 @@ fn changes<T: Clone + Send + Sync + 'static>(
     })
 }
 
-/// Rejects names that no query would accept. This is not checked on apply, because an earlier version may have logged
-/// such names.
+/// Rejects a campaign whose election name or candidate id has invalid characters. This is checked only before the
+/// proposal, not when the entry is applied, because an earlier version may have logged such names.
 fn check_names(command: &Command) -> Result<(), Refusal> {
     match command {
         Command::Campaign { election, id, .. }

@@ -13,11 +13,11 @@ pub trait Engine: Send + Sync {
     /// future does not withdraw the proposal.
     fn write(&self, command: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>>;
 
-    /// Has a quorum confirm this member's leadership, using only messages sent after this call. Returns the commit
-    /// index at that time (the read index).
+    /// Has a quorum confirm that this member leads the group, using only messages sent after this call. Returns the
+    /// commit index at that time (the read index).
     fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>>;
 
-    /// The leader, if it is known and is another member.
+    /// The leader of the group, if it is known and is another member.
     fn leader(&self) -> Option<NodeId>;
 }
 

@@ -1,7 +1,7 @@
 //! [`Host`]: the threads, the network and the file system that members and clients use.
 //!
-//! A process has one host, as it has one allocator. It is the operating system unless [`set_host`] installs another, as
-//! the deterministic simulation does.
+//! "Host" here means the environment that the process runs in, not a network address. A process has one, as it has one
+//! allocator. It is the operating system unless [`set_host`] installs another, as the deterministic simulation does.
 
 use std::io;
 use std::net::SocketAddr;
@@ -130,11 +130,12 @@ impl Host for OperatingSystem {
         election_core::backend::runtime()
     }
 
-    /// Separate from the application's runtime, so that a busy application cannot cost the group its leader. One thread
+    /// Separate from the application's runtime, so that a busy application cannot delay Raft's heartbeats. One thread
     /// is enough: a member's work is a chain of short steps, and with more threads each step would wake another core.
-    /// The few long steps leave the thread: see [`crate::blocking`].
+    /// The few long steps run on other threads: see [`crate::blocking`].
     fn member_runtime(&self, name: &str) -> io::Result<MemberRuntime> {
-        // The multi-threaded scheduler needs a system call to wake its worker only while that sleeps.
+        // Not `new_current_thread`, although there is one worker: to wake it for a task from another thread, the
+        // multi-threaded scheduler makes a system call only if the worker is asleep.
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?;
         Ok(MemberRuntime { handle: runtime.handle().clone(), owned: Some(runtime) })
     }

@@ -1,10 +1,10 @@
-//! [`ReadIndex`]: batches renewals and reads, and confirms the leadership with one quorum round per batch (Raft thesis,
-//! 6.4).
+//! [`ReadIndex`]: batches renewals and reads. For each batch, one quorum round confirms that this member is still the
+//! Raft leader (Raft thesis, 6.4).
 //!
 //! Why this proves a renewal: the round's messages are sent after every request in the batch has arrived, and a quorum
-//! acknowledges them. Any later leader needs a vote from that quorum, cast after the acknowledgement. Its first commit
-//! is therefore later than each arrival, and the full TTL that it then grants every session ends after the deadline
-//! promised here.
+//! acknowledges them. Any later Raft leader needs a vote from a member of that quorum, cast after its acknowledgement.
+//! So that leader commits its first entry after all these requests arrived, and only then gives every session a full
+//! TTL. That TTL therefore ends later than the one promised here, which counts from the request's arrival.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const BACKLOG: usize = 64 * 1024;
 struct Pending {
     /// The session to renew; `None` for a read.
     session: Option<SessionId>,
-    /// Always before the start of the round that confirms it.
+    /// When the request arrived. This is always before the start of the round that confirms it.
     arrival: Instant,
     answer: oneshot::Sender<Result<Confirmation, Failure>>,
 }
@@ -53,13 +53,14 @@ impl ReadIndex {
 
     /// Renews a session. True if it now lives for at least one more TTL; false if it has ended or is expiring.
     ///
-    /// It need not wait for committed entries to be applied: the owner learned of the session only after it was
-    /// applied, and an expiring session is marked before its expiry is proposed.
+    /// Unlike a read, a renewal need not wait for committed entries to be applied. It cannot miss the opening of the
+    /// session, because the owner learned the id only after that was applied. Nor can it miss an expiry, because the
+    /// Raft leader marks a session as expiring before it proposes the expiry.
     pub async fn renew(&self, session: SessionId) -> Result<bool, Failure> {
         self.enqueue(Some(session)).await.map(|answer| answer.renewed)
     }
 
-    /// Confirms that this member is the leader now, and has applied everything committed before the call.
+    /// Confirms that this member is the Raft leader now, and has applied everything committed before the call.
     pub async fn confirm(&self) -> Result<(), Failure> {
         self.enqueue(None).await?.applied.await
     }
@@ -105,8 +106,8 @@ async fn confirm(
     let index = engine.confirm().await?;
     let took = Instant::now().saturating_duration_since(started);
     metrics::record_batch(metrics::QUORUM_ROUND, took, metrics::QUORUM_BATCH, batch.len());
-    // `renew` checks under the lock that the leadership is still the one from before the round, and that no session was
-    // marked as expiring during it.
+    // `renew` checks, under the replica's lock, that this member has been Raft leader without a break since before the
+    // round. It also refuses each session that was marked as expiring during the round.
     let arrivals = batch.iter().map(|pending| (pending.session, pending.arrival));
     let renewed = replica.renew(leadership, arrivals).ok_or(Failure::NotLeader { leader: None })?;
     let replica = replica.clone();

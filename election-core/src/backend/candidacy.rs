@@ -87,7 +87,7 @@ impl<R: CandidateRecord> Candidacy<R> {
     }
 
     fn remove_in_background(&mut self, confirm: Option<oneshot::Sender<Result<()>>>) {
-        // The records of an ended session are removed with it.
+        // If the session has ended, send nothing: the service removes its records with it.
         if let Some(record) = self.record.take()
             && self.session.valid().is_ok()
         {
@@ -159,7 +159,8 @@ async fn remove(
             sleep(backoff.next_delay()).await;
         }
     };
-    // `Loss::Closed` does not count: `close` waits for the removals that began before it.
+    // Completes when the session ends, unless the coordinator was closed: `close` waits for the removals that began
+    // before it, so this one can still be confirmed.
     let lost = async {
         if session.ended().await == Loss::Closed {
             pending::<()>().await;
@@ -181,7 +182,7 @@ async fn remove(
             return;
         }
     }
-    // Keep trying: the record would otherwise live as long as the session is renewed.
+    // Keep trying, even if the caller was told of a timeout: the record would otherwise live as long as the session.
     tokio::select! {
         _ = removed => {}
         _ = session.ended() => {}

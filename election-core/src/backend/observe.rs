@@ -32,8 +32,8 @@ pub trait Observe: Send + Sync + 'static {
     ///
     /// - [publish](LeaderFeed::publish) each change that the service reports, in order;
     /// - respond to a [read request](LeaderFeed::read_requested) with a linearizable read, and
-    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because a watch may lag behind a
-    ///   claim made before the observation began;
+    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because the watch may lag, and not
+    ///   yet show a leader that was elected before the observation began;
     /// - report [`disconnected`](LeaderFeed::disconnected) while the service is unreachable, and keep trying.
     ///
     /// # Errors
@@ -137,7 +137,7 @@ struct SharedWatch {
 #[derive(Clone, Default)]
 struct WatchState {
     event: Option<LeaderEvent>,
-    /// `event` is fresh enough for all read requests up to this number.
+    /// `event` may be shown to the observers whose read request has at most this number. Later ones wait for a read.
     fresh_for: u64,
     /// The error that ended the watch.
     ended: Option<Error>,

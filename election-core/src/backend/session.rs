@@ -135,7 +135,8 @@ impl<S: SessionService> Sessions<S> {
         found.map_err(|error| error.backend(S::BACKEND).during(operation))
     }
 
-    /// If `accept_error` is false, a stored non-retryable error triggers one new attempt instead of being returned.
+    /// Waits for a valid session. If an earlier attempt to open one failed with a non-retryable error, `accept_error`
+    /// decides: `true` returns that error, `false` triggers one new attempt first.
     async fn find(&self, mut accept_error: bool) -> Result<Arc<S::Session>> {
         let mut phases = self.phase.clone();
         let (mut until, mut overdue) = (Instant::now() + self.timeout, false);
@@ -160,7 +161,8 @@ impl<S: SessionService> Sessions<S> {
                     return Err(Error::new(Kind::Unavailable, Operation::Connect)
                         .message(format!("no session could be opened within {timeout:?}")));
                 }
-                // Wait for the attempt in progress, whose error names the cause.
+                // The timeout has passed. Extend it once, so that the attempt in progress can finish: its error names
+                // the cause, which a bare timeout would not.
                 Err(_) => (until, overdue) = (until + self.timeout * 2 + Duration::from_secs(2), true),
             }
         }
@@ -276,11 +278,12 @@ impl<S: SessionService> SessionTask<S> {
                 self.phase.send_replace(Phase::Opening(None));
             }
             state.end(Loss::SessionExpired);
-            // Wait for the margin: an action checked just before the deadline may still be in progress.
+            // Closing the session lets the next candidate lead, so wait for the margin first: an action that was
+            // checked just before the deadline may still be in progress.
             self.close(session, state.timing().margin);
         }
         self.phase.send_replace(Phase::Closed(None));
-        // Longer than the requests' own timeouts, whose errors are more specific.
+        // Wait longer than the close requests' own timeouts, so that their more specific errors are reported.
         let outcome = self.cleanup.finish(self.timeout * 2).await;
         self.phase.send_replace(Phase::Closed(Some(outcome)));
     }
@@ -299,7 +302,7 @@ impl<S: SessionService> SessionTask<S> {
                 if matches!(*self.phase.borrow(), Phase::Idle(_)) {
                     self.wanted.notified().await;
                     self.phase.send_replace(Phase::Opening(None));
-                    // Discard the permit left by concurrent campaigns.
+                    // Other waiting campaigns have notified too. Discard that, or it would end the next idle phase.
                     self.wanted.notified().now_or_never();
                 }
                 let error = match self.service.open().await {
@@ -352,8 +355,8 @@ impl<S: SessionService> SessionTask<S> {
         let longest = timing.attempt_timeout.min(Duration::from_millis(500));
         let mut backoff = Backoff::new(longest / 64, longest);
         let mut sent = state.opened();
-        // Skip the first check: after a slow open, the renewal can be due before the waiting campaigns take the
-        // session.
+        // Do not end the session as unused before its first renewal. After a slow open, that renewal can be due before
+        // the waiting campaigns have taken the session.
         let mut may_end = false;
         loop {
             let due = sent + timing.renew_every;
@@ -382,7 +385,8 @@ impl<S: SessionService> SessionTask<S> {
     }
 
     fn end_if_unused(&self, session: &Arc<S::Session>) -> bool {
-        // Cloning the session needs the lock on the phase, so the count cannot grow here.
+        // Campaigns clone the session's `Arc` under the phase's lock. This closure holds that lock, so no campaign can
+        // take the session between the count and the change to `Idle`.
         self.phase.send_if_modified(|phase| {
             // One reference is in the phase, and one belongs to this task.
             let unused = Arc::strong_count(session) == 2;

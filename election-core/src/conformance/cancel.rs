@@ -56,7 +56,7 @@ pub async fn a_waiting_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fi
     cycle(&*second, &election).await;
     let leader = lead(&*first, &election).await;
     let elector = elector(&*second, &election);
-    // One slow response also looks idle, so require several idle results in a row.
+    // A campaign that waits for a slow response also looks idle, so require several idle results in a row.
     let mut idle = 0;
     for polls in 0..MAX_POLLS {
         let outcome = drop_at_poll(elector.campaign(candidate("dropped")), polls, QUIET).await;

@@ -74,7 +74,8 @@ pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, coun
     }
     let late = timeout(HANG_TIMEOUT, poll_until(reached)).await.is_ok();
     let found = fixture.records(election).await;
-    // `cargo xtask test` retries a late result, which a busy machine can cause, but never a leak.
+    // The wording matters: `cargo xtask test` retries a test that was "too late", which a busy machine can cause, but
+    // never one that leaked a record.
     let verdict = if !late && found > count { "LEFT BEHIND" } else { "too late" };
     panic!(
         "{verdict}: waited {bound:?} for {count} records in election {election}, and later there are {found}"

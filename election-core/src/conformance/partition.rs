@@ -41,14 +41,14 @@ pub async fn lead_resumes_when_the_partition_heals(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// A waiting candidate keeps its position through a partition shorter than the TTL.
+/// A waiting candidate keeps its place in the queue through a partition shorter than the TTL.
 pub async fn a_waiter_keeps_its_place_through_a_short_outage(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     let last = Campaign::queued(fixture, &*third, &election, 3).await;
     second.sever();
-    // The notification of its election cannot reach it, so the backend must not rely on that.
+    // The waiting candidate is cut off when its turn comes, so the backend must not rely on a notification.
     leader.resign().await.expect("confirmed");
     second.heal().await;
     let waiting = waiting.wins(fixture.takeover_bound()).await;

@@ -106,7 +106,8 @@ pub async fn a_new_session_replaces_an_expired_one(fixture: &dyn Fixture) {
 pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     const EXPIRIES: usize = 16;
     let ([first, second], election) = setup(fixture).await;
-    // Per process, because the other process may lead before this one learns that its session was expired.
+    // Tokens are collected per process. Across processes they may be out of order: after a forced expiry, the other
+    // process may lead before the expired one has noticed.
     let claimed = Arc::new(Mutex::new([Vec::new(), Vec::new()]));
     let mut campaigns = JoinSet::new();
     // Three campaigns per process, so that an expiry can hit leaders, waiters and new campaigns.
@@ -116,8 +117,8 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
             loop {
                 match elector.campaign(candidate("expiring")).await {
                     Ok(leadership) => {
-                        // Checked under the lock, and a process's claims do not overlap, so this is the order of the
-                        // claims.
+                        // The check and the push happen under one lock, and a process's leaderships do not overlap, so
+                        // the list is in the order of the leaderships.
                         if let (mut claimed, Ok(token)) =
                             (claimed.lock().expect("no panic"), leadership.check())
                         {

@@ -234,9 +234,9 @@ fn fenced(election: &ElectionName, token: FencingToken, highest: Option<FencingT
     Error::from(Fenced { token, highest: highest.unwrap_or(token) }).election(election)
 }
 
-/// Rejects tokens above 2^63 − 1, SQL's largest integer, because a wrapped number would disable the fence. Only an
-/// epoch that reaches the top bit produces one: etcd and ZooKeeper count in signed 64 bits, and no log index gets that
-/// high.
+/// Converts a token for the `BIGINT` column. Rejects tokens above 2^63 − 1, because a wrapped number would disable the
+/// fence. etcd and ZooKeeper count in signed 64 bits, so they issue none. A Raft token could be that high only through
+/// its epoch, which forms its high bits.
 fn to_column(token: FencingToken) -> Result<i64> {
     i64::try_from(token.get()).map_err(|_| {
         Error::new(Kind::InvalidConfig, Operation::Fence).message(format!(

@@ -166,7 +166,8 @@ impl CandidateRecord for Record {
             Ok(Response::Written { outcome: Outcome::Absent, .. }) => {
                 not_leader("the record was already removed".into())
             }
-            // The campaign request may still be in flight, and a quota left no room for a tombstone. Retry.
+            // Refused: the record is not queued, and the session has no room for a tombstone. Without one, a campaign
+            // request that is still in flight could create the record later. So retry.
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
                 return ControlFlow::Continue(self.annotate(error::refusal(refusal, Operation::Resign)));
             }

@@ -21,10 +21,10 @@ pub(super) enum CandidacyStatus {
 #[derive(Debug)]
 struct Slot {
     status: watch::Sender<CandidacyStatus>,
-    /// Log index of the entry that queued it, once known.
+    /// The log position of the entry that queued the record, once known.
     queued_at: Option<u64>,
-    /// Log index of the newest full state that lacked the record. Comparing it with `queued_at` tells "removed" from
-    /// "not queued yet". Either may be learned first, because responses race with the session's watch.
+    /// The log position of the newest `SessionEvent::State` that lacked the record. At or after `queued_at` that means
+    /// "removed"; before it, "not queued yet". Either may be learned first: responses race with the session's watch.
     missing_at: Option<u64>,
     /// The leadership to end when the record is removed.
     leadership: Option<LeadershipHandle>,
@@ -74,13 +74,14 @@ impl Candidacies {
         (number, receiver)
     }
 
-    /// The lowest number whose request may still be in flight. The state machine can drop tombstones below it.
+    /// The lowest candidacy number whose `Campaign` may still be in flight. It is sent with campaigns and withdrawals:
+    /// the state machine then refuses all lower numbers, and so can drop their tombstones.
     pub(super) fn floor(&self) -> u64 {
         let inner = self.lock();
         inner.in_flight.first().copied().unwrap_or(inner.next)
     }
 
-    /// Records that the candidacy was queued at log index `index`.
+    /// Notes that the candidacy was queued by the log entry at position `index`.
     pub(super) fn queued(&self, number: u64, index: u64) {
         let mut inner = self.lock();
         inner.in_flight.remove(&number);
@@ -107,8 +108,8 @@ impl Candidacies {
         slot.leadership = Some(leadership);
     }
 
-    /// Records a grant. If the response to the campaign was lost, the token stands in for `queued_at`: the record was
-    /// queued no later than that.
+    /// Notes that the candidacy leads. If the response to the campaign was lost, the token stands in for `queued_at`:
+    /// a token is the log position of the grant, and the record was queued no later than that.
     pub(super) fn granted(&self, number: u64, token: u64) {
         let mut inner = self.lock();
         inner.in_flight.remove(&number);
@@ -141,7 +142,7 @@ impl Candidacies {
         true
     }
 
-    /// Catches up with the full state at log index `at`, which a watch sends when it is (re)opened.
+    /// Catches up with the session's full state at log position `at`, which a watch sends when it is (re)opened.
     fn reconcile(&self, at: u64, candidacies: &[CandidacyState]) {
         let present: BTreeSet<u64> = candidacies.iter().map(|state| state.number).collect();
         // A missing record is no proof of removal: it may have been queued after `at`.
@@ -209,7 +210,7 @@ mod tests {
         for answer_first in [false, true] {
             assert_eq!(read(30, 30, &[40], answer_first), CandidacyStatus::Deposed);
             assert_eq!(read(30, 30, &[30], answer_first), CandidacyStatus::Deposed);
-            // A deposed leader of the group may still send an older state.
+            // A deposed Raft leader may still send an older state.
             assert_eq!(read(30, 30, &[40, 20], answer_first), CandidacyStatus::Deposed);
             // Queued after the state was taken.
             assert_eq!(read(30, 30, &[29], answer_first), CandidacyStatus::Granted(30));

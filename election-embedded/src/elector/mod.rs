@@ -242,7 +242,8 @@ async fn campaign<B: Backend>(
     Ok(leadership)
 }
 
-/// Logs the leader while a candidate waits. The group does not report the candidate directly ahead.
+/// Logs the election's leader while a candidate waits. Other backends log the candidate directly ahead in the queue,
+/// but the group does not report that one.
 async fn log_leaders<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> Infallible {
     tokio::time::sleep(LOG_AFTER).await;
     let Ok(_permit) = shared.logged_waiters.try_acquire() else { return pending().await };

@@ -24,7 +24,7 @@ impl LeaderWatch<'_> {
         // Keep the delay short, so that observers learn quickly that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut leader = self.group.leader_changes();
-        // The newest published view, and the log index of the newest streamed one.
+        // The newest view given to the observers, and the log position of the newest view that a stream delivered.
         let (mut published, mut streamed) = (View { at: 0, leader: None }, 0);
         loop {
             if feed.read_requested().now_or_never().is_some() {
@@ -37,18 +37,19 @@ impl LeaderWatch<'_> {
                     loop {
                         let item = tokio::select! {
                             item = items.next() => item,
-                            // The group has a new leader, and the stream may hang on the old one.
+                            // The group has a new Raft leader, and the stream may hang on the old one.
                             _ = leader.changed() => None,
                             () = feed.read_requested() => {
                                 if self.read(feed, &mut published).await? {
                                     continue;
                                 }
-                                // Unreachable. Reopen the stream, which starts with the full state.
+                                // The group is unreachable. Reopen the stream, which starts with the full state.
                                 None
                             }
                         };
                         let Some(Item::View(view)) = item else { break };
-                        // A stream starts with everything committed so far, so only a re-formed group can go backwards.
+                        // Even a reopened stream starts with everything committed so far. So the log position can go
+                        // backwards only if the group has lost its data and was formed again.
                         if view.at < streamed {
                             let why =
                                 "the group was formed again, and its tokens have restarted: observe again";
@@ -98,8 +99,8 @@ impl LeaderWatch<'_> {
 }
 
 fn replace_if_newer(published: &mut View, view: View) {
-    // While the entry that grants a leadership is applied, the election is briefly vacant at the same index. That view
-    // must not replace the leader.
+    // One log entry can both remove a leader and grant the leadership, so a vacant view may carry the same log position
+    // as the new leader's token. Such a view is from before the grant, and must not replace that leader.
     let before_the_grant =
         view.leader.is_none() && published.leader.as_ref().is_some_and(|leader| view.at <= leader.token);
     if view.at >= published.at && !before_the_grant {

@@ -1,4 +1,4 @@
-//! The session: an entry in the replicated state machine, renewed through the group's leader.
+//! The session: an entry in the replicated state machine, renewed through the Raft leader.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl AsRef<Arc<SessionState>> for Session {
 
 impl Session {
     /// Ends the session if `error` says that the group [rejects](ClusterError::is_session_rejected) it. Returns whether
-    /// it does.
+    /// `error` is such a rejection.
     pub(super) fn end_if_rejected(&self, error: &ClusterError) -> bool {
         if error.is_session_rejected() && self.state.valid().is_ok() {
             tracing::error!(session = self.id, %error, "the group rejects this session's key");
@@ -77,7 +77,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
         let key = SessionKey::random();
         let ttl_ms = u64::try_from(timing.ttl.as_millis()).unwrap_or(u64::MAX);
         let sent = Instant::now();
-        // Time out before waiting campaigns do, so that they can report the cause.
+        // A campaign waits `timeout` for a session. Give up sooner, so that it can report this attempt's error.
         let opening = self.group.call(Request::Open { key, ttl_ms }, timeout / 3);
         let (answer, ()) = tokio::join!(opening, self.group.wait_verified());
         let answer = answer.and_then(|answer| self.group.check_single_cluster().map(|()| answer));
@@ -142,8 +142,9 @@ impl<B: Backend> SessionService for SessionClient<B> {
         }
     }
 
-    /// Watches the session on the group's current leader. Returns, which stops renewal, if the watch cannot be opened
-    /// for a long time: otherwise campaigns would wait forever, and leaders would not learn that they were deposed.
+    /// Watches the session on the current Raft leader. If the watch cannot be opened for a long time, this returns,
+    /// which stops renewal and lets the session expire. Without a watch, its campaigns would never hear of their grant,
+    /// and its leaders would not learn that they were deposed.
     async fn watch(&self, session: &Arc<Session>) {
         let mut leader = self.group.leader_changes();
         let (mut last_watched, give_up_after) =
@@ -156,7 +157,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
                     loop {
                         let item = tokio::select! {
                             item = items.next() => item,
-                            // The group has a new leader. Reopen now, because the stream may hang on a stopped or
+                            // The group has a new Raft leader. Reopen now, because the stream may hang on a stopped or
                             // partitioned member.
                             _ = leader.changed() => None,
                         };

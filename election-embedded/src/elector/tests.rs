@@ -36,7 +36,8 @@ async fn open(
     (group, session, sessions)
 }
 
-/// The group is reachable but renews nothing. Closing hands the leadership on, so it must wait out the margin.
+/// The group is reachable but renews nothing. Closing the session lets the next candidate lead, so it must wait until
+/// the margin has passed.
 #[tokio::test]
 async fn an_unrenewed_session_is_closed_no_sooner_than_a_margin_after_its_deadline() {
     let timing = Timing { margin: Duration::from_millis(100), ..Timing::for_ttl(Duration::from_secs(1)) };
@@ -75,7 +76,7 @@ async fn a_session_that_cannot_be_watched_ends() {
     assert_eq!(ended, Ok(Loss::Unproven));
 }
 
-/// The campaign request may still be in flight, and its record would stay as long as the session.
+/// If the client gave up, a campaign request still in flight could create a record that stays as long as the session.
 #[tokio::test]
 async fn a_refused_withdrawal_is_retried() {
     let (refused, (removed, mut told)) = (AtomicBool::new(false), mpsc::unbounded_channel());

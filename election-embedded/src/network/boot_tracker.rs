@@ -1,12 +1,14 @@
 //! [`BootTracker`]: detects members that run on a copy of a data directory.
 //!
-//! Raft assumes that each id is one process that never forgets. A copied data directory violates that, yet has the same
-//! incarnation as the original:
+//! Raft assumes that each id is one process that never forgets. A copied data directory violates that, and comparing
+//! incarnations (the random ids of data directories) does not reveal it, because the copy has the same one:
 //!
 //! | fault | how it is detected |
 //! | --- | --- |
 //! | a second process runs on a copy | only one of the two answers at the member's address |
 //! | an old copy was restored | it has fewer disk commits than the member had acknowledged to this node |
+//!
+//! A disk commit is one synced write to a member's own log file. It is unrelated to Raft's commit index.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,7 +19,7 @@ use crate::state_machine::NodeId;
 #[derive(Debug, Clone, Copy)]
 struct Known {
     nonce: u64,
-    /// The highest commit count that it has reported.
+    /// The highest number of disk commits that the member has reported.
     commits: u64,
 }
 
@@ -35,7 +37,8 @@ impl BootTracker {
         self.lock().get(&id).map(|known| known.nonce == nonce)
     }
 
-    /// Records the process that answers at the address of member `id`. Fails if it has lost data.
+    /// Notes the process that answers at the address of member `id`. Fails if it is a new process that started with
+    /// fewer disk commits than the member had reported before.
     pub fn register(&self, id: NodeId, boot: &BootInfo) -> Result<(), HandshakeError> {
         let mut all = self.lock();
         let known = all.entry(id).or_insert(Known { nonce: boot.nonce, commits: boot.commits });
@@ -49,7 +52,7 @@ impl BootTracker {
         Ok(())
     }
 
-    /// Records the commit count that member `id` reported in a response.
+    /// Notes the number of disk commits that member `id` reported in a response.
     pub fn record_commits(&self, id: NodeId, commits: u64) {
         if let Some(known) = self.lock().get_mut(&id) {
             known.commits = known.commits.max(commits);

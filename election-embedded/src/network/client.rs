@@ -24,8 +24,8 @@ use crate::state_machine::NodeId;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection error is cached for this long, so that a node that is down is not hammered.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The same for refusals that last. Each costs the server a handshake, and during an upgrade a thousand clients may
-/// have the wrong version.
+/// Like `RETRY_DELAY`, for TLS errors and for refusals that will not pass soon. Each attempt costs the server a
+/// handshake, and during an upgrade a thousand clients may have the wrong version.
 const SLOW_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A replaced connection stays open for this long, so that its requests can finish.
 const DRAIN_PERIOD: Duration = Duration::from_secs(10);
@@ -102,7 +102,8 @@ impl NodeClient {
         let send = async {
             let connection = self.connection().await?;
             let reply = connection.send(request).await;
-            // This member was removed after the handshake. The next handshake confirms or refutes that.
+            // The node says that this process's member was removed from the group after it connected. Close the
+            // connection, so that the next handshake confirms or refutes that.
             if let Err(CallError::Failure(Failure::Removed(refused))) = &reply {
                 self.set_refused(Some(refused));
                 connection.close("the node refuses this process".into());
@@ -194,7 +195,7 @@ impl NodeClient {
     fn warn(&self, error: &CallError) {
         let NodeClientConfig { address, hello, .. } = &self.0.config;
         let key = match error {
-            // The message may contain the current time, which would defeat the rate limit.
+            // The key for `log_due`. A TLS error's message may contain the current time, which would defeat the limit.
             CallError::Tls(error) => format!("{:?}", std::mem::discriminant(error)),
             CallError::Refused(_) | CallError::WrongDataDirectory(_) => error.to_string(),
             _ => return,

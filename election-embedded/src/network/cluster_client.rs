@@ -1,4 +1,4 @@
-//! [`ClusterClient`]: sends requests to the cluster's leader. It finds the leader, follows redirects, and retries.
+//! [`ClusterClient`]: sends requests to the Raft leader. It finds that leader, follows redirects, and retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,11 +26,11 @@ use crate::state_machine::{Command, Member, NodeId};
 
 /// Campaigns in flight per process; withdrawals have the same limit. A node would not accept more from one principal.
 pub(super) const MAX_WRITES: usize = limits::QUOTA_WRITES;
-/// A campaign counts as one write for each this many bytes of its value.
+/// A request with a value counts against `MAX_WRITES` once for every `BYTES_PER_WRITE` bytes of the value, rounded up.
 const BYTES_PER_WRITE: usize = 2048;
 /// Reads in flight per process, including observations that are being opened.
 pub(super) const MAX_READS: usize = 256;
-// Renewals must always find a free slot on the connection.
+// Campaigns, withdrawals and reads together must not fill a connection: renewals must always find a free slot.
 const _: () = assert!(2 * MAX_WRITES + MAX_READS < limits::MAX_IN_FLIGHT);
 
 /// How long opening the stream of members may take.
@@ -42,10 +42,11 @@ const IGNORE_EVERY_NTH_REDIRECT: u32 = 3;
 
 /// The member that runs in this process.
 pub trait LocalNode: Send + Sync {
-    /// Whether it is the leader and ready to serve.
+    /// Whether it is the Raft leader and ready to serve.
     fn is_serving(&self) -> bool;
 
-    /// Each new leader that it learns of, not including the current one, which may be dead. Never ends.
+    /// Yields each Raft leader that the member learns of from now on, but not the current one, which may be dead.
+    /// Never ends.
     fn leaders(&self) -> BoxStream<'static, NodeId>;
 
     /// Serves a request without the network.
@@ -64,11 +65,11 @@ pub struct ClusterClient {
     leader: watch::Sender<NodeId>,
     has_answered: AtomicBool,
     watermark: Watermark,
-    /// Set if the seeds turn out to belong to two clusters.
+    /// Set if the seeds (the configured member addresses) turn out to belong to two clusters.
     two_clusters: OnceLock<Arc<str>>,
-    /// Cancelled when every seed has been asked once for its members.
+    /// Used as a one-time signal: "cancelled" means that every seed has been asked once for its members.
     verified: CancellationToken,
-    // These bound the work that this process can queue ahead of its own renewals.
+    // The three limiters bound the work that this process can queue ahead of its own renewals.
     campaigns: RequestLimiter,
     /// Separate, so that withdrawals do not wait behind campaigns.
     withdrawals: RequestLimiter,
@@ -142,7 +143,8 @@ impl ClusterClient {
         let mut backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(50));
         let (mut attempts, mut redirects) = (0, 0);
         let (mut visited, mut rejected_by) = (BTreeSet::new(), BTreeSet::new());
-        // Reported on timeout. Never a single member's rejection, which callers would take as permanent.
+        // The error to return if time runs out. It is never one member's rejection of the handshake: callers would take
+        // that as permanent, although the other members may only be electing a leader.
         let mut reported = CallError::Timeout(within);
         let mut new_leaders = None;
         let reply = loop {
@@ -179,8 +181,9 @@ impl ClusterClient {
                 Retry::NextMemberMaybeApplied => *maybe_applied = true,
                 Retry::Redirect(leader) => {
                     redirects += 1;
-                    // A partitioned member names a stale leader forever, so not every redirect is followed. Most are:
-                    // a new leader needs a moment to serve, and probing the others costs each a handshake per client.
+                    // A partitioned member names a stale leader forever, so some redirects are ignored. Most are
+                    // followed: the named leader may just need a moment before it serves, and trying the other members
+                    // instead would cost each of them a handshake with every client.
                     if redirects % IGNORE_EVERY_NTH_REDIRECT != 0 {
                         next = self.follow_redirect(target, &client, leader, time_left()).await;
                     } else if let Some(untried) = members.keys().find(|id| !visited.contains(*id)) {
@@ -204,13 +207,14 @@ impl ClusterClient {
                 self.members.restore_seeds();
                 return Err(self.error(within, if fatal { error } else { reported }));
             }
-            // No backoff in the first round: it is usually a redirect, or the leader has just crashed.
+            // No backoff until there was one attempt per member: an early failure is usually a redirect or a crashed
+            // leader, and the next member may answer at once.
             if attempts >= members.len() {
                 tokio::select! {
                     () = tokio::time::sleep(backoff.next_delay().min(time_left / 2)) => {}
                     Some(leader) = new_leaders.next() => {
                         target = leader;
-                        // It may not serve yet, but it will in a moment.
+                        // The new leader may not serve yet, but will in a moment, so retry quickly.
                         backoff.reset();
                     }
                 }
@@ -248,7 +252,8 @@ impl ClusterClient {
             } => (&self.campaigns, value.len().div_ceil(BYTES_PER_WRITE).max(1)),
             Request::Write { command: Command::Withdraw { .. }, .. } => (&self.withdrawals, 1),
             Request::Read { .. } | Request::Observe { .. } | Request::Candidates { .. } => (&self.reads, 1),
-            // Includes closing a session, which removes all its candidacies and so need not wait for their withdrawals.
+            // Not limited. That includes `CloseSession`: it removes all the session's candidacies, so it need not queue
+            // behind their withdrawals.
             _ => return Ok(None),
         };
         let permit = limiter.acquire_many(weight, within).await;
@@ -312,7 +317,7 @@ impl ClusterClient {
         self.leader.subscribe()
     }
 
-    /// Records a log position that a stream has reported.
+    /// Raises the watermark (the highest log position seen) to a position that a stream or a read has reported.
     pub fn observe_position(&self, position: u64) {
         self.watermark.raise(position);
     }
@@ -354,12 +359,14 @@ impl ClusterClient {
         }
     }
 
-    /// Checks that all seeds belong to one cluster, since two clusters would elect two leaders in each election. Returns
-    /// when every seed has answered once. A process with a local member skips this: bootstrap has compared its list.
+    /// Checks that all seeds belong to one cluster, since two clusters would elect two leaders in each election.
+    /// Returns when every seed has answered once. A process with a local member skips this check, because the members
+    /// compare their lists when they form the cluster.
     pub async fn verify_single_cluster(&self) {
         let mut pending =
             if self.local.is_some() { Clients::new() } else { self.members.temporary_seed_clients() };
-        // Each member's address, which never changes, and the seed that first reported it.
+        // By member id: its address, and the seed that first reported it. Within one cluster an id never changes its
+        // address, so two addresses for one id mean two clusters.
         let mut addresses = BTreeMap::<NodeId, (String, String)>::new();
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
         'rounds: while !pending.is_empty() {
@@ -381,7 +388,7 @@ impl ClusterClient {
                         );
                         tracing::error!("elections are disabled, because they could have two leaders: {why}");
                         self.two_clusters.set(why.into()).ok();
-                        // Makes the streams reopen, and thereby see the error.
+                        // Signal a leader change: every stream then reopens, and so runs into this error.
                         self.leader.send_modify(|_| {});
                         break 'rounds;
                     }
@@ -466,9 +473,9 @@ fn is_less_informative(error: &CallError, than: &CallError) -> bool {
 
 /// The highest log position that this process has seen.
 ///
-/// A write is never answered at a position below one seen before it was sent, unless the cluster lost all its disks and
-/// was recreated. Tokens are positions, so they would then go backwards. Such responses are rejected until the operator
-/// raises the epoch.
+/// A write always gets a higher log position than any seen before it was sent, unless the cluster lost all its disks
+/// and was recreated. Fencing tokens are log positions, so they would then go backwards. Such responses are rejected
+/// until the operator raises the epoch, which forms the high bits of every position.
 #[derive(Debug, Default)]
 pub(super) struct Watermark {
     highest: AtomicU64,

@@ -155,7 +155,8 @@ impl Drop for RequestGuard {
             && let Ok(frame) = frame::encode(&ClientMessage::Cancel { id: self.id })
             && let Err(TrySendError::Full(frame)) = frames.try_send(frame)
         {
-            // Thousands of streams may be dropped at once, and the server keeps each one until it is cancelled.
+            // The send queue is full, as when thousands of streams are dropped at once. Send the `Cancel` later rather
+            // than not at all: the server keeps a stream until it is cancelled.
             let frames = frames.clone();
             runtime.spawn(async move { drop(frames.send(frame).await) }.boxed());
         }

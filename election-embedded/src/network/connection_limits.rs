@@ -168,7 +168,7 @@ impl ConnectionLimiter {
         if let Some(quota) = quotas.get(principal).and_then(Weak::upgrade) {
             return quota;
         }
-        // Amortised: sweep only when most entries are likely to be dead.
+        // Drop the entries of quotas that no longer exist, but only when they are the majority, to amortise the cost.
         if quotas.len() > 2 * open.len() + 64 {
             quotas.retain(|_, quota| quota.strong_count() > 0);
         }

@@ -35,9 +35,9 @@ pub enum CallError {
         State::epoch_of(*before) + 1
     )]
     ClusterRecreated {
-        /// The highest position that this process had seen.
+        /// The highest log position that this process had seen before it sent the request.
         before: u64,
-        /// The position of the response.
+        /// The log position in the response.
         now: u64,
     },
     /// The configured addresses belong to two different clusters.
@@ -154,7 +154,7 @@ impl fmt::Display for ClusterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (members, within) = (&self.members, rounded(self.within));
         match &self.last {
-            // The leader did answer, or was never asked.
+            // "No member answered" would be wrong for these: the Raft leader did answer, or was never asked.
             last @ (CallError::ClusterRecreated { .. }
             | CallError::TwoClusters(_)
             | CallError::Stalled(_)
@@ -164,7 +164,7 @@ impl fmt::Display for ClusterError {
                 | Failure::InvalidChange { .. }
                 | Failure::Forbidden { .. },
             )) => last.fmt(f),
-            // The last attempt's timeout is only the time that was left, so it is not shown.
+            // Do not show the inner timeout: it is only what was left of `within` for the last attempt.
             CallError::Timeout(_) => {
                 write!(f, "no member of {members} answered as Raft leader within {within:?}")
             }

@@ -121,8 +121,9 @@ impl FrameWriter {
         loop {
             match timeout(KEEPALIVE_INTERVAL, queue.recv_many(&mut ready, SEND_QUEUE)).await {
                 Ok(0) => return self.shutdown().await,
-                // Many tasks share a client's connection, and a write is expensive at both ends. Let the runnable ones
-                // join this batch. Members send one message at a time, so yielding would only add latency.
+                // Many tasks share a client's connection, and a write is expensive at both ends. Yield, so that other
+                // runnable tasks can add their frames to this batch. Members send one message at a time, so for them
+                // yielding would only add latency.
                 Ok(_) if opened_by == Sender::Client => tokio::task::yield_now().await,
                 Ok(_) => {}
                 Err(_) => ready.push(keepalive.clone()),

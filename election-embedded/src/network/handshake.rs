@@ -18,7 +18,7 @@ use super::tls::{PeerCertificates, PeerRole, Security, Verdict};
 use crate::blocking;
 use crate::host::Socket;
 
-/// The first byte of a TLS handshake. A plaintext `Hello` is short, so its first byte is zero.
+/// The first byte of a TLS handshake. A plaintext connection starts with zero, the high byte of `Hello`'s length.
 const TLS_RECORD: u8 = 0x16;
 /// How long a rejected peer gets to read the reason.
 const LINGER: Duration = Duration::from_millis(500);
@@ -93,7 +93,8 @@ pub(super) async fn connect(
     Ok((transport, welcome.boot))
 }
 
-/// A host that rebooted after accepting the connection resets it only when it receives data.
+/// Pings while the client waits for the response to `Hello`. If the server's machine rebooted after it accepted the
+/// connection, only data sent to it triggers the TCP reset that tells the client.
 async fn keep_pinging(writer: &mut FrameWriter, ping: bytes::Bytes) -> Infallible {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
@@ -109,7 +110,7 @@ pub(super) async fn accept(
     from: IpAddr,
     security: &Security,
 ) -> io::Result<(Transport, Hello, Result<Principal, String>)> {
-    // Peek at the first byte. Later reads bypass so small a buffer.
+    // Peek at the first byte through a one-byte buffer. `BufReader` passes larger reads through, so it adds no copy.
     let mut socket = BufReader::with_capacity(1, socket);
     let is_tls = *socket.fill_buf().await?.first().ok_or(io::ErrorKind::UnexpectedEof)? == TLS_RECORD;
     let plaintext = |socket: BufReader<Socket>| Transport::new(Box::new(socket), MAX_HELLO_FRAME, None);

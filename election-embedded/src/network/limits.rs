@@ -47,7 +47,8 @@ pub const MAX_PENDING_WRITES: usize = 2048;
 pub const QUOTA_WRITES: usize = 256;
 /// Bytes of requests in flight and open streams per principal, each counted with [`REQUEST_OVERHEAD`].
 pub const QUOTA_MEMORY: usize = 128 * MIB;
-/// The part of [`QUOTA_MEMORY`] that only essential requests may use, so that a busy client keeps its sessions.
+/// The part of [`QUOTA_MEMORY`] that only essential requests may use: renewing, watching or closing a session, and
+/// withdrawing. So a busy client keeps its sessions.
 pub const QUOTA_MEMORY_RESERVE: usize = 16 * MIB;
 /// The memory of the task that serves a request, in bytes.
 pub const REQUEST_OVERHEAD: usize = KIB;

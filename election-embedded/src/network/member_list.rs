@@ -27,7 +27,7 @@ struct State {
     current: Arc<Clients>,
     /// The members that the cluster reported last.
     reported: BTreeSet<NodeId>,
-    /// Members that it reported earlier, but no longer. They are never contacted again: their keys may be compromised.
+    /// Members that the cluster no longer reports. They are never contacted again: their keys may be compromised.
     removed: BTreeSet<NodeId>,
 }
 
@@ -102,7 +102,8 @@ impl MemberList {
         *current = Arc::new(members);
     }
 
-    /// Adds back the seeds that are not known to be removed. Called when none of the current members answers.
+    /// Adds back the seeds that are not known to be removed. Called when a request has failed for good, in case the
+    /// current list is out of date.
     pub(super) fn restore_seeds(&self) {
         let State { current, removed, .. } = &mut *self.lock();
         let seeds = self.seeds.iter().filter(|(id, _)| !removed.contains(*id));

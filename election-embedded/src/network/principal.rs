@@ -8,7 +8,7 @@ use webpki::EndEntityCert;
 
 use crate::state_machine::NodeId;
 
-/// The name under which a peer is authorised and charged. The peer cannot choose it.
+/// The name under which a peer is authorised, and under which its quotas are counted. The peer cannot choose it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Principal {
     /// The identity in its certificate.
@@ -21,7 +21,7 @@ impl Principal {
     /// The principal of a plaintext connection from `address`.
     pub fn address(address: IpAddr) -> Self {
         Self::Address(match address {
-            // An IPv6 host can choose any address in its /64.
+            // An IPv6 machine can choose any address in its /64, so the whole /64 is one principal.
             IpAddr::V6(address) => match address.to_ipv4_mapped() {
                 Some(mapped) => IpAddr::V4(mapped),
                 None if address.is_loopback() => address.into(),

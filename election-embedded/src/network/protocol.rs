@@ -45,7 +45,7 @@ pub struct Hello {
     pub cluster: String,
     /// The connecting process.
     pub sender: Sender,
-    /// The node that it expects at this address.
+    /// The id of the node that the sender expects at this address.
     pub target: NodeId,
 }
 
@@ -59,7 +59,8 @@ impl Hello {
 /// A node's response to an accepted [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Lets a member detect that this node has lost its disk, before it counts the node's vote.
+    /// Identifies the responding node's process and data directory. From this a connecting member detects that the node
+    /// has lost its disk, before it counts the node's vote.
     pub boot: BootInfo,
 }
 
@@ -77,7 +78,7 @@ pub enum MembershipChange {
         address: String,
         /// The member that it replaces.
         replaces: Option<NodeId>,
-        /// Its incarnation, if the node itself sends the request.
+        /// The incarnation of the new node's data directory, if that node itself sends the request.
         incarnation: Option<Incarnation>,
     },
     /// Removes a member.
@@ -110,7 +111,8 @@ pub enum Request {
     },
     /// Proposes a command that requires an administrator.
     Administer(Command),
-    /// Renews a session. Responds once a quorum has confirmed the leader after the request arrived.
+    /// Renews a session. Responds once a quorum has confirmed the Raft leader, in a round that began after the request
+    /// arrived.
     Renew {
         /// The session.
         session: SessionId,
@@ -136,7 +138,7 @@ pub enum Request {
     },
     /// Reads the node's local [`Status`].
     Status,
-    /// Checks that a quorum confirms the leader, and that this node has applied everything committed before.
+    /// Checks that a quorum confirms the Raft leader, and that this node has applied everything committed before.
     Confirm,
     /// Changes the membership, and responds when the change is complete.
     ChangeMembership(MembershipChange),
@@ -151,7 +153,7 @@ pub enum Request {
     Candidates {
         /// The election.
         election: String,
-        /// The last position of the previous page; 0 for the first page.
+        /// The `QueueEntry::position` of the previous page's last entry; 0 for the first page.
         after: u64,
     },
 }
@@ -200,8 +202,8 @@ pub struct BootInfo {
     pub incarnation: Incarnation,
     /// Random for each start. Distinguishes two processes that run on copies of one data directory.
     pub nonce: u64,
-    /// The number of disk commits in the data directory at the start. If the member had acknowledged more, this is an
-    /// old copy.
+    /// How many disk commits (synced writes to its log file, not Raft commits) the data directory had when the process
+    /// started. If the member had acknowledged more than that before, the directory is an old copy.
     pub commits: u64,
 }
 
@@ -218,7 +220,7 @@ pub struct Status {
     pub incarnation: Incarnation,
     /// See [`BootInfo::nonce`].
     pub nonce: u64,
-    /// The number of disk commits in its data directory.
+    /// How many disk commits its data directory has now: see `BootInfo::commits`.
     pub commits: u64,
     /// The member list that it was started with.
     pub list: BTreeMap<NodeId, String>,
@@ -253,7 +255,7 @@ pub enum Response {
     Done,
     /// To `Open`, `Write` and `Administer`.
     Written {
-        /// The position of the log entry; 0 if the command was never proposed.
+        /// The log position (epoch and index) of the command's entry; 0 if the command was never proposed.
         position: u64,
         /// The command's result.
         outcome: Outcome,
@@ -266,7 +268,7 @@ pub enum Response {
     Status(Status),
     /// To `Confirm`: the node's applied index.
     Confirmed(u64),
-    /// To `MembershipChange`: the new members.
+    /// To `ChangeMembership`: the new members.
     Members(Vec<Member>),
     /// To `Elections`.
     Elections(Vec<ElectionSummary>),
@@ -292,7 +294,7 @@ pub enum ClientMessage {
     Call {
         /// Matches the response to the request. Unique per connection.
         id: u64,
-        /// The request's id.
+        /// The request.
         request: Request,
     },
     /// Cancels a stream.
@@ -383,16 +385,16 @@ pub enum HandshakeError {
         /// An id that was never used.
         free: NodeId,
     },
-    /// The member runs on an old copy of its data directory.
+    /// The member runs on an old copy of its data directory: it lacks writes that it had acknowledged to other members.
     #[error(
         "node {id} has lost data: {commits} commits that it had acknowledged are missing, so its data directory is an older \
          copy. It must not vote again: replace it by a new member, with an empty data directory, a new id, join=yes and \
          replaces={id}"
     )]
     DataLost {
-        /// The member's id.
+        /// The id of the member that has lost data.
         id: NodeId,
-        /// How many acknowledged commits are missing.
+        /// How many of its disk commits (synced writes to its log file, not Raft commits) are missing.
         commits: u64,
     },
     /// Another process already runs as this member.
@@ -405,7 +407,8 @@ pub enum HandshakeError {
         /// The address of that process.
         address: String,
     },
-    /// The node cannot verify the connecting member by calling it back.
+    /// The node called the connecting member back at that member's address, to check that the same process answers
+    /// there, and could not reach it.
     #[error(
         "the node cannot reach node {id} at {address}, which is its address for the other members ({why}): make it listen there; to move it to another address, replace it by a new member"
     )]
@@ -456,7 +459,8 @@ impl HandshakeError {
             | Self::Removed { .. }
             | Self::DataLost { .. }
             | Self::DuplicateProcess { .. } => true,
-            // Certificates are rotated at run time, and a cluster switches to TLS one member at a time.
+            // These can pass. For example, certificates are rotated at run time, and a cluster switches to TLS one
+            // member at a time.
             Self::Unreachable { .. }
             | Self::Unavailable { .. }
             | Self::Plaintext

@@ -31,8 +31,8 @@ use crate::state_machine::Command;
 
 /// How long a closing connection gets to flush its send queue.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Frames up to this size skip the limits on queued bytes. They are no larger than the task that sends them, and the
-/// response to a renewal must not wait behind large ones.
+/// Frames up to this size skip the limits on queued bytes. Such a frame takes no more memory than the task that would
+/// wait to send it, and the response to a renewal must not wait behind large frames.
 pub(super) const SMALL_FRAME: usize = 1024;
 
 /// The application behind a server.
@@ -181,7 +181,8 @@ async fn admit(
     transport.welcome(handler.boot()).await?;
     let quota = match sender {
         Sender::Client => limiter.quota(&principal),
-        // Without TLS a member has the same principal as the clients on its host, and must not wait behind them.
+        // A member gets a quota of its own. Without TLS the principal is the IP address, so a shared quota would make
+        // the member wait behind the clients on its machine.
         Sender::Member { .. } => Arc::default(),
     };
     Ok((transport, Arc::new(ConnectionInfo { sender, principal, quota }), permit))
@@ -211,7 +212,7 @@ async fn read_requests(
     let mut streams = HashMap::<u64, AbortHandle>::new();
     while let Some(frame) = reader.next_frame(limits::READ_TIMEOUT).await? {
         while let Some(finished) = tasks.try_join_next() {
-            // An aborted stream was removed when it was cancelled.
+            // `Err` is an aborted task: a cancelled stream, which the `Cancel` arm below has already removed.
             if let Ok(id) = finished {
                 streams.remove(&id);
             }
@@ -300,7 +301,8 @@ async fn respond(
     caller: &Arc<ConnectionInfo>,
     queue: &SendQueue,
 ) -> io::Result<()> {
-    // Held until the list is queued. The list is the response, or the first item of a session's watch.
+    // These requests produce a list that may be large: as the response, or as the first item of a session's watch.
+    // The permit is held until that list is in the send queue.
     let list_permit = match request {
         Request::Candidates { .. }
         | Request::Elections { .. }
@@ -329,8 +331,8 @@ async fn respond(
 #[derive(Clone)]
 pub(super) struct SendQueue {
     frames: mpsc::Sender<Bytes>,
-    /// The connection's budget, then its principal's. Acquired in this order, so that a stalled connection holds no more
-    /// of the shared budget than its own.
+    /// Permits for queued bytes: the connection's own budget, then the one shared by its principal. They are acquired
+    /// in this order, so that a stalled connection can hold no more of the shared budget than the size of its own.
     budgets: [Arc<Semaphore>; 2],
 }
 

@@ -13,7 +13,7 @@ pub type NodeId = u64;
 /// with a new incarnation and is refused, because it may have forgotten a vote.
 pub type Incarnation = u128;
 
-/// A session's id: the position of the log entry that opened it. Never reused.
+/// A session's id: the position (epoch and index, see `State::position`) of the log entry that opened it. Never reused.
 pub type SessionId = u64;
 
 /// Identifies a candidacy by its session and a sequence number.
@@ -44,12 +44,12 @@ pub enum Command {
         /// How long the session lives without a proven renewal, in milliseconds.
         ttl_ms: u64,
     },
-    /// Closes a session at its owner's request, and removes its candidacies.
+    /// Closes a session at the request of its owner or an administrator, and removes its candidacies.
     CloseSession {
         /// The session.
         session: SessionId,
     },
-    /// Ends sessions whose deadline has passed on the leader's clock.
+    /// Ends sessions whose deadline has passed on the Raft leader's clock.
     ExpireSessions {
         /// Sessions that no longer exist are skipped.
         sessions: Vec<SessionId>,
@@ -58,7 +58,8 @@ pub enum Command {
     Campaign {
         /// The candidacy.
         candidacy: CandidacyId,
-        /// The client will send no more campaigns with a lower number, so any that arrives is a stale duplicate.
+        /// The client will send no more campaigns with a candidacy number below this, so any that arrives is a stale
+        /// duplicate.
         floor: u64,
         /// The election.
         election: String,
@@ -194,7 +195,7 @@ pub enum Outcome {
     NoSession,
     /// The command was refused, and changed nothing.
     Refused(Refusal),
-    /// The id is bound to the data directory.
+    /// The member id is now bound to the data directory.
     Enrolled,
 }
 
@@ -209,7 +210,7 @@ pub enum Refusal {
     Ttl,
     /// There are too many sessions.
     Sessions,
-    /// There are too many candidacies in one session.
+    /// There are too many candidacies in one session, or too many tombstones of withdrawn ones.
     Candidacies,
     /// One client has too many sessions.
     ClientSessions,
@@ -223,7 +224,7 @@ pub enum Refusal {
     Bytes,
     /// The candidacies of one client take too many bytes.
     ClientBytes,
-    /// The id belongs to another data directory.
+    /// The member id belongs to another data directory.
     IdTaken,
     /// The id belonged to a member that was removed.
     IdRemoved,
@@ -282,7 +283,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// A change made by applying an entry. The leader passes it on to its watchers.
+/// A change made by applying an entry. The Raft leader passes it on to its watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// A session was opened.

@@ -1,4 +1,4 @@
-//! [`EventLog`]: the leader's log lines and metrics for the entries that it applies.
+//! [`EventLog`]: the log lines and metrics that the Raft leader emits for the entries that it applies.
 //!
 //! Expiries, removals by an administrator, and the leader changes that they cause are logged at info level, so that a
 //! failover can be traced. Routine changes, which happen thousands of times a second, are logged at debug level.
@@ -12,8 +12,8 @@ use super::command::{Command, Effect};
 use super::state::State;
 use crate::metrics;
 
-/// Info lines per second, for sessions and for elections each. Logging blocks the leader, and one session may lead
-/// 100,000 elections.
+/// The limit of info lines per second, counted separately for sessions and for elections. Logging blocks the Raft
+/// leader, and the expiry of one session may change 100,000 elections.
 const LINES_PER_SECOND: usize = 16;
 
 /// Counts the lines logged in the current second.
@@ -89,7 +89,7 @@ mod tests {
     use super::super::tests::Machine;
     use super::*;
 
-    /// A slow log sink blocks the leader, and the other members would elect a new one.
+    /// A slow log sink blocks the Raft leader, and the other members would elect a new one.
     #[test]
     fn a_thousand_expired_leaderships_log_few_lines() {
         let mut machine = Machine::default();

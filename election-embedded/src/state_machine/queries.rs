@@ -83,7 +83,7 @@ impl State {
         }
     }
 
-    /// One page of an election's queue, starting after position `after`.
+    /// One page of an election's queue: the entries that were queued after log position `after`.
     pub fn candidates(&self, election: &str, after: u64) -> Vec<QueueEntry> {
         let queue = self.elections.get(election).into_iter();
         let rest = queue.flat_map(|queue| queue.entries.range((Bound::Excluded(after), Bound::Unbounded)));

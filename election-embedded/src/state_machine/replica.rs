@@ -23,12 +23,12 @@ pub(super) struct Inner {
     watchers: Watchers,
     /// The index of the last entry applied.
     index: u64,
-    /// Present while this member leads.
+    /// Present while this member serves as Raft leader.
     leading: Option<Leading>,
     effects: Vec<Effect>,
 }
 
-/// Identifies one leadership of this member. It is a local counter, not the Raft term.
+/// Identifies one period in which this member serves as Raft leader. It is a local counter, not the Raft term.
 pub type Term = u64;
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ struct Leading {
 }
 
 impl Inner {
-    /// The position of the last entry applied.
+    /// The log position (epoch and index) of the last entry applied.
     pub(super) fn at(&self) -> u64 {
         self.state.position(self.index)
     }
@@ -112,7 +112,8 @@ impl Replica {
     pub fn set_members(&self, index: u64, members: Vec<Member>) {
         self.lock().state.set_members(members.iter().map(|member| member.id));
         self.skip(index);
-        // Notify without holding the lock: a reader of the members that then locks the state would deadlock.
+        // Notify without holding the state's lock. This waits for readers of `members`, so a reader that goes on to
+        // lock the state would deadlock with it.
         self.members.send_replace(members);
     }
 
@@ -137,7 +138,7 @@ impl Replica {
         show(&self.lock().state)
     }
 
-    /// Starts serving as leader. Call it only after this leadership's first entry is committed.
+    /// Starts serving as Raft leader. Call it only after this member has committed an entry in its new Raft term.
     pub fn start_leading(&self) -> Term {
         let term = self.terms.fetch_add(1, Ordering::Relaxed);
         let mut guard = self.lock();
@@ -148,21 +149,21 @@ impl Replica {
         term
     }
 
-    /// Stops serving as leader: ends all watches, and stops renewing and expiring sessions.
+    /// Stops serving as Raft leader: ends all watches, and stops renewing and expiring sessions.
     pub fn stop_leading(&self) {
         let mut inner = self.lock();
         inner.leading = None;
         inner.watchers.clear();
     }
 
-    /// The current leadership, if this member serves as leader.
+    /// Identifies this member's current period as Raft leader; `None` if it does not serve as one.
     pub fn serving(&self) -> Option<Term> {
         self.lock().leading.as_ref().map(|leading| leading.term)
     }
 
-    /// Renews sessions. A quorum must have confirmed this member's leadership after each arrival time. Returns whether
-    /// each renewal succeeded, or `None` if the leadership `term` is over. An item without a session (a read) always
-    /// succeeds.
+    /// Renews sessions. A quorum must have confirmed this member as Raft leader after each arrival time. Returns
+    /// whether each renewal succeeded, or `None` if the member has stepped down since `term` began. An item without a
+    /// session (a read) always succeeds.
     pub fn renew(
         &self,
         term: Term,
@@ -189,8 +190,8 @@ impl Replica {
     }
 
     /// Watches a session: first its state, then its changes. The state may already include some of those changes. The
-    /// stream ends with the session, with this node's leadership, or when its reader lags. `None` if this node does not
-    /// serve as leader.
+    /// stream ends when the session ends, when this node steps down as Raft leader, or when the stream's reader lags.
+    /// `None` if this node does not serve as Raft leader.
     pub fn watch_session(&self, session: SessionId) -> Option<impl Stream<Item = SessionEvent> + use<>> {
         let mut inner = self.lock();
         inner.leading.as_ref()?;
@@ -206,7 +207,7 @@ impl Replica {
         Some(first.chain(events))
     }
 
-    /// The state of a session, as of position `at` or later.
+    /// The state of a session, as of log position `at` or later.
     async fn session(&self, session: SessionId, at: u64) -> SessionEvent {
         // Read in batches, since there may be 100,000 candidacies. Concurrent changes also arrive as events.
         let mut candidacies = Vec::new();
@@ -222,7 +223,7 @@ impl Replica {
         if exists { SessionEvent::State { at, candidacies } } else { SessionEvent::Gone }
     }
 
-    /// Watches an election. `None` if this node does not serve as leader.
+    /// Watches an election. `None` if this node does not serve as Raft leader.
     pub fn watch_election(&self, election: &str) -> Option<watch::Receiver<View>> {
         let mut guard = self.lock();
         let inner = &mut *guard;
@@ -256,7 +257,7 @@ impl Replica {
         self.lock().state.epoch()
     }
 
-    /// An election's state in this replica. It may be stale unless a quorum has just confirmed the leadership.
+    /// An election's state in this replica. It may be stale unless a quorum has just confirmed this Raft leader.
     pub fn view(&self, election: &str) -> View {
         let inner = self.lock();
         View { at: inner.at(), leader: inner.state.leader(election) }
@@ -298,7 +299,7 @@ impl Replica {
         self.lock().state.nonce(session)
     }
 
-    /// One page of an election's queue, starting after position `after`.
+    /// One page of an election's queue: the entries that were queued after log position `after`.
     pub fn candidates(&self, election: &str, after: u64) -> Vec<QueueEntry> {
         self.lock().state.candidates(election, after)
     }

@@ -1,8 +1,8 @@
 //! The replicated state: sessions, elections and their queues.
 //!
 //! Applying an entry is a pure function of the state and the entry. It reads no clock and draws no random number, so
-//! members that apply the same log have the same state. Time enters only through entries: the leader *proposes* that a
-//! session has expired.
+//! members that apply the same log have the same state. Time enters only through entries: the Raft leader *proposes*
+//! that a session has expired.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,7 +23,8 @@ pub(super) const MAX_CANDIDATES: usize = 10_000;
 /// answer heartbeats while it applies an entry.
 pub(super) const CLEANUP_BATCH: usize = 1000;
 
-/// The low bits of a token hold the log index. 44 bits last seven years at 70,000 entries a second.
+/// How far the epoch is shifted left in a token. The 44 bits below it hold the log index, and last seven years at
+/// 70,000 entries a second.
 const EPOCH_BITS: u32 = 44;
 /// The highest epoch whose tokens fit into a signed 64-bit database column.
 pub const MAX_EPOCH: u64 = (1 << (63 - EPOCH_BITS)) - 1;
@@ -58,8 +59,8 @@ pub(super) struct Session {
     pub(super) ttl_ms: u64,
     /// The election of each queued candidacy, by number.
     pub(super) candidacies: BTreeMap<u64, Arc<str>>,
-    /// Numbers that were withdrawn or removed, and for which a duplicate campaign may still arrive. Numbers below
-    /// `floor` need none.
+    /// Candidacy numbers that were withdrawn or removed, kept so that a late duplicate campaign is refused. Numbers
+    /// below `floor` need no tombstone, because all of them are refused.
     tombstones: BTreeSet<u64>,
     floor: u64,
 }
@@ -106,13 +107,13 @@ pub struct QueueEntry {
     pub change: u64,
 }
 
-/// The candidates of an election in the order of their positions.
+/// The candidates of an election, ordered by the log position at which each was queued.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<QueueEntry>", into = "Vec<QueueEntry>")]
 pub(super) struct Queue {
     /// Boxed, because a B-tree node has room for eleven entries and most queues hold one.
     pub(super) entries: BTreeMap<u64, Box<QueueEntry>>,
-    /// Derived. Never iterated, so its random order cannot reach the replicated state.
+    /// Each candidacy's key in `entries`. Never iterated, so its random order cannot reach the replicated state.
     positions: HashMap<CandidacyId, u64>,
 }
 
@@ -202,8 +203,8 @@ impl State {
                 if existed { Outcome::Removed } else { Outcome::Absent }
             }
             Command::ExpireSessions { sessions } => {
-                // End all of them before the clean-up, so that none is granted an election that another has just
-                // vacated.
+                // End all the sessions before removing any candidacy. Otherwise a leadership that one of them
+                // vacates could be granted to another that expires in this same entry.
                 for session in sessions {
                     self.end(*session, effects);
                 }
@@ -263,8 +264,8 @@ impl State {
         true
     }
 
-    /// Whether ended sessions still have candidacies. If so, the leader continues the clean-up by proposing an empty
-    /// `ExpireSessions`.
+    /// Whether ended sessions still have candidacies. If so, the Raft leader continues the clean-up by proposing an
+    /// empty `ExpireSessions`.
     pub fn has_leftovers(&self) -> bool {
         !self.ended.is_empty()
     }
@@ -342,7 +343,8 @@ impl State {
         election: &str,
         effects: &mut Vec<Effect>,
     ) -> Outcome {
-        // The candidacies of an ended session are already being removed, and its id is never reused.
+        // If the session has ended there is nothing to do: `clean_up` removes its candidacies, and no tombstone is
+        // needed, because its id is never reused.
         let session = self.sessions.get_mut(&candidacy.session).map(Arc::make_mut);
         let Some(session) = session else { return Outcome::Absent };
         session.raise_floor(floor);

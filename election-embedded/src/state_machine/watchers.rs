@@ -1,4 +1,4 @@
-//! [`Watchers`] of sessions and elections. Only the leader has any.
+//! [`Watchers`] of sessions and elections. Only the Raft leader has any.
 
 use std::collections::HashMap;
 
@@ -18,7 +18,7 @@ const BACKLOG: usize = 4096;
 pub enum SessionEvent {
     /// The first item: every candidacy of the session.
     State {
-        /// The list is current as of this position, and may include some later changes.
+        /// The log position (epoch and index) up to which the list is current. It may include some later changes.
         at: u64,
         /// The candidacies that are in a queue.
         candidacies: Vec<CandidacyState>,
@@ -40,7 +40,7 @@ pub enum SessionEvent {
 }
 
 impl SessionEvent {
-    /// The log position that the event reveals, if any.
+    /// The log position that the event carries, if any. A token is one: that of the entry that granted it.
     pub fn at(&self) -> Option<u64> {
         match self {
             Self::State { at, .. } | Self::Granted { token: at, .. } => Some(*at),
@@ -52,9 +52,9 @@ impl SessionEvent {
 /// The state of an election.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// The position as of which it is current.
+    /// The log position (epoch and index) of the last entry that had been applied when this view was taken.
     pub at: u64,
-    /// The leader, if there is one.
+    /// The election's leader, if there is one.
     pub leader: Option<LeaderRecord>,
 }
 
@@ -76,7 +76,8 @@ impl Watchers {
     pub(super) fn watch_session(&mut self, session: SessionId) -> mpsc::Receiver<SessionEvent> {
         let (events, receiver) = mpsc::channel(BACKLOG);
         let watchers = self.sessions.entry(session).or_default();
-        // Keep only the newest two watchers. Each event is sent to all of them under the state's lock.
+        // Keep at most two watchers per session, the new one included. Each event is sent to all of them under the
+        // state's lock, so a client must not be able to pile them up.
         watchers.retain(|watcher| !watcher.is_closed());
         if watchers.len() > 1 {
             watchers.remove(0);
@@ -88,7 +89,8 @@ impl Watchers {
     /// Watches an election whose current state is `view`.
     pub(super) fn watch_election(&mut self, election: &str, view: View) -> watch::Receiver<View> {
         if let Some(views) = self.elections.get(election) {
-            // Update silently: the leader is unchanged, and only the position is newer.
+            // Store the newer log position for the new subscriber, without waking the existing ones: they have already
+            // been told of this leader.
             views.send_if_modified(|known| {
                 *known = view;
                 false
@@ -106,7 +108,7 @@ impl Watchers {
         receiver
     }
 
-    /// Notifies the watchers of the effects of the entry at `at`.
+    /// Notifies the watchers of the effects of the entry at log position `at`.
     pub(super) fn publish(&mut self, at: u64, effects: &[Effect], state: &State) {
         for effect in effects {
             match effect {
@@ -148,7 +150,7 @@ impl Watchers {
         self.elections.values().map(watch::Sender::receiver_count).sum()
     }
 
-    /// Ends all streams, because this node no longer leads and its state may be stale.
+    /// Ends all streams, because this node is no longer the Raft leader and its state may be stale.
     pub(super) fn clear(&mut self) {
         self.sessions.clear();
         self.elections.clear();

@@ -211,8 +211,8 @@ impl PeerCertificates {
         }
     }
 
-    /// Revalidates the certificates against the wall clock, in which their validity is expressed. No leadership depends
-    /// on it.
+    /// Revalidates the certificates. This uses the wall clock, because certificates state their validity in it. No
+    /// leadership deadline depends on that clock.
     pub(crate) async fn revalidate(&mut self) -> Verdict {
         let config = self.credentials.current().await;
         self.revalidate_at(config, UnixTime::now())
