@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Runs since it was made.
+/// Measures the time since its creation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stopwatch(Instant);
 

@@ -90,7 +90,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &MutantsArguments) -> Result<()>
 
 /// Checks that the patches apply, and that the result compiles.
 pub(crate) fn check(provided: &Provided) -> Result<()> {
-    // With a test among the targets, the dependencies are those that clippy has just checked.
+    // Include one test target, so that cargo resolves the same dependency features as for clippy and reuses that build.
     cargo_in_copy(provided)?
         .args(["check", "--workspace", "--all-features", "--lib", "--test", "axum"])
         .succeed()
@@ -169,7 +169,8 @@ fn cargo_in_copy(provided: &Provided) -> Result<Run> {
     let cargo = provided.to(Run::cargo()).current_dir(&copy());
     let cargo =
         cargo.env("CARGO_TARGET_DIR", copy().join("target")).env("CARGO_BUILD_BUILD_DIR", run::target_dir());
-    // Cargo keeps crates apart that were built through another wrapper, so the copy's do not replace the workspace's.
+    // Cargo hashes the wrapper into the names of the workspace's artifacts. So a harmless wrapper (`nice`) keeps the
+    // mutated crates from overwriting the real ones in the shared build directory.
     Ok(cargo.env("RUSTC_WORKSPACE_WRAPPER", "nice"))
 }
 
@@ -186,7 +187,7 @@ fn build(provided: &Provided, mutants: &[Mutant]) -> Result<Vec<Binary>> {
     let targets = mutants.iter().flat_map(|mutant| &mutant.detectors).map(|detector| match detector {
         Detector::Test { target, .. } if target == "lib" => "--lib".to_owned(),
         Detector::Test { target, .. } => format!("--test={target}"),
-        // Cargo builds the simulator for this test of its package.
+        // Building this integration test of `sim` makes cargo build the simulator's binary too.
         Detector::Simulation(_) => "--test=runner".to_owned(),
     });
     let cargo = cargo_in_copy(provided)?.args(["test", "--workspace", "--all-features"]);
@@ -200,7 +201,8 @@ impl Detector {
             Self::Test { package, target, test } => {
                 let binary = binaries.iter().find(|binary| binary.is(package, target));
                 let binary = binary.with_context(|| format!("{package} has no test target {target}"))?;
-                // It must fail twice, because a test can fail for another reason.
+                // The test must pass without the mutant, and fail twice with it: a single failure could have another
+                // cause.
                 Ok(run_test(binary, test, None)? == Outcome::Passed
                     && run_test(binary, test, Some(mutant))? == Outcome::Failed
                     && run_test(binary, test, Some(mutant))? == Outcome::Failed)

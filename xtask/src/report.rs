@@ -97,7 +97,8 @@ fn render(figures: Vec<Figure>) -> Result<(String, String)> {
     rendered.context("a template of the report")
 }
 
-/// What a chart shows: the figures of a case that have the measure. (Memory needs no service: it would dwarf the others.)
+/// What a chart shows: the figures of a case that have the measure. The in-memory backend is left out: it talks to no
+/// service, so its numbers would dwarf the others.
 fn select<'a>(figures: &'a [Figure], bench: &str, case: &str, measure: Measure) -> Vec<&'a Figure> {
     let fits =
         |figure: &&Figure| figure.bench == bench && figure.is_case(case) && figure.backend() != "memory";
@@ -106,7 +107,7 @@ fn select<'a>(figures: &'a [Figure], bench: &str, case: &str, measure: Measure) 
 
 /// Three servers, the usual deployment, or one if only that was measured.
 fn usual_servers(figures: &[Figure]) -> u32 {
-    // A Raft group that survives a crash has three members, also where everything else ran on one.
+    // Ignore the bench `failover`: it needs three Raft members even in a run where everything else had one server.
     let others = figures.iter().filter(|figure| figure.bench != "failover");
     let counts: BTreeSet<u32> = others.map(|figure| figure.size()).collect();
     if counts.contains(&3) { 3 } else { counts.last().copied().unwrap_or(3) }

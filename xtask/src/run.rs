@@ -105,7 +105,7 @@ impl Run {
     }
 }
 
-/// The environment variables by which cargo describes this package to it.
+/// The environment variables that cargo sets to describe the `xtask` package to this program.
 pub(crate) fn package_variables() -> impl Iterator<Item = OsString> {
     let names = env::vars_os().map(|(name, _)| name);
     names.filter(|name| {

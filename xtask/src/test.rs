@@ -1,4 +1,4 @@
-//! `cargo xtask test`: every test, and a summary that can be believed.
+//! `cargo xtask test`: runs the tests, and prints a summary that also shows skipped and flaky ones.
 
 mod tally;
 mod tiers;
@@ -107,7 +107,7 @@ fn run_program<S: AsRef<OsStr>>(
 ) -> Result<Tally> {
     let mut command = Command::new(&binary.program);
     command.args(arguments).current_dir(&binary.folder);
-    // The upgrade test runs cargo.
+    // Remove xtask's own package variables: the upgrade test runs cargo, and they would make it rebuild dependencies.
     for name in run::package_variables() {
         command.env_remove(name);
     }

@@ -100,7 +100,7 @@ pub struct Fault {
     /// The process that is paused, killed or cut off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
-    /// Its effect on the contract. The fault's last event overrides earlier ones.
+    /// Its effect on the contract. If the events of one fault disagree, the last one counts.
     #[serde(default)]
     pub effect: Effect,
     /// The token of the record that an administrator deleted, or whose session was ended.

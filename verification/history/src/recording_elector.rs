@@ -23,7 +23,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::{Event, Op, Phase, Recorder, Stamp};
 
-/// A destination for the events of one process.
+/// A destination for the history events of one process. (The name is the verb; this is not a candidate's record.)
 pub trait Record: Send + Sync {
     /// Timestamps the event and stores it.
     fn record(&self, event: Event) -> Result<()>;

@@ -29,8 +29,8 @@ where
 {
     let mut found = None;
     let mut below = usize::MAX;
-    // The checker keeps the last counterexample of a batch, so lower the depth limit until it finds none. A single
-    // thread searches strictly by depth.
+    // The checker keeps the last counterexample of a batch of states, which need not be the shortest. So search again
+    // with a lower depth limit until it finds none. Only with a single thread is the search strictly breadth-first.
     loop {
         let wanted = HasDiscoveries::AnyOf([property].into());
         let checker = model.clone().checker().threads(1).target_max_depth(below).finish_when(wanted);

@@ -1,8 +1,9 @@
 //! Model of a session's deadline (`SessionState` and `Timing::validity` in `election-core`).
 //!
-//! Three candidates compete for one lease. The service keeps the lease for a TTL after the last renewal it handled, by
-//! its own clock. The candidates' clocks run slower, equal and faster, at the drift bound: per tick the service counts
-//! six units and the candidates five, six and seven. A TTL is three ticks.
+//! Three candidates compete for one lease, which stands for a session together with the leader's record. The service
+//! keeps the lease for a TTL after the last renewal it handled, by its own clock. One candidate's clock is as slow as
+//! the drift bound allows, one is exact and one is fast: per tick the service counts six units and the candidates five,
+//! six and seven. A TTL is three ticks.
 //!
 //! | action | code |
 //! | --- | --- |

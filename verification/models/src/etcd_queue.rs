@@ -5,8 +5,8 @@
 //! - `Together` combines every fault in one history. Process 0 campaigns twice, against one other process. Two sessions
 //!   are paused past their deadlines and expire, an administrator revokes one, a request may time out and be applied at
 //!   any later time (a failover), and a session's lease is replaced.
-//! - `Apart` has three processes but none of the faults inside a session, for which a third process would differ from
-//!   the second only by its position in the queue.
+//! - `Apart` has three processes, but leaves out the faults within one session (timed-out requests, lease replacement).
+//!   For those, a third process would differ from the second only by its place in the queue.
 //!
 //! In both, a candidacy may be dropped at any step, and members may lag: a read returns any revision not older than the
 //! one requested. The shortcut for a predecessor in the same process is not modelled.
@@ -408,7 +408,7 @@ impl EtcdQueue {
             Action::GivesUp(c) => {
                 let Phase::Joining { uncertain: true, .. } = state.phases[c] else { return None };
                 state.answers[c] = Answer::None;
-                // One of the two attempts was lost or has already been applied.
+                // `late` holds only one create, so assume that the other attempt was lost or has already been applied.
                 state.late[c] = state.late[c].or(state.asked[c]);
                 state.asked[c] = None;
                 state.outdated |= self.0 != Variant::KeepsLease;

@@ -40,9 +40,9 @@ struct EtcdProof(Proof);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Lease {
-    /// The time until the current leader expires it.
+    /// The time until the current etcd leader expires this lease.
     left: u8,
-    /// The same at the deposed leader, if that knows the lease.
+    /// The time until the deposed etcd leader expires it; `None` if that server does not know the lease.
     deposed: Option<u8>,
 }
 
@@ -165,7 +165,7 @@ impl EtcdProof {
                 }
                 Renewal::Committed { age, term, since: state.term }
             }
-            // The responding member reports the term of the commit or a later one.
+            // The response carries the Raft term in which the comparison was committed, or a later one.
             (Action::Verified { seen }, Renewal::Committed { age, term, since }) => {
                 if !(since..=state.term).contains(&seen) {
                     return None;

@@ -290,8 +290,8 @@ impl Model for RaftProof {
 }
 
 const S1: &str = "S1: the session exists until the deadline";
-/// Stronger than S1 needs: a leader marks a session only after the client's deadline has passed, and the client ignores
-/// any later response.
+/// Stronger than S1 needs. A Raft leader marks a session as expiring only after the client's deadline has passed, and
+/// the client ignores any later response, so breaking this promise alone would not give two leaders.
 const KEPT: &str = "a session lives as long as a renewal response promised";
 
 #[test]

@@ -264,7 +264,7 @@ impl ZkQueue {
                 state.late[c] = false;
                 let own = state.own[c];
                 state.create(c);
-                // The candidate does not know about this node.
+                // The candidate has stopped looking for its node, so it never learns of the one just created.
                 if !matches!(state.phases[c], Phase::Unknown { .. }) {
                     state.own[c] = own;
                 }
@@ -315,7 +315,8 @@ impl ZkQueue {
                 }
                 state.seen[c] = state.seen[c].max(ended);
                 state.phases[c] = Phase::Listing;
-                // Watch events are ordered: a deletion of its own node would have arrived first.
+                // The second in the queue wins without listing again. Watch events are ordered, so if its own node had
+                // been deleted before the predecessor's, it would already know.
                 let first = next && state.node(c).existed(ended);
                 let first = first || next && self.0 == Variant::NoRecheck;
                 if first || self.0 == Variant::NextBehindAnyone {

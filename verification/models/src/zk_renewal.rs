@@ -1,9 +1,10 @@
 //! Model of the ZooKeeper backend's proof of renewal (`backend-zk/src/session.rs`, argued in
 //! `backend-zk/src/proof.md`).
 //!
-//! One session, whose client is connected to a follower. A model tick is half an ensemble tick, so the session timeout
-//! is four. The leader pings for session touches on every tick, and the gap between two renewals (0.3 of the timeout)
-//! spans one tick. Follower and leader are connected by one ordered stream in each direction.
+//! One session, whose client is connected to a follower. A model tick is half of ZooKeeper's `tickTime`, so the
+//! shortest session timeout is four ticks. On every tick the leader pings the follower, which answers with the sessions
+//! it has heard from ("touches"). The gap between two renewals (0.3 of the timeout) spans one tick. Follower and leader
+//! are connected by one ordered stream in each direction.
 //!
 //! | action | code |
 //! | --- | --- |

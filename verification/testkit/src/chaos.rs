@@ -52,7 +52,7 @@ const DRAWN: usize = 5;
 pub enum Length {
     /// At least that long, and until every fault was exercised once, or was missed twice.
     For(Duration),
-    /// Until every fault was exercised that often. It may be missed once more than that.
+    /// Until every fault was exercised this many times, or was missed more than this many times.
     Times(usize),
 }
 
@@ -149,7 +149,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Whether a fault was exercised as often as it has to be, or missed once more than that.
+    /// Whether this kind of fault needs no more attempts: it was exercised `times` times, or missed more often than
+    /// that.
     fn is_settled(&self, kind: &Kind) -> bool {
         self.tries.get(kind.name).is_none_or(|(done, missed)| *done >= self.times || *missed > self.times)
     }
@@ -233,7 +234,8 @@ impl Run<'_> {
         };
         record.fault().exercised = Some(exercise == Exercise::Done);
         if matches!(exercise, Exercise::Harmless(_)) {
-            // The deletion had no effect, so it must not excuse any violation.
+            // An administrator's deletion that removed nothing must not excuse a violation, so record it as an ordinary
+            // disturbance.
             record.fault().effect = Effect::Disturbs;
         }
         record.is_over()?;
@@ -241,8 +243,8 @@ impl Run<'_> {
         Ok(exercise)
     }
 
-    /// Runs a fault-free period. The liveness laws ignore the recovery time after a fault, which covers nearly all the
-    /// time between two faults.
+    /// Runs a fault-free period, to give the liveness laws something to judge. They ignore the recovery time after a
+    /// fault, and that is nearly all the time between two faults.
     async fn quiet(&mut self) -> Result<()> {
         sleep(self.bounds.takeover).await;
         self.record_tokens().await?;

@@ -1,4 +1,4 @@
-//! A test cluster: three or five servers and some worker processes, each on its own host.
+//! A test cluster: three or five servers and some worker processes, each on its own host (a network namespace).
 //!
 //! With Raft, the members of the group can be candidates too. Everything ends with this process, even if it is killed.
 
@@ -32,7 +32,7 @@ pub(crate) use history_tail::last_act;
 pub(crate) use worker::SUSPEND_LIBRARY;
 pub use worker::{Clock, Worker};
 
-/// The root of the election, where the service has roots.
+/// The key prefix or parent znode of the election. Raft has neither, and makes it a prefix of the election's name.
 pub(crate) const ROOT: &str = "cluster";
 
 /// The size of a Raft member's disk in MiB: enough for its store, and quick to fill.
@@ -266,7 +266,7 @@ impl Cluster {
         self.service.records(ROOT, &self.election).await
     }
 
-    /// Waits for a worker that `suits` and leads the election or, with `waits`, is waiting in its queue.
+    /// Waits for a candidate that `suits` accepts and that leads the election or, if `waits`, is waiting in its queue.
     ///
     /// # Errors
     /// When there is none within a minute.
@@ -326,7 +326,7 @@ async fn start(
         Backend::Raft => {
             let options = RaftOptions::new(&settings.programs.raft_node).on(hosts.to_vec()).secure();
             let options = options.profile(tuning.raft_profile()).disk(DISK_MIB);
-            // Snapshots are new files, so that a full disk is noticed within seconds.
+            // Take snapshots often: each is a new file, so a member notices a full disk within seconds.
             let mut options = options.parameter("snapshot_every", "20").parameter("keep_entries", "10");
             if settings.members {
                 let (all, election) = (Arc::clone(settings), election.to_string());

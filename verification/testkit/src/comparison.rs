@@ -235,7 +235,8 @@ async fn try_library(
 struct Trial {
     library: String,
     fault: String,
-    /// For how many seconds two processes acted concurrently; zero for a single late action of the old leader.
+    /// For how many seconds two processes acted concurrently. Zero if the old leader acted just once too late; `None`
+    /// if there was no overlap.
     two_led: Option<f64>,
     /// The longest time without a leader, in seconds.
     nobody_led: f64,

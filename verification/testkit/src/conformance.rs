@@ -41,8 +41,8 @@ pub struct ServerFixture<S> {
 }
 
 impl<S: Service> ServerFixture<S> {
-    /// A fixture with a root that no other fixture of this program has. With `RUST_LOG` set, the backends' logs are printed
-    /// with the output of a law that fails.
+    /// A fixture whose elections live under a root (path prefix) that no other fixture of this program uses. With
+    /// `RUST_LOG` set, the backends' logs are printed with the output of a law that fails.
     pub fn new(service: S) -> Self {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         // Another fixture may already have installed the subscriber.
@@ -55,7 +55,7 @@ impl<S: Service> ServerFixture<S> {
     async fn try_delete(&self, election: &ElectionName, record: &Record) {
         let gone = until("the deletion of a record", RETRY_FOR, || async {
             let deleted = self.service.delete(election, record).await.unwrap_or(false);
-            // The answer to an earlier attempt may have been lost.
+            // An earlier attempt may have deleted the record and lost its answer, so also check whether it is gone.
             let left = records(&*self.service, &self.root, election).await;
             Ok((deleted || !left.iter().any(|other| other.key == record.key)).then_some(()))
         });
@@ -170,7 +170,8 @@ impl<S: Service> ServerProcess<S> {
         let leadership = self.coordinator.elector(probe.as_str())?.campaign(Candidate::new("probe")?).await?;
         let found = records(&*self.service, &self.root, &probe).await;
         self.service.end_session(found.first().context("a leadership without a record")?.session).await?;
-        // etcd's renewal may have moved the record to another lease meanwhile.
+        // On etcd, a renewal may have moved the record to a new lease before we revoked the old one. Then the record is
+        // still there, and this attempt has failed.
         let left = records(&*self.service, &self.root, &probe).await;
         drop(leadership);
         Ok(left.is_empty())

@@ -176,7 +176,7 @@ impl Etcd {
             ("listen-metrics-urls", url("http", metrics.address())),
             ("initial-cluster", cluster.collect::<Vec<_>>().join(",")),
             ("initial-cluster-state", "new".to_owned()),
-            // A unique token, so that a leftover server of an earlier run cannot join.
+            // A unique cluster token, so that a leftover server of an earlier run cannot join.
             ("initial-cluster-token", folder.display().to_string()),
             ("heartbeat-interval", options.heartbeat.as_millis().to_string()),
             ("election-timeout", options.election.as_millis().to_string()),

@@ -26,7 +26,7 @@ use clock::{ClockFault, FalseClock};
 use network::{BadLinks, Link, Partition, Shape};
 use processes::{Act, FullDisk, Processes, RollingRestart, Target};
 
-/// One fault. Its methods are called once each, in their order.
+/// One fault. Its methods are called once each, in the order in which they are declared.
 #[async_trait]
 pub trait Fault: Send {
     /// Chooses the target; changes nothing.
@@ -214,7 +214,8 @@ const fn lasts(shortest: f64, longest: f64) -> Lasts {
 /// From too short to be noticed to long after the session's end. A deadline is always less than a TTL away.
 const PAUSE: Lasts = Lasts { shortest: 0.5, counts: 1.0, longest: 3.0 };
 
-/// Counts once the other servers have had time to elect: ZooKeeper's followers stay with a silent leader for 1.5 TTLs.
+/// For pausing the leading server. Counts from two TTLs on, when the other servers have had time to replace it:
+/// ZooKeeper's followers stay with a silent leader for 1.5 TTLs.
 const LONG: Lasts = Lasts { shortest: 0.5, counts: 2.0, longest: 5.0 };
 
 /// Kept below three TTLs (with slack for a busy machine), after which ZooKeeper 3.8.0 forgets deletions
@@ -311,7 +312,7 @@ pub static KINDS: &[Kind] = &[
 enum Role {
     /// The leader.
     Leader,
-    /// The leader, waiting for one that reaches the servers through proxies.
+    /// The leader, but only one that reaches the servers through proxies. Aiming waits until such a worker leads.
     LinkedLeader,
     /// A waiting candidate.
     Waiter,
@@ -367,7 +368,7 @@ fn names(cluster: &Cluster, servers: &[usize]) -> String {
     servers.iter().map(|i| cluster.service().node(*i).name()).collect::<Vec<_>>().join(" and ")
 }
 
-/// Whether the server leader is now outside `servers`.
+/// Whether the server that leads the other servers is now one that is not in `servers`.
 async fn replaced(cluster: &Cluster, servers: &[usize]) -> Exercise {
     let moved = cluster.service().leader().await.is_ok_and(|leader| !servers.contains(&leader));
     Exercise::when(moved, "no other server took over the lead")

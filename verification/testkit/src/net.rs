@@ -41,15 +41,16 @@ use crate::{
     proxy::ProxyThread,
 };
 
-/// The host number of this process, and that of the first host. The last is 254.
+/// The last byte of this process's address on the bridge, and of the first host's. Hosts go up to 254.
 const CONTROL: u8 = 1;
 const FIRST_HOST: u8 = 10;
 
-/// 198.18.0.0/15 is reserved for network tests (RFC 2544) and holds 512 subnets. For IPv6, as many of 2001:2::/48 (RFC
-/// 5180).
+/// 198.18.0.0/15 is reserved for network tests (RFC 2544) and holds 512 /24 subnets. For IPv6 we use the same number of
+/// subnets from 2001:2::/48 (RFC 5180).
 const SUBNETS: u16 = 512;
 
-/// The holder reports when it is inside its namespace. Entering earlier would enter this process's namespace instead.
+/// The script of the child that holds a namespace open. It prints `held` once it is inside the new namespace; entering
+/// through its pid any earlier would enter this process's own namespace.
 const HOLD: &str = r#""$0" link set lo up && echo held && exec sleep infinity"#;
 
 /// A bridge to which hosts are added. This process has a link to it, outside all faults: an administrator's client
@@ -78,7 +79,7 @@ impl Net {
         let bridge = Namespace::new()?;
         bridge.ip("link add br0 type bridge\nlink set br0 up\n")?;
         let subnet = Subnet::lease(family, |subnet| {
-            // It fails if a namespace that is still dying holds the link.
+            // Creating the link fails if a dying namespace still has one of this name; another subnet is then tried.
             let (link, bridge) = (subnet.link(), bridge.id().to_string());
             let link =
                 ["link", "add", &link, "type", "veth", "peer", "name", "control", "netns", bridge.as_str()];
@@ -154,7 +155,7 @@ impl Host {
         self.address
     }
 
-    /// A port for a server: the `usual` one, except on loopback.
+    /// A port for a server: `usual` in a namespace, where nothing else can have taken it; a free one on loopback.
     ///
     /// # Errors
     /// When loopback has none left.
@@ -232,7 +233,7 @@ pub enum Packets {
     Prohibited,
 }
 
-/// What a host does to the packets from another host. The way back is another rule.
+/// What happens to the packets that one host sends to another. The opposite direction needs its own rule.
 #[derive(Clone, Debug)]
 pub struct Rule {
     from: Arc<Host>,
@@ -446,7 +447,7 @@ struct Subnet {
 }
 
 impl Subnet {
-    /// Leases a free subnet for which `take` succeeds.
+    /// Reserves, with a file lock, a free subnet for which `take` succeeds.
     fn lease(family: Family, mut take: impl FnMut(&Self) -> Result<()>) -> Result<Self> {
         let start = rand::random_range(0..SUBNETS);
         for step in 0..SUBNETS {

@@ -1,4 +1,4 @@
-//! Leases ports that no other test uses.
+//! Reserves ports that no other test uses. A "lease" here is a file lock on a port number; it does not expire.
 //!
 //! Binding port 0 yields an ephemeral port, which some client may take before the server binds it. So these ports come
 //! from below the ephemeral range, and a file lock per number keeps test binaries apart.
@@ -21,7 +21,8 @@ const OUTGOING: u16 = 32_768;
 #[derive(Debug)]
 pub struct Port {
     address: SocketAddr,
-    /// Holds the lock; never read. A host of a [`Net`](crate::net::Net) has all its ports to itself.
+    /// The lock that reserves the port; never read. `None` on a host of a [`Net`](crate::net::Net), which is a network
+    /// namespace and so shares its ports with no other test.
     _lock: Option<File>,
 }
 
@@ -44,12 +45,12 @@ impl Port {
 
     fn try_lease(number: u16) -> Result<Option<Self>> {
         let Some(lock) = try_lease("ports", number)? else { return Ok(None) };
-        // The bind detects users without a lock, such as a real service or a server that is still exiting.
+        // A trial bind detects programs that use the port without the lock: a real service, or a server still exiting.
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, number));
         Ok(TcpListener::bind(address).is_ok().then_some(Self { address, _lock: Some(lock) }))
     }
 
-    /// A port on a host's own address, which needs no lease.
+    /// A port on the address of a network namespace. No other test can bind it there, so it needs no lock.
     pub(crate) fn at(ip: IpAddr, number: u16) -> Self {
         Self { address: SocketAddr::from((ip, number)), _lock: None }
     }

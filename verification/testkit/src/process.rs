@@ -23,8 +23,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 pub use lines::LineProcess;
 
-/// Runs the program only if its parent is still the one that asked for it: a parent that died between the fork and
-/// the request for the death signal would otherwise leave an orphan. `$0` is the parent's id.
+/// A shell script that runs the program only if this process (pid `$0`) is still its parent. If we died between the
+/// fork and the child's request for the death signal, no signal would come and the program would be left as an orphan.
 const ONLY_WITH_PARENT: &str = r#"[ "$PPID" = "$0" ] && exec "$@""#;
 
 /// The timeout for a process to stop after SIGSTOP, which a busy machine or disk I/O can delay.

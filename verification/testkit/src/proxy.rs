@@ -187,7 +187,8 @@ impl Proxy {
     /// When the port cannot be listened on again.
     pub async fn heal(&self) -> Result<()> {
         self.link.send_modify(|link| {
-            // What was cut stays cut, and what was forgotten is reset.
+            // Keep the two counters, so that connections that were cut stay closed, and reset the forgotten
+            // connections.
             let Link { cuts, forgotten, .. } = *link;
             *link = Link { cuts, forgotten, reset_below: forgotten, ..Link::default() };
         });
@@ -231,7 +232,7 @@ impl ProxyThread {
         let file = File::open(namespace).with_context(|| format!("cannot open {}", namespace.display()))?;
         let (end, ended) = oneshot::channel::<()>();
         let (sender, started) = sync_channel(1);
-        // Only the calling thread moves, so the runtime must have no other.
+        // Only the calling thread enters the namespace, so the runtime must be single-threaded.
         let enter = move || -> Result<Runtime> {
             move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
             Ok(Builder::new_current_thread().enable_all().build()?)
@@ -258,8 +259,8 @@ impl ProxyThread {
 
 /// The present state of the link.
 ///
-/// It lives in a `watch` channel. A pump writes while it holds the read lock, so no byte passes under an old state once a
-/// change has been made.
+/// It lives in a `watch` channel. A connection writes to its socket only while it holds the channel's read lock, so
+/// once a change has been made, no byte passes under the old state.
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
     /// By [`Direction`].
@@ -311,7 +312,8 @@ impl Connection {
         link.unwrap_or_default()
     }
 
-    /// Waits until bytes may pass, and acts while the link cannot change.
+    /// Waits until bytes may pass in `direction`, then runs `act` under the read lock, so that no fault begins
+    /// meanwhile.
     async fn if_open<T>(&mut self, direction: Direction, act: impl FnOnce() -> T) -> io::Result<T> {
         let this = self.clone();
         let open =

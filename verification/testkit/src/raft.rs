@@ -105,9 +105,9 @@ pub struct RaftCluster {
 }
 
 impl RaftCluster {
-    /// Starts the members and waits until each of them knows the Raft leader. A program that
-    /// [embeds](RaftOptions::embedded_in) its member does not print that: see
-    /// [`RaftService`](crate::service::RaftService).
+    /// Starts the members and waits until each of them prints that it knows the Raft leader. A program that
+    /// [embeds](RaftOptions::embedded_in) its member prints no such line, so wait for it through
+    /// [`RaftService`](crate::service::RaftService) instead.
     ///
     /// # Errors
     /// When a member ends by itself (its log is in the message) or is not ready in time.
@@ -118,7 +118,7 @@ impl RaftCluster {
         for i in 0..cluster.ports.len() {
             let data = cluster.data(i);
             fs::create_dir_all(&data)?;
-            // Once, before the first start: a restarted member must find what it wrote.
+            // Mount the disk only here, not on restarts: a restarted member must find what it wrote.
             if let Some(mebibytes) = cluster.options.disk {
                 cluster.options.hosts[i].mount_disk(&data, mebibytes)?;
             }

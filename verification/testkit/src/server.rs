@@ -281,7 +281,8 @@ impl Servers {
 }
 
 impl Drop for Servers {
-    /// Prints the servers' logs if the test failed, before ending a server makes the others log that.
+    /// Prints the servers' logs if the test failed. It does so before any server is killed, so that the logs do not end
+    /// with the others' complaints about that.
     fn drop(&mut self) {
         for node in self.nodes.iter().filter(|_| std::thread::panicking()) {
             eprintln!("---- {} ({}) ----\n{}\n----", node.name(), node.log().display(), node.log_tail());

@@ -20,7 +20,7 @@ use crate::{READY_WITHIN, Record, server::Node, until};
 
 /// How to connect to a service, and what its administrator can do.
 ///
-/// `root` keeps elections of one name apart.
+/// `root` is a path or name prefix, so that tests which share servers can use the same election names.
 #[async_trait]
 pub trait Service: Send + Sync + 'static {
     /// The servers, as `host:port`.
@@ -455,7 +455,7 @@ impl Service for RaftService {
                 // The admin API returns only the id, not the value.
                 value: place.id.clone().into_bytes(),
                 session: i64::try_from(place.session)?,
-                // The token is the index of the grant: a waiting candidate has none.
+                // On Raft the token is the log index at which the candidate won, so a waiting candidate has none.
                 order: place.token.map_or(Ok(0), |token| i64::try_from(token.get()))?,
             })
         };

@@ -108,7 +108,7 @@ fn make_home(place: &Path) -> Result<Home> {
     let user = rustix::process::getuid().as_raw();
     let root = place.join(format!("election-testkit-{user}"));
     fs::create_dir_all(&root).with_context(|| format!("cannot create {}", root.display()))?;
-    // Between the creation of a folder and the lock in it, another process must not take the folder for an orphan.
+    // Hold this lock while we create our folder and lock it, or another process could remove it as an orphan.
     let gate = File::options().create(true).append(true).open(root.join("gate"))?;
     gate.lock().context("cannot lock the folder of temporary folders")?;
     remove_orphans(&root);

@@ -6,7 +6,7 @@
 //! and when it cancels a campaign or `lead`. Its value is `<id>/<incarnation>/<campaign>`.
 //!
 //! The worker survives every outage of the service. On SIGTERM or SIGINT it resigns, closes its coordinator and exits.
-//! On SIGUSR1 it only stops campaigning, because the others need a Raft member until the run is over.
+//! On SIGUSR1 it stops campaigning but keeps running: it may embed a Raft member, which the others still need.
 
 mod candidate;
 mod sink;
@@ -169,7 +169,7 @@ async fn observe(args: &Args, recorder: &Recorder, mut stop: Stop, mut rng: StdR
     session.close(recorder).await
 }
 
-/// The worker's connection to its election.
+/// The worker's coordinator and elector. Not a session of the service: the coordinator may go through many of those.
 struct Session {
     coordinator: Arc<dyn Coordinator>,
     elector: Arc<dyn Elector>,

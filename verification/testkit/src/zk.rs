@@ -105,8 +105,8 @@ impl ZkOptions {
     /// Ticks of 100 ms: sessions from 200 ms to 2 s.
     #[must_use]
     pub fn fast(self) -> Self {
-        // The limits are in ticks. Startup takes longer than a session, hence 100. A follower that is out of touch for
-        // longer than the shortest session would cost its clients their sessions, hence 2.
+        // `initLimit` and `syncLimit`, in ticks. A follower needs far longer than a session to start, hence 100. It
+        // must give up on a silent leader within the shortest session, or its clients lose their sessions, hence 2.
         self.tick(Duration::from_millis(100)).limits(100, 2)
     }
 

@@ -7,7 +7,7 @@ use crate::{
     run::Run,
 };
 
-/// Arrows run one way: what each package of ours may be built from.
+/// The arrows of ARCHITECTURE.md: for each of our packages, which of the others it may depend on.
 const ARROWS: &[(&str, &[&str])] = &[
     ("election-core", &[]),
     ("election-etcd", &["election-core"]),
@@ -42,7 +42,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("tonic", &["election-etcd"]),
 ];
 
-/// What must not be in a tree: the package, the features it is built with, the kinds of edges, the forbidden names.
+/// Crates that must not appear in a `cargo tree`. Each entry: package, its features, edge kinds, forbidden crates.
 const TREES: &[(&str, &[&str], &str, &[&str])] = &[
     (
         "election-core",

@@ -1,5 +1,5 @@
-//! The compiler, clippy and rustdoc: everything with all features, and what users build with every backend alone and with
-//! none.
+//! Runs the compiler, clippy and rustdoc on the workspace with all features. Also lints the facade as users build it:
+//! with each backend alone, and with none.
 
 use anyhow::{Context, Result};
 
@@ -31,7 +31,8 @@ pub(super) fn all(steps: &mut Steps, provided: &Provided) {
     });
 }
 
-/// Through clippy's own arguments and not RUSTFLAGS, which would build every dependency once more.
+/// Runs clippy with warnings as errors. `-D warnings` is passed as an argument: in RUSTFLAGS it would rebuild every
+/// dependency.
 fn deny_warnings(provided: &Provided, run: Run) -> Result<()> {
     provided.to(run).args(["--", "-D", "warnings"]).succeed()
 }

@@ -13,7 +13,7 @@ const NEUTRAL: &[&str] = &["election-core/src/", "src/", "examples/src/"];
 /// The client libraries, by their crate names.
 const FOREIGN: &[&str] = &["etcd_client", "zookeeper_client", "openraft", "tonic"];
 
-/// Beginnings of paths that exist on one machine only. In two parts, because this file is checked too.
+/// Prefixes of paths that exist on one machine only. Each is split in two, or this file would fail its own check.
 const MACHINE_PATHS: &[(&str, &str)] = &[("/ho", "me/"), ("/ro", "ot/"), ("/Us", "ers/"), ("/wo", "rk/")];
 
 pub(super) fn check() -> Result<()> {

@@ -34,7 +34,7 @@ pub(super) fn install(packages: &[&str]) -> Result<()> {
     } else if apt.run(command()).is_ok() {
         return Ok(());
     } else {
-        // Lists that have grown old name versions that the archive no longer has.
+        // Stale package lists name versions that the archive no longer has.
         apt.update();
     }
     apt.run(command())

@@ -63,7 +63,7 @@ pub(super) const PROTOC: Need = Need {
     otherwise: Some(protoc::vendored),
 };
 
-/// In addition to the machine's own ZooKeeper, which is the oldest supported version.
+/// The current ZooKeeper. The tests need it in addition to the distribution's, which is the oldest supported version.
 const ZOOKEEPER: Need = Need {
     name: "ZooKeeper 3.9",
     packages: &[],
@@ -102,7 +102,7 @@ pub(crate) const PEERS: &[Need] = &[
 pub(crate) const EVERYTHING: &[Need] = &[
     COMPILER,
     PROTOC,
-    // The oldest etcd that we support; today's comes with a crate.
+    // The distribution's etcd is the oldest that we support. The current release comes from a crate.
     Need::program("etcd", &["etcd-server"]),
     Need::program("etcdctl", &["etcd-client"]),
     Need::program("java", &["default-jre-headless"]),
@@ -126,7 +126,7 @@ pub(crate) const EVERYTHING: &[Need] = &[
     HASHICORP,
     Need::program("openssl", &["openssl"]),
     Need { name: "postgres", packages: &["postgresql"], found: Found::By(has_postgres), otherwise: None },
-    // The program, not the service: nothing is started.
+    // Only `systemd-analyze` is needed; systemd itself is not started.
     Need::program("systemd-analyze", &["systemd"]),
 ];
 

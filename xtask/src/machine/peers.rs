@@ -11,12 +11,12 @@ use anyhow::Result;
 use super::apt;
 use crate::run::Run;
 
-/// Where the testkit looks for them; `versions` is written last.
+/// Where the testkit looks for the libraries. The file `versions` in it is written last, and marks it as complete.
 const FOLDER: &str = "target/peers";
 
 const RELEASE: &str = "trixie";
 
-/// The three libraries, Go, and what those in Go are built with.
+/// The Debian packages of three of the libraries, of the Go toolchain, and of the Go libraries' dependencies.
 const PACKAGES: &[&str] = &[
     "golang-etcd-server-dev",
     "golang-github-hashicorp-raft-dev",

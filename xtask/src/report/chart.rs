@@ -20,7 +20,7 @@ const TEXT: RGBColor = RGBColor(1, 1, 1);
 const GRID: RGBColor = RGBColor(2, 2, 2);
 const OTHER: RGBColor = RGBColor(6, 6, 6);
 
-/// As SVG. `widest` are figures that it shares its axis with.
+/// Draws `figures` as SVG. The axis is scaled to fit `widest`, so that several charts can share one scale.
 pub(super) fn draw(title: &str, measure: Measure, figures: &[&Figure], widest: &[&Figure]) -> String {
     if figures.is_empty() {
         return format!("<p class=\"missing\">Not measured: {title}.</p>");
@@ -57,7 +57,7 @@ fn bars<'a>(
     end: f64,
 ) -> Result<(), Box<dyn Error + 'a>> {
     let count = figures.len();
-    // Inclusive; and the library cannot draw an axis of one bar.
+    // The axis range includes `last`. It has at least two slots, because plotters cannot draw an axis with one.
     let last = count.max(2) - 1;
     let root = SVGBackend::with_string(svg, (700, 64 + 30 * u32::try_from(count)?)).into_drawing_area();
     let font = |size: u32| ("sans-serif", size).into_font().color(&TEXT);

@@ -11,7 +11,7 @@ pub(super) const BACKENDS: [(&str, &str); 3] = [("etcd", "etcd"), ("zk", "ZooKee
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Figure {
     pub(super) bench: String,
-    /// The backend and its servers, as `zk-fast-3`, or what it is compared with.
+    /// What was measured: a backend with its tuning and number of servers, as `zk-fast-3`, or another implementation.
     pub(super) subject: String,
     pub(super) case: String,
     /// How many elections one iteration serves.
@@ -22,14 +22,15 @@ pub(super) struct Figure {
     pub(super) slowest: f64,
     pub(super) samples: usize,
     pub(super) iterations: f64,
-    /// Single operations, where they were timed.
+    /// How many operations were timed individually; zero if none were.
     #[serde(default)]
     pub(super) operations: usize,
     pub(super) p99_ns: Option<f64>,
-    /// The raw limit, sampled by turns with this; and this figure's time over it.
+    /// The raw limit: the time of the same work without an election library, sampled alternately with this figure.
+    /// `times_raw` is this figure's time divided by it.
     pub(super) raw_ns: Option<f64>,
     pub(super) times_raw: Option<f64>,
-    /// The same with another implementation.
+    /// Another implementation that was sampled in the same way, and this figure's time divided by its time.
     pub(super) competitor: Option<String>,
     pub(super) times_competitor: Option<f64>,
     pub(super) goal: Option<Goal>,
@@ -135,7 +136,7 @@ impl Figure {
             Measure::Processor => {
                 each(|cost| Some((cost.server_cpu_s.unwrap_or(0.0) + cost.own_cpu_s?) * 1e9))
             }
-            // Embedded Raft counts the entries of its log, and a renewal writes none.
+            // On embedded Raft the request counter counts log entries, and a renewal writes none, so it would mislead.
             Measure::HeldRequests if self.backend() == "raft" => None,
             Measure::HeldRequests => held(|held| Some(held.requests? / held.seconds)),
             Measure::HeldProcessor => {
@@ -156,7 +157,7 @@ impl Figure {
         }
     }
 
-    /// `crash` is the case of `crash, ttl 2 s`, too.
+    /// Whether this figure belongs to `case`, ignoring what follows a comma: `crash` matches `crash, ttl 2 s`.
     pub(super) fn is_case(&self, case: &str) -> bool {
         self.case.strip_prefix(case).is_some_and(|rest| rest.is_empty() || rest.starts_with(','))
     }
@@ -189,7 +190,8 @@ impl Figure {
         }
     }
 
-    /// `0.97 × raw, 2.42 × hashicorp-raft-3`: of rates if those are what counts, else of times.
+    /// The ratios to the raw limit and the competitor: `0.97 × raw, 2.42 × hashicorp-raft-3`. They are ratios of rates
+    /// for the throughput benches, and of times for all others.
     pub(super) fn compared(&self) -> String {
         let is_rate = ["cycle", "many"].contains(&self.bench.as_str());
         let ratio = |times: f64| short(if is_rate { 1.0 / times } else { times });

@@ -18,7 +18,7 @@ pub(super) struct Run {
     /// The compiler, and the packages of the implementations that ours are compared with.
     software: String,
     busy: String,
-    /// Software, count, their settings, ours.
+    /// One row per kind of server: its software, how many there were, the server's settings, and our client's settings.
     servers: BTreeSet<[String; 4]>,
     /// Caveats for the reader.
     warnings: Vec<String>,
@@ -72,8 +72,8 @@ fn row(Servers { software, count, flags, settings }: Servers) -> [String; 4] {
     [software, count.to_string(), flags, settings]
 }
 
-/// How many times as long the same work took at its slowest as at its fastest: the raw limit of the bench `observe` is one
-/// deletion and its notification, whatever the number of observers.
+/// How much the machine's speed varied during the run: slowest time over fastest for identical work. That work is the
+/// raw limit of the bench `observe`, which is one deletion and its notification in every case.
 fn change(figures: &[Figure]) -> f64 {
     let mut extremes: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
     for figure in figures.iter().filter(|figure| figure.bench == "observe") {

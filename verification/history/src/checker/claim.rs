@@ -45,7 +45,7 @@ pub struct Claim {
     pub start: Bracket,
     /// Its last successful check.
     pub last_check: Bracket,
-    /// A lower bound on the latest deadline it reported, in real time.
+    /// A lower bound on the latest deadline that its checks reported, converted to `CLOCK_MONOTONIC`.
     pub promised: u64,
     /// A lower bound on when it was resigned, dropped or closed.
     pub given_up: Option<u64>,
@@ -54,8 +54,8 @@ pub struct Claim {
     pub over: Option<u64>,
     /// How the leader noticed the loss. `None` if it never did, e.g. because it was killed.
     pub failed: Option<Failure>,
-    /// If its process was paused right after the last successful check: a lower bound on the end of the pause. It could
-    /// not be notified until then.
+    /// If its process was paused right after the last successful check: a lower bound on the end of the pause. A paused
+    /// process cannot learn of a loss, so the claim held until then, or until its deadline if that came first.
     pub stopped: Option<u64>,
     /// How many checks succeeded.
     pub checks: u64,
@@ -66,9 +66,11 @@ impl Claim {
     pub(crate) fn sure_end(&self) -> u64 {
         let promised = self.promised.min(self.given_up.unwrap_or(u64::MAX));
         let end = match self.failed {
-            // The leader was notified before its deadline, at an unknown time.
+            // The service told the leader of the loss before its deadline. We do not know when, except that it was not
+            // while the leader was paused.
             Some(failure) if !failure.lapsed => self.stopped.map_or(0, |until| until.min(promised)),
-            // The deadline passed early in real time: the leader's clock jumped.
+            // The leader found its deadline passed earlier than we computed, so its clock jumped at an unknown time.
+            // Only the last successful check is certain.
             Some(failure) if failure.check.latest < promised => 0,
             _ => promised,
         };

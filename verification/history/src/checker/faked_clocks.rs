@@ -5,18 +5,19 @@ use crate::{Event, Op};
 /// The safety factor applied to the time remaining on a faked clock, whose rate is only an estimate.
 const ESTIMATE: f64 = 0.98;
 
-/// The minimum distance between two samples used to estimate a clock's rate.
+/// The minimum time between the two samples from which a clock's rate is estimated.
 const BASE_NS: u64 = 500_000_000;
 
-/// The widest bracket of a usable sample. A wider one means the process was interrupted between the two clock reads.
+/// A sample is one reading of a process's clock, taken between two real timestamps. It is usable only if those are at
+/// most this far apart; otherwise the process was interrupted, and the time of the reading is too uncertain.
 const NARROW_NS: u64 = 2_000_000;
 
 /// A clock counts as faked once this many samples differ from the host's clock by more than `SLACK_NS`.
 const FAKED_AFTER: usize = 3;
 const SLACK_NS: u64 = 1_000_000;
 
-/// The rate assumed for a faked clock without samples. No test uses a faster one, and a deadline estimated too early
-/// cannot cause a false positive.
+/// The rate (faked seconds per real second) assumed while there are too few samples to measure it. No test runs a clock
+/// faster, so this can only place a deadline too early. That shortens the claim, and cannot invent an overlap.
 const FASTEST: f64 = 3.0;
 
 /// The samples of each process's deadline clock.
@@ -92,7 +93,8 @@ struct Samples {
 
 impl Samples {
     fn add(&mut self, event: &Event, began: u64, clock: u64, suspended: u64) {
-        // The clock was read between the two timestamps, so a reading of the host's clock lies between them.
+        // The clock was read between the event's two timestamps. If it is not faked, the reading lies between them too,
+        // once they are converted to `CLOCK_BOOTTIME`.
         let (from, until) = (began + suspended, event.mono_ns + suspended);
         self.skewed += usize::from(clock + SLACK_NS < from || clock > until + SLACK_NS);
         let is_later = self.usable.last().is_none_or(|(last, _)| *last <= began);

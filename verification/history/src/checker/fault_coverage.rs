@@ -40,8 +40,9 @@ fn is_exercised(run: &Run<'_>, injected: &FaultSpan, exercise: Exercise) -> bool
     }
 }
 
-/// The claim, identified by the fault's token or process, that held at the start of the fault as far as its process
-/// knew. A paused leader may learn that its session ended before it sees that its deadline has passed.
+/// The claim that the fault hit: it has the fault's token or process, and that process believed it led when the fault
+/// began. How the claim ended does not matter: a paused leader may learn that its session ended before it sees that its
+/// deadline has passed.
 fn hit<'r>(run: &'r Run<'_>, injected: &FaultSpan) -> Option<&'r Claim> {
     let (active, _) = injected.active.unwrap_or((injected.began, injected.began));
     let process = injected.process(&run.processes);

@@ -41,7 +41,7 @@ fn contending(run: &Run<'_>) -> Vec<(usize, u64, u64)> {
         let began = own.clone().map(|campaign| campaign.began).min()?;
         let last = own.max_by_key(|campaign| campaign.began)?;
         let ended = match last.outcome {
-            // It led until its process or the history ended.
+            // Its last campaign won, so it counts as a candidate until its process or the history ended.
             Outcome::Won(_) => run.processes[process].ended.map_or(run.span.1, |(at, _)| at),
             Outcome::Failed | Outcome::Dropped | Outcome::Open => last.ended,
         };
@@ -398,8 +398,8 @@ fn after_waiting(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     for injected in run.faults.iter().filter(deleted) {
         let is_target = |claim: &&Claim| match injected.fault.token {
             Some(token) => claim.token == token,
-            // If the campaign had just started, the deletion may have hit the previous campaign's record, not yet
-            // withdrawn.
+            // The fault names only a process. Skip a campaign that had just started: the deletion may have hit the
+            // record of that process's previous campaign, not yet withdrawn.
             None => {
                 let campaign =
                     run.campaign_of(claim).filter(|campaign| campaign.began + withdrawn < injected.began);

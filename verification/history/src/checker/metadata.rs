@@ -31,7 +31,7 @@ pub struct RunMetadata {
 pub struct Bounds {
     /// The granted TTL: the longest that a session outlives its process.
     pub ttl: Duration,
-    /// From the end of the last fault, or from the end of a leader without a resign, to the next claim.
+    /// From the end of the last fault, or of a leadership that was not resigned, to the next claim.
     pub takeover: Duration,
     /// From a resign to the next claim.
     pub handover: Duration,
@@ -74,7 +74,7 @@ pub struct Requirement {
     pub exercise: Exercise,
 }
 
-/// The criterion by which a fault counts as exercised. The harness can always veto it.
+/// The criterion by which a fault counts as exercised. One that the harness recorded as missed never counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Exercise {

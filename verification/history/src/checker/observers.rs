@@ -15,8 +15,9 @@ pub(super) fn saw_wrong_state(run: &Run<'_>) -> bool {
 
 /// S5: an observer sees an in-order subsequence of the true leaders, and eventually the current one.
 ///
-/// The true sequence is that of the records. A history gives the winners' tokens, and a record's value identifies its
-/// campaign, even if the candidate was killed or cancelled before it learned of its win.
+/// The true leaders are the records that reached the head of the queue, even if their candidate was killed or cancelled
+/// before it learned of its win. So an observed leader is matched to a campaign by its value, and its token is compared
+/// only if the history shows that campaign's win.
 pub(super) fn ordered_delivery(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let mut violations = misreported(run);
     violations.extend(undelivered(run, metadata));
@@ -190,7 +191,7 @@ fn describe_view(view: &View) -> String {
     }
 }
 
-/// A stream that outlives all records by the bound must end with a vacancy.
+/// Once all records must be gone, a stream that stays open for the `observe` bound must end with a vacancy.
 fn missing_vacancy(run: &Run<'_>, metadata: &RunMetadata, stream: &Stream) -> Option<Violation> {
     let recovery = metadata.bounds.takeover.as_nanos() as u64;
     let gone = run.campaigns.iter().filter(|campaign| campaign.began <= stream.ended);

@@ -221,8 +221,9 @@ impl<'h> Run<'h> {
                 && match (injected.fault.token, injected.fault.pid) {
                     (Some(deposed), _) if deposed == token => true,
                     (Some(_), None) => false,
-                    // A waiting candidate in a Raft group has no token yet and may get one at that moment. Ending a
-                    // session also removes whatever it won after the harness read the token.
+                    // The fault names a process, so the token need not match. A waiting candidate in a Raft group has
+                    // no token yet, and may win just as it is removed. Ending a session also removes whatever the
+                    // process won after the harness read the token.
                     (_, Some(_)) => {
                         let done = injected.active.map_or(injected.over, |(since, _)| since);
                         injected.over >= from
@@ -278,8 +279,8 @@ impl<'h> Run<'h> {
         held.saturating_add(recovery)
     }
 
-    /// The time `recovery` after the end of the last fault that started by `until`. `None` if that is later than
-    /// `until`.
+    /// When the system had recovered from all faults that started by `until`: `recovery` after the last of them ended.
+    /// `None` if it had not recovered by `until`.
     #[must_use]
     pub fn settled(&self, until: u64, recovery: u64) -> Option<u64> {
         let faults = self.faults.iter().filter(|injected| injected.began <= until);
@@ -344,8 +345,8 @@ fn replaced(processes: &mut [Process]) {
     }
 }
 
-/// A pause that starts this soon after a leader's last check leaves no room for a notification in between: leaders
-/// check every few milliseconds.
+/// In nanoseconds. If a pause starts this soon after a leader's last successful check, we assume that the leader was
+/// not told of a loss in between: leaders check every few milliseconds.
 const AT_ONCE: u64 = 20_000_000;
 
 /// If the leader was paused right after its last check, a lower bound on the end of that pause.

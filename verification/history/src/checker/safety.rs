@@ -28,8 +28,9 @@ pub(super) fn mutual_exclusion(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Vio
     violations
 }
 
-/// Only an administrator may end a session before its owner's deadline. If the owner is notified in time, no claims
-/// overlap; but the backend accepted a renewal that was not proven, and the next notification may come too late.
+/// Finds a successor that led before the old leader's deadline, although the claims did not overlap because the old
+/// leader was notified in time. That was luck: unless an administrator intervened, the backend had moved the deadline
+/// on a renewal that the service did not honour.
 fn too_soon(run: &Run<'_>, old: &Claim, new: &Claim) -> Option<Violation> {
     let notified = old.failed.filter(|failure| !failure.lapsed)?;
     if old.given_up.is_some_and(|given_up| given_up < notified.check.earliest)
@@ -97,7 +98,7 @@ fn decreasing(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
         if before == 0 || highest[before - 1] <= claim.token {
             continue;
         }
-        // Each higher token needs its own excuse.
+        // Report the highest earlier token that is not excused by an administrator's deletion of this claim's record.
         let higher = begun[..before].iter().filter(|before| before.token > claim.token);
         if let Some(before) =
             higher.filter(|before| !excused(run, metadata, claim, before)).max_by_key(|before| before.token)
@@ -268,8 +269,8 @@ fn long_pauses(run: &Run<'_>, metadata: &RunMetadata) -> Vec<(usize, (u64, u64))
     run.faults.iter().filter_map(long).collect()
 }
 
-/// Detects a leadership that survived a long pause. A check that started after the start of the pause ran after its
-/// end.
+/// Detects a leadership that survived a long pause. The process cannot run while it is paused, so a check that began
+/// after the pause started must have run after the pause ended.
 fn after_pause(
     event: &Event,
     process: usize,

@@ -99,7 +99,8 @@ pub struct Worker {
     election: String,
     links: Option<Links>,
     settings: Arc<Settings>,
-    /// Always started the same way: a member of a Raft group, or a candidate of another library.
+    /// Whether its command line is fixed, so that it cannot be restarted with faked clocks. True for a member of a Raft
+    /// group, and for a candidate of another library.
     is_fixed: bool,
     node: Mutex<Option<Arc<Node>>>,
 }
@@ -214,7 +215,7 @@ impl Worker {
 
     fn launch(&self, clock: Clock) -> Result<Launch> {
         let url = match clock {
-            // The contract holds within the drift bound.
+            // A slow clock is safe only within the configured drift bound, so raise the bound to cover this rate.
             Clock::Rate(rate) if rate < 1.0 => format!("{}&drift={:.2}", self.url, 1.0 - rate + 0.01),
             _ => self.url.clone(),
         };
@@ -280,10 +281,10 @@ impl Worker {
         self.settings.folder.join(format!("{}.clock", self.id))
     }
 
-    /// Sets the wall clock of a [`Clock::Steppable`] worker off by that many seconds. It sees it within a second.
+    /// Offsets the wall clock of a [`Clock::Steppable`] worker by `seconds`. The worker sees that within a second.
     pub(crate) fn step_clock(&self, seconds: i64) -> Result<()> {
         let file = self.clock_file();
-        // Atomically, so that it never reads half a line.
+        // Replace the file atomically, so that libfaketime never reads half a line.
         let new = file.with_extension("new");
         fs::write(&new, format!("{seconds:+}\n"))?;
         fs::rename(&new, &file).with_context(|| format!("cannot write {}", file.display()))
@@ -293,7 +294,7 @@ impl Worker {
     /// so its timers, fall behind by that much.
     pub(crate) fn has_slept(&self, slept: Duration) -> Result<()> {
         let (file, ns) = (self.clock_file(), u64::try_from(slept.as_nanos())?);
-        // In place: the worker has mapped it.
+        // Overwrite the file in place, because the worker has it memory-mapped.
         let mut open = OpenOptions::new().write(true).create(true).truncate(false).open(&file)?;
         open.write_all(&ns.to_ne_bytes()).with_context(|| format!("cannot write {}", file.display()))
     }
@@ -317,7 +318,7 @@ impl Worker {
         if self.pid().is_none() {
             return Ok(());
         }
-        // It installs its signal handlers before it connects.
+        // Signal it only once it has installed its signal handlers, which it does before it connects.
         self.wait_for("to begin", |event| event.op != Op::Run).await?;
         self.with_node(Node::interrupt)?;
         let ended =

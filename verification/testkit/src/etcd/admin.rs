@@ -121,7 +121,7 @@ impl EtcdAdmin {
         Ok(answer.kvs().iter().map(record).collect())
     }
 
-    /// Writes a record that no lease holds.
+    /// Writes a key without a lease.
     ///
     /// # Errors
     /// When the server refuses.

@@ -37,7 +37,8 @@ impl Fault for Removal {
         let victim = self.victim.insert(Victim::find(cluster, self.role).await?);
         let (worker, record) = (victim.worker(cluster), &victim.entry.record);
         let token = u64::try_from(record.order).ok().filter(|token| *token > 0);
-        // Ending a session removes all of the process's leaderships, even one that it has just won.
+        // The history names the process as well as the token, if there is no token (a waiter on Raft) or if the session
+        // is ended: that also removes a leadership which the process wins after we read its record.
         let by_process = token.is_none() || self.what == Removed::Session;
         let target = format!("{worker}, record {}", record.key);
         Ok(Aim { target, effect: Effect::Deposes, token, pid: worker.pid().filter(|_| by_process) })

@@ -27,7 +27,7 @@ const STEP_TOLERANCE: f64 = 60.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClockFault {
-    /// All clocks run much too fast, which only shortens the validity.
+    /// All clocks run much too fast, which is safe: the leader only reaches its deadline sooner.
     Fast,
     /// All clocks run as slowly as the backend's largest drift bound allows.
     Slow,

@@ -13,7 +13,7 @@ use crate::{
     proxy::{Direction, Proxy, Told},
 };
 
-/// Which links are disturbed.
+/// Which links are disturbed. "The leader" is the worker that leads the election, not the server that leads the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
     /// Between the leader's host and all others.
@@ -112,7 +112,8 @@ impl Fault for Partition {
                 format!("{percent} % of all packets")
             }
         };
-        // Name the leader as the target only if no server is: it may continue through another server.
+        // If the fault targets a server, do not record the leader's pid as its target: that worker may keep leading
+        // through another server.
         let victim = self.victim.as_ref().filter(|_| self.server.is_none());
         Ok(Aim { target, pid: victim.and_then(|victim| victim.worker(cluster).pid()), ..Aim::default() })
     }
@@ -169,7 +170,7 @@ pub(super) struct BadLinks {
     rng: StdRng,
     victim: Option<Victim>,
     all: bool,
-    /// The count of the leader's disturbed chunks and connections before this fault.
+    /// How many chunks and connections the leader's proxies had disturbed before this fault.
     before: u64,
 }
 

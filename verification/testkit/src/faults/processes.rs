@@ -43,7 +43,7 @@ pub(super) struct Processes {
     act: Act,
     target: Target,
     rng: StdRng,
-    /// The worker, or the leader whose server it is.
+    /// The target worker or, for `LeadersServer`, the leader that is connected to the target server.
     victim: Option<Victim>,
     servers: Vec<usize>,
 }
@@ -108,7 +108,7 @@ impl Fault for Processes {
     }
 
     async fn heal(&mut self, cluster: &Cluster, injected: Injected) -> Result<Exercise> {
-        // Check before it resumes and records its loss.
+        // Ask whether the victim led before resuming it: once it runs again, it records the loss of its leadership.
         let hit = self.victim.as_ref().map_or(Ok(Exercise::Done), |victim| victim.was_hit(cluster, injected));
         if self.act == Act::Pause {
             let mut stopped = true;
@@ -156,7 +156,7 @@ impl Fault for RollingRestart {
         for i in 0..cluster.servers().len() {
             let node = cluster.service().node(i);
             node.interrupt()?;
-            // One that does not end by itself is killed by the restart.
+            // If the server does not exit in time, `restart` kills it.
             let _ = until("a server to end", Duration::from_secs(10), || async { node.exit_status() }).await;
             node.restart()?;
             cluster.service().ready().await?;
@@ -182,7 +182,7 @@ pub(super) struct FullDisk {
 /// The kernel's message, as members log it.
 const NO_SPACE: &str = "No space left on device";
 
-/// The exit code of a member that cannot go on now, and can later.
+/// The exit code of a member that stopped for a temporary reason, and may be restarted.
 const TEMPORARY_FAILURE: i32 = 3;
 
 /// A member writes little, mostly into preallocated space, so it may notice only at its next snapshot.
@@ -221,7 +221,7 @@ impl Fault for FullDisk {
         let noticed = || async { Ok(node.output_since_start().contains(NO_SPACE).then_some(())) };
         until("a member to notice", NOTICED_WITHIN, noticed).await?;
         if cluster.settings().members {
-            // An embedding process continues as a client of the others, and tries to rejoin.
+            // A worker that embeds the member does not exit: it goes on as a client of the others, and tries to rejoin.
             return Ok(());
         }
         let status = until("it to end", NOTICED_WITHIN, || async { node.exit_status() }).await?;

@@ -94,7 +94,7 @@ impl Worker<'_> {
         let handle = elector.recorded(leadership.handle());
         let work = self.writer.start(handle.clone());
         if hold(self.args, &mut self.rng, self.stop.clone(), &handle).await? == Leave::Drop {
-            // A drop does not wait for the work.
+            // Drop the leadership before stopping the work, as a careless caller would.
             elector.abandon(leadership, "dropped")?;
             work.stop().await?;
         } else {
@@ -122,11 +122,12 @@ impl Worker<'_> {
         let ended = tokio::select! {
             ended = &mut leading => Some(ended),
             () = sleep(drop_after.unwrap_or_default()), if drop_after.is_some() => None,
-            // The work stops by itself, and `lead` resigns; a campaign is dropped.
+            // Asked to stop. If we lead, the work ends by itself, so let `lead` resign. If not, drop the campaign.
             () = self.stop.asked() => if elector.leads() { Some(leading.as_mut().await) } else { None },
         };
         match ended {
-            // `lead` retries campaigns itself, so this error means that the work was dropped with its leadership.
+            // `lead` retries failed campaigns itself, so this error means that the leadership was lost and `lead`
+            // dropped the work. That is a normal end here.
             Some(Err(error)) if error.kind() == Kind::SessionLost => Ok(Some(Ok(Ok(())))),
             Some(ended) => Ok(Some(ended)),
             None => elector.abandon(leading, "lead was dropped").map(|()| None),

@@ -156,7 +156,7 @@ impl ZkAdmin {
         &self.client
     }
 
-    /// A read may lag behind a write that was confirmed at another server.
+    /// Sends `sync`, because a read may otherwise miss a write that another server has already confirmed.
     async fn synchronise(&self, path: &str) -> Result<()> {
         Ok(self.client.sync(path).await?)
     }

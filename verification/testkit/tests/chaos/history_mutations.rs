@@ -77,7 +77,7 @@ const ALL: [Mutation; 10] = [
             Some(View::Elected { token, .. }) if *token == marks.old => event.view.clone(),
             _ => None,
         });
-        // Begun after the claim, and long enough to see something.
+        // The observations that began after the new leader's claim. One of their items will show the old leader.
         let begun: HashSet<(String, Option<u64>)> = history
             .events
             .iter()

@@ -46,9 +46,10 @@ async fn a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing() -> Result
     Ok(())
 }
 
-/// The others elect within 1 s and the new leader extends the session by 6.5 s, so the successor leads after at most 8
-/// s. The old leader notices its lost quorum after 4 to 8 s. A response from its last 2 s (the renewal interval) would
-/// be valid for almost 6 s more: until 8 s at the earliest, and 10 s on average.
+/// Why a client that trusted the cut-off server would overlap with its successor. The other servers elect within 1 s
+/// and extend the session by 6.5 s, so the successor leads within 8 s. The cut-off server answers until it notices its
+/// lost quorum, after 4 to 8 s. The client renews every 2 s, and its last answer would be valid for almost 6 s: until
+/// 8 s at the earliest, and 10 s on average.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_etcd_that_was_cut_off_proves_nothing() -> Result<()> {
     let Some((_net, hosts)) = hosts(Tool::Etcd)? else { return Ok(()) };

@@ -26,7 +26,7 @@ fn trials() -> Result<usize> {
     env::var("HARD_TRIALS").map_or(Ok(TRIALS), |count| count.parse().context("HARD_TRIALS"))
 }
 
-/// A restarted member does not know when it last heard from the Raft leader.
+/// A restarted member does not know when it last heard from the Raft leader, so it might vote for another too soon.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_raft_voter_restarted_within_the_vote_lease() -> Result<()> {
     hard(Backend::Raft, &["restart-voter"], steadfast).await

@@ -33,7 +33,7 @@ impl Side for Curator {
     }
 
     async fn join(&self, path: &str, value: &str) -> Result<Box<dyn Theirs>> {
-        // Its id is the data of its znode.
+        // Curator stores the latch's id as the data of its znode, so pass the value as the id.
         Ok(Box::new(Latch::join(&self.0.endpoints().join(","), path, value, SESSION).await?))
     }
 }
@@ -49,7 +49,7 @@ impl Theirs for Latch {
     }
 
     async fn sees(&mut self, value: &str) -> Result<()> {
-        // It asks its server, which may lag behind the others.
+        // Poll, because Curator reads from its own server, which may lag behind the others.
         let look = async {
             while self.sees().await?.as_deref() != Some(value) {
                 tokio::time::sleep(Duration::from_millis(20)).await;

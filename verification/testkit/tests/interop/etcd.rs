@@ -41,7 +41,7 @@ impl Side for Etcdctl {
 }
 
 struct Candidate {
-    /// `None` once it has resigned: that ends it.
+    /// The `etcdctl elect` process. `None` once it has resigned, because resigning ends the process.
     elect: Option<Elect>,
     listen: Listen,
     /// The last value that its observer reported.

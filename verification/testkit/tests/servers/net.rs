@@ -214,7 +214,7 @@ async fn a_killed_test_process_leaves_no_link_and_no_namespace() {
     until("the end of the link and of all processes", SOON, gone).await.unwrap();
 }
 
-/// True when some process is in that network namespace. Without one, and without a name, there is no such namespace.
+/// Whether some process is in that network namespace. An unnamed namespace without processes no longer exists.
 fn is_inhabited(space: &str) -> bool {
     let processes = fs::read_dir("/proc").unwrap().flatten();
     processes

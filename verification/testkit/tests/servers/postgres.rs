@@ -56,7 +56,7 @@ async fn a_stale_leader_writes_nothing_at_any_isolation_level() -> Result<()> {
             ensure!(admit(&new, 8).await? == Some(1), "{level}");
         }
 
-        // The old leader has begun, and read, before the successor is done.
+        // The old leader starts a transaction, and takes its snapshot, before the successor commits.
         old.batch_execute(&begin).await?;
         old.query("SELECT * FROM election_fence", &[]).await?;
         let (late, ()) = tokio::join!(admit(&old, 7), async {
@@ -66,7 +66,7 @@ async fn a_stale_leader_writes_nothing_at_any_isolation_level() -> Result<()> {
         ensure!(late?.is_none_or(|rows| rows == 0), "{level}: the old leader was admitted");
         old.batch_execute("ROLLBACK").await?;
         ensure!(admit(&old, 7).await? == Some(0), "{level}");
-        // The same leader again.
+        // The successor's token is accepted a second time: an equal token is not fenced.
         ensure!(admit(&new, 8).await? == Some(1), "{level}");
     }
     Ok(())
@@ -124,7 +124,7 @@ async fn the_fence_through_tokio_postgres() -> Result<()> {
     ensure!(error.kind() == Kind::PermissionDenied, "{error}");
     drop(tx);
 
-    // The successor has locked the row, and this one waits for it.
+    // The successor's open transaction locks the fence's row, so the old leader's check runs into `lock_timeout`.
     let mut successor = connect(&postgres).await?;
     let newer = successor.transaction().await?;
     SqlFence::new(&newer).check_token(&billing, FencingToken::new(50)).await?;

@@ -75,7 +75,7 @@ async fn a_client_without_the_right_certificate_is_refused() -> anyhow::Result<(
     if !need::has(Tool::ZooKeeper) {
         return Ok(());
     }
-    // ZooKeeper's client brings a second provider of rustls.
+    // ZooKeeper's client links a second crypto provider for rustls, which then needs to be told which one to use.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let certificates = Certificates::new("client")?;
     let zk = Zk::start(ZkOptions::new().tls(&certificates)).await?;

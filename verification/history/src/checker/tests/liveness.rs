@@ -74,7 +74,7 @@ fn l3_nothing_is_left_behind() {
     assert_eq!(report.violations[0].law, Law::L3);
     assert!(report.violations[0].message.contains("was won"), "{}", report.violations[0]);
 
-    // A snapshot during the run: the record must be gone one takeover bound after recovery from the kill.
+    // A snapshot during the run may show the killed leader's record at 3.9 s, but no longer at 6.2 s.
     for (at, law) in [(3900, vec![]), (6200, vec![Law::L3])] {
         let mut scenario = takeover(3500);
         scenario.snapshot(at, &[5, 9]);
