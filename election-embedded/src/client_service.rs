@@ -172,6 +172,10 @@ impl ClientService {
 
     /// Proposes a command, and waits until it is applied.
     async fn write(&self, caller: &ConnectionInfo, command: Command) -> Result<Response, Failure> {
+        // The engine may accept writes before its leader has raised the epoch. Their tokens would repeat earlier ones.
+        if self.replica.serving().is_none() {
+            return Err(self.not_leader());
+        }
         if let Err(refusal) = command.check().and_then(|()| check_names(&command)) {
             return Ok(Response::Written { position: 0, outcome: Outcome::Refused(refusal) });
         }
@@ -270,5 +274,42 @@ impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
         if let (Some(rest), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
             runtime.spawn(rest.map(drop).boxed());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::{Principal, Sender};
+    use crate::state_machine::NodeId;
+
+    /// Accepts every write, as a new leader's log does even before the leader's barrier.
+    struct Log(Replica);
+
+    impl Engine for Log {
+        fn write(&self, command: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>> {
+            async move { Ok((1, self.0.apply(1, &command))) }.boxed()
+        }
+
+        fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>> {
+            async { Ok(0) }.boxed()
+        }
+
+        fn leader(&self) -> Option<NodeId> {
+            None
+        }
+    }
+
+    #[tokio::test]
+    async fn nothing_is_written_before_the_leader_serves() {
+        let (replica, timeout) = (Replica::default(), Duration::from_secs(10));
+        let log = Arc::new(Log(replica.clone()));
+        let reads = ReadIndex::start(log.clone(), replica.clone(), timeout);
+        let service = ClientService::new(log, replica.clone(), reads, timeout);
+        let caller = ConnectionInfo::new(Sender::Client, Principal::Address([10, 0, 0, 1].into()));
+        let open = || service.serve(&caller, Request::Open { key: SessionKey::random(), ttl_ms: 1000 });
+        assert!(matches!(open().await, Err(Failure::NotLeader { .. })));
+        replica.start_leading();
+        assert!(matches!(open().await, Ok(Answer::Once(Ok(Response::Written { position: 1, .. })))));
     }
 }

@@ -319,3 +319,22 @@ async fn no_byte_rots_unseen() {
         assert!(refused > 100 && harmless > 0);
     }
 }
+
+/// Raft acknowledges the entries that a restarted member finds, so they must be durable by then.
+#[tokio::test]
+async fn what_is_found_after_a_kill_survives_a_power_loss() {
+    let disk = SimulatedDisk::default();
+    play(&disk).await;
+    for step in 1..=disk.steps() {
+        let disk = SimulatedDisk::default();
+        // Stops the script at this step. `killed` then keeps everything that it wrote.
+        disk.with(Faults { power_loss_at: Some(step), ..Faults::default() });
+        play(&disk).await;
+        let disk = disk.killed();
+        let found = read(&mut open(&disk).unwrap()).await;
+        for seed in 0..3 {
+            let kept = read(&mut open(&disk.after_power_loss(step * 100 + seed)).unwrap()).await;
+            assert_eq!(kept, found, "killed at step {step}");
+        }
+    }
+}

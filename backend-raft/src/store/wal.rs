@@ -236,6 +236,9 @@ impl Wal {
         }
         let files = || Ok((directory.open(LOG)?, directory.open(MARKER)?));
         let (file, marker) = files().map_err(io)?;
+        // A process that was killed may have left writes and renames unsynced. Raft will acknowledge what was read here
+        // without writing it again.
+        file.sync().and_then(|()| directory.sync()).map_err(io)?;
         Ok(Self {
             directory: directory.clone(),
             file,

@@ -16,6 +16,9 @@ use crate::state_machine::NodeId;
 
 /// Warnings about connections per second. A flood must not fill the disk.
 const WARNINGS_PER_SECOND: usize = 4;
+/// A quarter of the handshakes is reserved for addresses with fewer than this, so that a few flooding addresses cannot keep
+/// the members out.
+const FEW_HANDSHAKES: usize = 8;
 
 /// How many connections a node accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +65,8 @@ impl ConnectionLimits {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Class {
     Handshakes,
+    /// Handshakes of addresses that already have [`FEW_HANDSHAKES`].
+    BulkHandshakes,
     HandshakesOf(Principal),
     Clients,
     Client(Principal),
@@ -71,7 +76,7 @@ enum Class {
 impl fmt::Display for Class {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Handshakes | Self::HandshakesOf(_) => f.write_str("handshakes"),
+            Self::Handshakes | Self::BulkHandshakes | Self::HandshakesOf(_) => f.write_str("handshakes"),
             Self::Clients => f.write_str("all clients"),
             Self::Client(principal) => principal.fmt(f),
             Self::Member(id) => write!(f, "node {id}"),
@@ -117,8 +122,10 @@ impl ConnectionLimiter {
 
     /// Admits a new connection to the handshake. On `None` it must be closed without a response.
     pub(super) fn begin_handshake(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
-        let permit = self.acquire(vec![Class::Handshakes, Class::HandshakesOf(Principal::address(from))]);
-        permit.inspect_err(|_| metrics::refused("new_connections")).ok()
+        let own = Class::HandshakesOf(Principal::address(from));
+        let is_bulk = self.lock().open.get(&own).is_some_and(|open| *open >= FEW_HANDSHAKES);
+        let classes = [Class::Handshakes, own].into_iter().chain(is_bulk.then_some(Class::BulkHandshakes));
+        self.acquire(classes.collect()).inspect_err(|_| metrics::refused("new_connections")).ok()
     }
 
     /// Admits an authenticated connection.
@@ -142,6 +149,7 @@ impl ConnectionLimiter {
     fn limit(&self, class: &Class) -> usize {
         match class {
             Class::Handshakes => self.limits.handshakes,
+            Class::BulkHandshakes => self.limits.handshakes / 4 * 3,
             Class::HandshakesOf(_) => self.limits.handshakes / 4,
             Class::Clients => self.limits.clients,
             Class::Client(_) => self.limits.clients / 2,
@@ -221,6 +229,16 @@ mod tests {
         drop(permits);
         assert!(limiter.lock().open.is_empty(), "a port scan must leave no state behind");
         assert!(limiter.begin_handshake(ip(1)).is_some());
+    }
+
+    #[test]
+    fn flooding_addresses_leave_handshakes_for_the_others() {
+        let limiter = ConnectionLimiter::new(ConnectionLimits::default());
+        let mut permits = Vec::new();
+        for address in 1..=10 {
+            permits.extend(std::iter::from_fn(|| limiter.begin_handshake(ip(address))));
+        }
+        assert!(limiter.begin_handshake(ip(11)).is_some());
     }
 
     #[test]

@@ -253,7 +253,7 @@ impl fmt::Display for Refusal {
             Self::Value => "a value may have at most 64 KiB",
             Self::Ttl => "a session's TTL must lie between 20 ms and 1 h",
             Self::Sessions => "the group is at its limit of 100,000 sessions: close some",
-            Self::Candidacies => "the session is at its limit of 100,000 candidacies: open another",
+            Self::Candidacies => "the session is at its limit of 100,000 candidacies, queued or just withdrawn: open another",
             Self::ClientSessions => {
                 "this client (by certificate name or address) is at its limit of 4,096 sessions: close some, \
                  or let the coordinators of a process share one"

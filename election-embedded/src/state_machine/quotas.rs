@@ -14,6 +14,8 @@ const RECORDS: (usize, usize) = (200_000, 100_000);
 const BYTES: (usize, usize) = (256 * 1024 * 1024, 128 * 1024 * 1024);
 /// The overhead of a record, beyond the candidate's id and value.
 const RECORD_BYTES: usize = 128;
+/// Tombstones of withdrawn candidacies per cluster, and per client. A correct client has few: it raises its floor.
+const TOMBSTONES: (usize, usize) = (1_000_000, 100_000);
 
 /// Identifies a client: the high bits of its sessions' nonces.
 pub(super) type Client = u64;
@@ -23,6 +25,7 @@ struct Usage {
     sessions: usize,
     records: usize,
     bytes: usize,
+    tombstones: usize,
 }
 
 /// The current usage.
@@ -71,6 +74,18 @@ impl Quotas {
             return Err(Refusal::ClientBytes);
         }
         Ok(())
+    }
+
+    pub(super) fn has_room_for_tombstone(&self, client: Client) -> bool {
+        self.all.tombstones < TOMBSTONES.0 && self.of(client).tombstones < TOMBSTONES.1
+    }
+
+    pub(super) fn add_tombstones(&mut self, client: Client, count: usize) {
+        self.change(client, |usage| usage.tombstones += count);
+    }
+
+    pub(super) fn drop_tombstones(&mut self, client: Client, count: usize) {
+        self.change(client, |usage| usage.tombstones = usage.tombstones.saturating_sub(count));
     }
 
     pub(super) fn add_session(&mut self, client: Client) {

@@ -70,18 +70,20 @@ impl Session {
         client(self.nonce)
     }
 
-    fn raise_floor(&mut self, floor: u64) {
+    fn raise_floor(&mut self, floor: u64, quotas: &mut Quotas) {
         if floor > self.floor {
             self.floor = floor;
-            self.tombstones = self.tombstones.split_off(&floor);
+            let kept = self.tombstones.split_off(&floor);
+            quotas.drop_tombstones(self.client(), self.tombstones.len());
+            self.tombstones = kept;
         }
     }
 
     /// Removes a candidacy, and makes sure that a duplicate campaign cannot bring it back.
-    fn add_tombstone(&mut self, number: u64) {
+    fn add_tombstone(&mut self, number: u64, quotas: &mut Quotas) {
         self.candidacies.remove(&number);
-        if number >= self.floor {
-            self.tombstones.insert(number);
+        if number >= self.floor && self.tombstones.insert(number) {
+            quotas.add_tombstones(self.client(), 1);
         }
     }
 }
@@ -164,6 +166,7 @@ impl State {
         }
         for session in state.sessions.values() {
             state.quotas.add_session(session.client());
+            state.quotas.add_tombstones(session.client(), session.tombstones.len());
         }
         for entry in state.elections.values().flat_map(|queue| queue.entries.values()) {
             let id = entry.candidacy.session;
@@ -259,6 +262,7 @@ impl State {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.nonces.remove(&session.nonce);
         self.quotas.drop_session(session.client());
+        self.quotas.drop_tombstones(session.client(), session.tombstones.len());
         self.ended.insert(id, session);
         effects.push(Effect::SessionGone { session: id });
         true
@@ -297,7 +301,7 @@ impl State {
     ) -> Outcome {
         let session = self.sessions.get_mut(&candidacy.session).map(Arc::make_mut);
         let Some(session) = session else { return Outcome::NoSession };
-        session.raise_floor(floor);
+        session.raise_floor(floor, &mut self.quotas);
         if let Some(known) = session.candidacies.get(&candidacy.number) {
             // A retry names the same election. A number reused for another election is a client bug, and must not look
             // like success.
@@ -312,7 +316,10 @@ impl State {
         if candidacy.number < session.floor || session.tombstones.contains(&candidacy.number) {
             return Outcome::Withdrawn;
         }
-        if session.candidacies.len() >= MAX_CANDIDACIES {
+        // Its withdrawal will leave a tombstone, and a withdrawal is never refused.
+        if session.candidacies.len() >= MAX_CANDIDACIES
+            || !self.quotas.has_room_for_tombstone(session.client())
+        {
             return Outcome::Refused(Refusal::Candidacies);
         }
         let name = match self.elections.get_key_value(election) {
@@ -347,15 +354,15 @@ impl State {
         // needed, because its id is never reused.
         let session = self.sessions.get_mut(&candidacy.session).map(Arc::make_mut);
         let Some(session) = session else { return Outcome::Absent };
-        session.raise_floor(floor);
+        session.raise_floor(floor, &mut self.quotas);
         match session.candidacies.get(&candidacy.number) {
             Some(known) if **known == *election => {}
             Some(_) => return Outcome::Absent,
-            None if session.tombstones.len() >= MAX_CANDIDACIES => {
+            None if !self.quotas.has_room_for_tombstone(session.client()) => {
                 return Outcome::Refused(Refusal::Candidacies);
             }
             None => {
-                session.add_tombstone(candidacy.number);
+                session.add_tombstone(candidacy.number, &mut self.quotas);
                 return Outcome::Absent;
             }
         }
@@ -371,7 +378,10 @@ impl State {
         value: &Bytes,
         effects: &mut Vec<Effect>,
     ) -> Outcome {
-        let client = self.sessions.get(&candidacy.session).map_or(0, |session| session.client());
+        // The candidacies of an ended session may still be queued, but must not change.
+        let Some(client) = self.sessions.get(&candidacy.session).map(|session| session.client()) else {
+            return Outcome::Absent;
+        };
         let Some(queue) = self.elections.get_mut(election).map(Arc::make_mut) else { return Outcome::Absent };
         let position = queue.positions.get(&candidacy);
         let Some(entry) = position.and_then(|position| queue.entries.get_mut(position)) else {
@@ -401,42 +411,39 @@ impl State {
         election: &str,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let queue = self.elections.get_mut(election).map(Arc::make_mut);
-        let Some(entry) = queue.and_then(|queue| queue.take(candidacy)) else { return false };
+        let Some(queue) = self.elections.get_mut(election).map(Arc::make_mut) else { return false };
+        let was_first = queue.entries.values().next().is_some_and(|first| first.candidacy == candidacy);
+        let Some(entry) = queue.take(candidacy) else { return false };
         let mut session = self.sessions.get_mut(&candidacy.session).map(Arc::make_mut);
         if let Some(session) = &mut session {
-            session.add_tombstone(candidacy.number);
+            session.add_tombstone(candidacy.number, &mut self.quotas);
         }
         let ended = self.ended.get(&candidacy.session).map(|session| session.client());
         let client = session.map(|session| session.client()).or(ended);
         self.quotas.drop_record(client.unwrap_or(0), &entry.id, &entry.value);
-        if entry.token.is_some() {
+        if was_first {
             self.grant(position, election, effects);
         }
         true
     }
 
     /// If the election has no leader, grants the leadership to the head of the queue and returns it. Drops an empty
-    /// queue. It is called at most once per log entry and election, which makes the entry's position a unique token.
+    /// queue. It grants at most once per log entry and election, which makes the entry's position a unique token.
     fn grant(&mut self, position: u64, election: &str, effects: &mut Vec<Effect>) -> Option<CandidacyId> {
         let queue = Arc::make_mut(self.elections.get_mut(election)?);
-        // Skip candidacies whose session has ended.
-        while let Some(first) = queue.entries.values().next().map(|first| first.candidacy)
-            && let Some(session) = self.ended.get(&first.session)
-            && let Some(gone) = queue.take(first)
-        {
-            self.quotas.drop_record(session.client(), &gone.id, &gone.value);
-        }
-        let granted = if let Some(first) = queue.entries.values_mut().next() {
-            if first.token.is_some() {
-                return None;
+        let granted = match queue.entries.values_mut().next() {
+            Some(first) if first.token.is_some() => return None,
+            // Its session has ended. The election stays vacant until `clean_up` removes it, which grants again.
+            Some(first) if self.ended.contains_key(&first.candidacy.session) => None,
+            Some(first) => {
+                first.token = Some(position);
+                effects.push(Effect::Granted { candidacy: first.candidacy, token: position });
+                Some(first.candidacy)
             }
-            first.token = Some(position);
-            effects.push(Effect::Granted { candidacy: first.candidacy, token: position });
-            Some(first.candidacy)
-        } else {
-            self.elections.remove(election);
-            None
+            None => {
+                self.elections.remove(election);
+                None
+            }
         };
         effects.push(Effect::LeaderChanged { election: election.to_owned() });
         granted

@@ -136,7 +136,9 @@ fn a_large_session_ends_in_several_entries_and_never_leads_again() {
     let mut entries = 0;
     let mut command = Command::CloseSession { session: large };
     while entries == 0 || machine.state.has_leftovers() {
+        let before = machine.state.records();
         machine.apply(command);
+        assert!(before - machine.state.records() <= CLEANUP_BATCH);
         let granted = machine.effects.iter().filter_map(|effect| match effect {
             Effect::Granted { candidacy, .. } => Some(candidacy.session),
             _ => None,
@@ -150,6 +152,38 @@ fn a_large_session_ends_in_several_entries_and_never_leads_again() {
     let tokens: BTreeSet<_> = (0..elections).map(|number| machine.token(&format!("e{number}"))).collect();
     assert_eq!(tokens.len(), 3, "one token for each entry: {tokens:?}");
     assert_eq!(machine.state.totals().candidacies, elections);
+}
+
+/// Otherwise the quotas would differ from those of a member that was restored from a snapshot, and the two members would
+/// later refuse different campaigns.
+#[test]
+fn a_candidacy_of_an_ended_session_keeps_its_value() {
+    let mut machine = Machine::default();
+    let session = machine.open_as(1);
+    let last = CLEANUP_BATCH as u64;
+    for number in 0..=last {
+        machine.campaign(session, number, &format!("e{number}"));
+    }
+    machine.apply(Command::CloseSession { session });
+    let (candidacy, election) = (CandidacyId { session, number: last }, format!("e{last}"));
+    let set_value = Command::SetValue { candidacy, change: 1, election, value: Bytes::new() };
+    assert_eq!(machine.apply(set_value), Outcome::Absent);
+    assert_eq!(State::decode(&machine.state.encode().unwrap()).unwrap(), machine.state);
+}
+
+#[test]
+fn a_client_that_never_raises_its_floor_cannot_grow_the_state_without_bound() {
+    let mut machine = Machine::default();
+    let (sessions, other) = ([machine.open_as(1), machine.open_as(1)], machine.open_as(2));
+    for number in 0..50_000 {
+        for session in sessions {
+            machine.campaign(session, number, "e");
+            assert_eq!(machine.withdraw(session, number, "e"), Outcome::Removed);
+        }
+    }
+    assert_eq!(machine.campaign(sessions[0], 50_000, "e"), Outcome::Refused(Refusal::Candidacies));
+    assert!(matches!(machine.campaign(other, 0, "e"), Outcome::Queued { .. }));
+    assert!(matches!(machine.apply(campaign(sessions[0], 50_000, 50_000, "e")), Outcome::Queued { .. }));
 }
 
 /// For a cluster that is recreated after losing all its disks.

@@ -91,7 +91,7 @@ pub struct Faults {
     pub forgets_bytes: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Inner {
     files: BTreeMap<u64, File>,
     names: Names,
@@ -204,13 +204,10 @@ impl SimulatedDisk {
         self.lock().dead
     }
 
-    /// The disk after its process is killed: all writes survive, synced or not.
+    /// The disk after its process is killed: all writes are visible, but a later power loss can still lose unsynced ones.
     pub fn killed(&self) -> Self {
-        let inner = self.lock();
-        let keep = |file: &File| File { synced: file.live.clone(), live: file.live.clone(), pending: vec![] };
-        let files = inner.files.iter().map(|(id, file)| (*id, keep(file))).collect();
-        let names = inner.names.clone();
-        let after = Inner { files, synced_names: names.clone(), names, next: inner.next, ..Inner::default() };
+        let after =
+            Inner { steps: 0, refusals: 0, dead: false, faults: Faults::default(), ..self.lock().clone() };
         Self(Arc::new(Mutex::new(after)))
     }
 
