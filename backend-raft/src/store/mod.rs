@@ -7,11 +7,11 @@
 //! <data>/lock          held while the directory is in use
 //! ```
 
+pub(crate) mod checksum;
 #[cfg(test)]
 mod crash_tests;
 mod error;
 mod log;
-pub(crate) mod record;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 use election_embedded::data_dir::Directory;
 
+use super::checksum;
 use super::error::{Failure, StoreError};
-use super::record;
 use crate::types::{LogId, SnapshotMeta};
 
 /// The newest snapshot.
@@ -74,7 +74,7 @@ impl SnapshotFile {
         if newest.is_some() && meta.last_log_id <= newest {
             return Ok(());
         }
-        let bytes = record::encode(&(meta, snapshot))?;
+        let bytes = checksum::encode(&(meta, snapshot))?;
         self.directory.write(UNFINISHED, &bytes)?;
         self.directory.rename(UNFINISHED, SNAPSHOT)?;
         // The rename is durable only after the directory is synced.
@@ -86,6 +86,6 @@ impl SnapshotFile {
 
     /// Reads the snapshot, if there is one.
     pub(crate) fn load(&self) -> io::Result<Option<(SnapshotMeta, Bytes)>> {
-        self.directory.read(SNAPSHOT)?.map(|bytes| record::decode(&bytes)).transpose()
+        self.directory.read(SNAPSHOT)?.map(|bytes| checksum::decode(&bytes)).transpose()
     }
 }

@@ -22,8 +22,8 @@ use openraft::entry::RaftEntry;
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 
+use super::checksum;
 use super::error::StoreError;
-use super::record;
 use super::snapshot::SNAPSHOT;
 use crate::state_machine::Incarnation;
 use crate::types::{Entry, LogId, NodeId, Vote};
@@ -194,7 +194,7 @@ impl Wal {
         // Ignore a damaged marker: it is not synced, so it may be torn.
         let marker = directory.read(MARKER).map_err(io)?;
         let marked =
-            marker.and_then(|marker| record::decode::<[u8; 8]>(&marker).ok()).map_or(0, u64::from_be_bytes);
+            marker.and_then(|marker| checksum::decode::<[u8; 8]>(&marker).ok()).map_or(0, u64::from_be_bytes);
         let Some(bytes) = directory.read(LOG).map_err(io)? else {
             if marked > 0 || directory.len(SNAPSHOT).map_err(io)?.is_some() {
                 return Err(damaged("it is missing"));
@@ -322,13 +322,13 @@ impl Wal {
     /// Writes the commit marker. Call it after the fsync, and before acknowledging.
     fn mark(&self) -> io::Result<()> {
         // An array has a fixed-length encoding, so it always overwrites the previous marker completely.
-        self.marker.write(0, &record::encode(&self.newest.to_be_bytes())?)
+        self.marker.write(0, &checksum::encode(&self.newest.to_be_bytes())?)
     }
 }
 
 /// Encodes a length-prefixed record.
 fn frame(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    let record = record::encode(value)?;
+    let record = checksum::encode(value)?;
     let length = u32::try_from(record.len()).map_err(io::Error::other)?;
     Ok([&length.to_be_bytes(), &record[..]].concat())
 }
@@ -337,7 +337,7 @@ fn frame(value: &impl Serialize) -> io::Result<Vec<u8>> {
 fn read<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<(T, usize)> {
     let (length, rest) = bytes.split_first_chunk::<LENGTH>()?;
     let length = u32::from_be_bytes(*length) as usize;
-    Some((record::decode(rest.get(..length)?).ok()?, LENGTH + length))
+    Some((checksum::decode(rest.get(..length)?).ok()?, LENGTH + length))
 }
 
 /// Decodes the commit at the start of `bytes`: its number, changes and encoded length.
@@ -349,8 +349,8 @@ fn read_commit(bytes: &[u8], secret: u128) -> Option<(u64, Vec<Change>, usize)> 
 /// Scans `bytes` for intact commits, and returns the highest number, or 0.
 fn highest(bytes: &[u8], secret: u128) -> io::Result<u64> {
     // The secret follows the length and the checksum.
-    let encoded = &record::encode(&secret)?[record::CHECKSUM..];
-    let offsets = bytes.windows(encoded.len()).skip(LENGTH + record::CHECKSUM).enumerate();
+    let encoded = &checksum::encode(&secret)?[checksum::CHECKSUM..];
+    let offsets = bytes.windows(encoded.len()).skip(LENGTH + checksum::CHECKSUM).enumerate();
     let begins = offsets.filter(|(_, found)| *found == encoded);
     Ok(begins
         .filter_map(|(at, _)| read_commit(&bytes[at..], secret))

@@ -7,12 +7,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::config::RaftConfig;
-use crate::store::record;
+use crate::store::checksum;
 use crate::tests::samples;
 
 fn records<T: Serialize + DeserializeOwned>(name: &'static str, samples: Vec<T>) -> Kind {
-    let samples = samples.iter().map(|sample| record::encode(sample).unwrap()).collect();
-    let decode = |bytes: &[u8]| record::decode::<T>(bytes).map(drop).map_err(|error| error.to_string());
+    let samples = samples.iter().map(|sample| checksum::encode(sample).unwrap()).collect();
+    let decode = |bytes: &[u8]| checksum::decode::<T>(bytes).map(drop).map_err(|error| error.to_string());
     Kind { name, samples, decode, checked: true }
 }
 

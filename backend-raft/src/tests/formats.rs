@@ -5,7 +5,7 @@ use election_embedded::testing::formats::Format;
 use election_embedded::testing::{commands, frames};
 use serde::Serialize;
 
-use crate::store::{self, record};
+use crate::store::{self, checksum};
 use crate::tests::samples;
 
 #[test]
@@ -37,5 +37,5 @@ fn disk_records_match_the_fixture_of_the_disk_format() {
 }
 
 fn encoded(record: &impl Serialize) -> Vec<u8> {
-    record::encode(record).unwrap()
+    checksum::encode(record).unwrap()
 }

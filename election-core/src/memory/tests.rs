@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::{MemoryCoordinator, Service};
-use crate::clock::{Instant, TokioClock};
+use crate::clock::TokioClock;
 use crate::{Candidate, Coordinator, ElectorExt, Kind, Leadership, Loss, Result};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -54,7 +54,8 @@ async fn a_partitioned_leader_stops_before_its_session_expires() {
     let successor = queued(&service, &second, "e").await;
     first.sever();
     // Sample the first leader's check at the timer's resolution.
-    let mut last_claim = Instant::from_nanos(0);
+    let severed = service.clock().now();
+    let mut last_claim = severed;
     while !successor.is_finished() {
         if leader.check().is_ok() {
             last_claim = service.clock().now();
@@ -66,7 +67,7 @@ async fn a_partitioned_leader_stops_before_its_session_expires() {
     assert_eq!(leader.check(), Err(Loss::Unproven));
     assert!(successor.token() > leader.token());
     // The leadership lasted more than half of the TTL.
-    assert!(last_claim.saturating_duration_since(Instant::from_nanos(0)) > TTL / 2);
+    assert!(last_claim.saturating_duration_since(severed) > TTL / 2);
 }
 
 #[tokio::test(start_paused = true)]

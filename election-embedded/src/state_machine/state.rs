@@ -25,9 +25,9 @@ pub(super) const CLEANUP_BATCH: usize = 1000;
 
 /// How far the epoch is shifted left in a token. The 44 bits below it hold the log index, and last seven years at
 /// 70,000 entries a second.
-const EPOCH_BITS: u32 = 44;
+const INDEX_BITS: u32 = 44;
 /// The highest epoch whose tokens fit into a signed 64-bit database column.
-pub const MAX_EPOCH: u64 = (1 << (63 - EPOCH_BITS)) - 1;
+pub const MAX_EPOCH: u64 = (1 << (63 - INDEX_BITS)) - 1;
 
 /// The low bits of a session's nonce hold the digest of its key. The high bits identify its client.
 pub const KEY_BITS: u32 = 80;
@@ -179,12 +179,12 @@ impl State {
     /// The position of a log entry: the epoch in the high bits, its index in the low bits. Tokens and session ids are
     /// positions, so they keep growing when a cluster that lost all its disks is recreated with a higher epoch.
     pub fn position(&self, index: u64) -> u64 {
-        self.epoch << EPOCH_BITS | index
+        self.epoch << INDEX_BITS | index
     }
 
     /// The epoch of a position.
     pub fn epoch_of(position: u64) -> u64 {
-        position >> EPOCH_BITS
+        position >> INDEX_BITS
     }
 
     /// The epoch, which the operator raises when the cluster is recreated without its data.

@@ -61,7 +61,7 @@ impl SeedRunner {
     /// When it cannot be started or fails.
     pub fn print(&self, seed: u64, verbose: bool) -> Result<Vec<u8>> {
         let mut command = self.command(seed);
-        command.args(verbose.then_some("--loud"));
+        command.args(verbose.then_some("--verbose"));
         let output = command.output().context("cannot start a run")?;
         if !output.status.success() {
             // Show the events that led to the failure, if the run was verbose.

@@ -2,14 +2,14 @@
 //! `cargo xtask test --all`.
 #![forbid(unsafe_code)]
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
 use sim::runner::SeedRunner;
 
-/// One test for both cases: a process forked by a parallel test would briefly hold the script open for writing, and
+/// One test for all cases: a process forked by a parallel test would briefly hold the script open for writing, and
 /// executing it would fail with `ETXTBSY`.
 #[test]
-fn crashed_and_nondeterministic_runs_are_reported() {
+fn failed_runs_are_reported_and_a_seed_can_be_replayed() {
     // A run that crashes, by a panic or by the watchdog.
     let runner = SeedRunner::new(Path::new("/bin/false")).expect("a C compiler");
     let error = runner.run(7).unwrap_err().to_string();
@@ -23,4 +23,8 @@ fn crashed_and_nondeterministic_runs_are_reported() {
     let runner = SeedRunner::new(&program).expect("a C compiler");
     let error = runner.all(100..101, 1, |_| true).unwrap_err().to_string();
     assert_eq!(error, "seed 100 is not deterministic: its second run gave different output");
+
+    // The command that these reports suggest. Exit code 3 only says that the seed exercised nothing.
+    let replay = Command::new(env!("CARGO_BIN_EXE_election-sim")).args(["--seed", "7"]).output().unwrap();
+    assert!(matches!(replay.status.code(), Some(0 | 3)), "{}", String::from_utf8_lossy(&replay.stderr));
 }

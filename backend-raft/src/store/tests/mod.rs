@@ -162,7 +162,7 @@ async fn a_value_that_looks_like_a_commit_is_none() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = Store::open(dir.path(), "test", 1).unwrap();
     let commit =
-        super::record::encode(&(store.identity.incarnation, u64::MAX, Vec::<Change>::new())).unwrap();
+        super::checksum::encode(&(store.identity.incarnation, u64::MAX, Vec::<Change>::new())).unwrap();
     let value = [&u32::try_from(commit.len()).unwrap().to_be_bytes(), &commit[..]].concat().repeat(1000);
     append(&mut store.log, vec![entry_of(1, value.clone())]).await.unwrap();
     let [log, marker] = ["log", "acknowledged"].map(|name| dir.path().join(name));
