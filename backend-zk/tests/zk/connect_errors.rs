@@ -10,7 +10,7 @@ use testkit::ports::Port;
 use testkit::tls::Certificates;
 use testkit::zk::{Zk, ZkOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use zookeeper_client::{Acl, AuthId, Client, Permission};
 
 /// Campaigns on this server until an error contains `says`.
@@ -62,7 +62,8 @@ async fn connect_errors_diagnose_the_server() {
     expect_error("no-such-host.invalid", "cannot be resolved").await;
 
     let zk = Zk::start(ZkOptions::new().line("maxClientCnxns=1")).await.unwrap();
-    let _only = TcpStream::connect(&zk.endpoints()[0]).await.unwrap();
+    // A client, because it retries: the server may still count the connection that checked whether it is up.
+    let _only = within("the only connection", Client::connect(&zk.authority())).await.unwrap();
     expect_error(&zk.authority(), "maxClientCnxns").await;
 
     let zk = Zk::start(ZkOptions::new().nodes(3)).await.unwrap();
