@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bank::{Bank, Request};
 use election::clock::Instant;
+use futures::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -192,10 +193,16 @@ impl Demo {
         }
         self.log("all invoices are paid, and the workers are stopped");
         self.workers.iter().try_for_each(|worker| worker.signal(Signal::TERM))?;
-        for worker in &mut self.workers {
-            worker.ended().await?;
+        // A leader stops only when its request in flight has been answered.
+        let serve = async {
+            while let Some(request) = self.requests.recv().await {
+                self.bank.serve(request).ok();
+            }
+        };
+        tokio::select! {
+            ended = try_join_all(self.workers.iter_mut().map(Worker::ended)) => ended.map(drop),
+            () = serve => anyhow::bail!("the bank has stopped listening"),
         }
-        Ok(())
     }
 
     async fn next_request(&mut self) -> anyhow::Result<Request> {
