@@ -43,8 +43,8 @@ fn victim() {
     }
 }
 
-#[tokio::test]
-async fn a_killed_test_process_leaves_nothing() {
+/// Starts [`victim`], and returns it with the id of its child and its folder.
+fn start_victim() -> (Process, u32, PathBuf) {
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", "process_cleanup::victim", "--nocapture"]).env(VICTIM, "1");
     let victim = Process::start(&command, |command| {
@@ -57,11 +57,17 @@ async fn a_killed_test_process_leaves_nothing() {
         Some((pid.parse::<u32>().ok()?, PathBuf::from(folder)))
     });
     let (child, folder) = told.expect("the victim tells the id of its child, and where its folder is");
+    (victim, child, folder)
+}
+
+#[tokio::test]
+async fn a_killed_test_process_leaves_nothing() {
+    let (victim, child, folder) = start_victim();
     assert!(lives(child));
     victim.kill().unwrap();
     until("the child to end", SOON, || async { Ok((!lives(child)).then_some(())) }).await.unwrap();
     // The next process removes a dead process's folders when it creates its first.
-    let _own = WorkDir::new("next-").unwrap();
+    let _next = start_victim();
     assert!(!folder.exists() || env::var_os("TESTKIT_KEEP").is_some(), "{} is left", folder.display());
 }
 
