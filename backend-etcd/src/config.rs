@@ -142,6 +142,9 @@ impl ParsedUrl {
             None => (None, rest),
         };
         let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
+        if path.starts_with('/') && hosts.ends_with(':') {
+            return Err(invalid("the URL repeats its scheme: write it once, as in etcd://h1:2379,h2:2379"));
+        }
         if !path.is_empty() {
             return Err(invalid(format!("the URL has the path {path:?}: give the root as ?root=/{path}")));
         }
@@ -330,6 +333,7 @@ mod tests {
             ("etcd://[::1", "lacks a ']'"),
             ("etcd://[::1]2379", "other than a port after the ']'"),
             ("etcd://h%zz", "characters other than ASCII letters"),
+            ("etcd://h1,etcd://h2", "write it once"),
             ("etcd://h/election", "give the root as ?root=/election"),
             ("etcd://h?ca=/x", "give etcds://"),
             ("etcds://h", "needs ca=FILE"),

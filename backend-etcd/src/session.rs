@@ -90,9 +90,9 @@ impl SessionService for EtcdSessions {
 
     async fn open(&self) -> Result<Session> {
         let granted = self.grant().await?;
-        let wanted = Duration::from_secs(self.config.ttl_seconds().unsigned_abs());
-        if *self.granted_ttl.get_or_init(|| granted.ttl) > wanted && log_due("another TTL") {
-            tracing::warn!(?wanted, granted = ?granted.ttl, "etcd raised the TTL to its minimum");
+        let requested = Duration::from_secs(self.config.ttl_seconds().unsigned_abs());
+        if *self.granted_ttl.get_or_init(|| granted.ttl) > requested && log_due("another TTL") {
+            tracing::warn!(wanted = ?self.config.ttl, granted = ?granted.ttl, "etcd raised the TTL to its minimum");
         }
         self.servers.compared(self.config.timeout / 3).await?;
         let state = SessionState::new(self.clock.clone(), self.config.timing(granted.ttl), granted.sent);
