@@ -156,6 +156,10 @@ fn cargo_in_copy(provided: &Provided) -> Result<Run> {
         let apply =
             apply.env("GIT_CEILING_DIRECTORIES", patched.path().join("..")).current_dir(patched.path());
         apply.output().with_context(|| format!("{} no longer fits the code: update it", patch.display()))?;
+        // A patch may add files.
+        let text = fs::read_to_string(&patch)?;
+        let added = text.split("--- /dev/null\n+++ b/").skip(1).filter_map(|rest| rest.lines().next());
+        files.extend(added.map(str::to_owned));
     }
     // The copy of an earlier run may have files that no longer exist.
     let (listing, list) = (copy().join("files.txt"), files.join("\n"));
