@@ -1,5 +1,5 @@
-//! Leader election for Rust services: one trait, [`Elector`], over etcd, ZooKeeper, or an embedded Raft group that
-//! needs no server.
+//! Leader election for Rust services: one trait, [`Elector`], over PostgreSQL, etcd, ZooKeeper, or an embedded Raft
+//! group that needs no server.
 //!
 //! ```no_run
 //! use election::{Candidate, ElectorExt, LeadershipHandle};
@@ -32,7 +32,7 @@
 //!
 //! | feature | enables |
 //! | --- | --- |
-//! | `etcd`, `zk`, `raft` | a backend, and its module (`etcd`, `zookeeper`, `raft`) for settings that a URL cannot express |
+//! | `postgres`, `etcd`, `zk`, `raft` | a backend, and its module (`postgres`, `etcd`, `zookeeper`, `raft`) for settings that a URL cannot express |
 //! | `axum` | `election::axum`: middleware that rejects, redirects or forwards requests on non-leaders |
 //! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders |
 //! | `tokio-util` | `LeadershipHandle::cancellation_token` |
@@ -53,6 +53,8 @@ pub use election_core::{
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
+#[cfg(feature = "postgres")]
+pub use election_postgres as postgres;
 #[cfg(feature = "raft")]
 pub use election_raft as raft;
 #[cfg(feature = "zk")]
@@ -65,9 +67,11 @@ pub use election_zookeeper as zookeeper;
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `etcd://`, `etcds://` | `etcd` | an etcd cluster, plain or over TLS |
 /// | `zk://` | `zk` | a ZooKeeper ensemble |
+/// | `postgres://`, `postgresql://` | `postgres` | a PostgreSQL primary and its standbys |
 ///
-/// The URL parameters are described in `election::raft::RaftConfig::from_url`, `election::etcd::connect` and
-/// `election::zookeeper::Config`. All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
+/// The URL parameters are described in `election::raft::RaftConfig::from_url`, `election::etcd::connect`,
+/// `election::zookeeper::Config` and `election::postgres::Config`.
+/// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
 /// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`.
 ///
 /// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
@@ -89,6 +93,10 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         "etcd" | "etcds" => Ok(election_etcd::connect(url).await?),
         #[cfg(feature = "zk")]
         "zk" => Ok(election_zookeeper::connect(url).await?),
+        #[cfg(feature = "postgres")]
+        "postgres" | "postgresql" => Ok(election_postgres::connect(url).await?),
+        #[cfg(not(feature = "postgres"))]
+        "postgres" | "postgresql" => Err(feature_off(scheme, "postgres")),
         #[cfg(not(feature = "raft"))]
         "raft" | "rafts" => Err(feature_off(scheme, "raft")),
         #[cfg(not(feature = "etcd"))]
@@ -96,7 +104,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         #[cfg(not(feature = "zk"))]
         "zk" => Err(feature_off(scheme, "zk")),
         _ => Err(Error::invalid_config(format!(
-            "unknown scheme {scheme:?} in the URL: expected rafts://, raft://, etcd://, etcds:// or zk://"
+            "unknown scheme {scheme:?} in the URL: expected postgres://, rafts://, raft://, etcd://, etcds:// or zk://"
         ))),
     }
 }
@@ -123,7 +131,7 @@ pub async fn shutdown_signal() {
     tokio::signal::ctrl_c().await.expect("failed to install the Ctrl-C handler");
 }
 
-#[cfg(not(all(feature = "raft", feature = "etcd", feature = "zk")))]
+#[cfg(not(all(feature = "raft", feature = "etcd", feature = "zk", feature = "postgres")))]
 fn feature_off(scheme: &str, feature: &str) -> Error {
     Error::invalid_config(format!(
         "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: \

@@ -25,7 +25,7 @@ fn burst(suite: &mut Suite) {
         let cases = suite.cases_or_expensive(&[(1_000, false)], &[(10_000, false), (10_000, true)]);
         for (elections, outage) in cases {
             // The in-memory backend and an embedded Raft member have no client connection to cut.
-            if outage && !matches!(setting.backend, Backend::Etcd | Backend::Zk) {
+            if outage && !matches!(setting.backend, Backend::Etcd | Backend::Zk | Backend::Postgres) {
                 continue;
             }
             let when = if outage { "after an outage" } else { "at once" };

@@ -26,7 +26,7 @@ fn cycle(suite: &mut Suite) {
         for &candidates in suite.cases(&[1, 8, 64, 512]) {
             let case = if setting.diskless { " without a disk" } else { "" };
             let goal = match setting.backend {
-                Backend::Memory => None,
+                Backend::Memory | Backend::Postgres => None,
                 Backend::Etcd | Backend::Zk => Some(Goal::AtLeastOfRaw(0.9)),
                 Backend::Raft => Some(competitor_goal(setting, candidates)),
             };
@@ -47,7 +47,7 @@ fn cycle(suite: &mut Suite) {
                         });
                     }
                 }
-                Backend::Etcd | Backend::Zk => {
+                Backend::Etcd | Backend::Zk | Backend::Postgres => {
                     // The cost of the backend's own create request, without the library.
                     suite.compare_with(Some(format!("asking-{setting}")), raw(), async move |raw, iters| {
                         raw.rounds(Create::Asking, candidates, iters).await

@@ -82,6 +82,7 @@ fn goal(setting: Setting, fault: Fault) -> Option<Goal> {
         (Backend::Etcd, _) => Goal::EachWithin(ttl + millis(700)),
         (Backend::Zk, Tuning::Fast) => Goal::Within(millis(300)),
         (Backend::Zk, _) => Goal::EachWithin(ttl.mul_f64(1.5) + millis(200)),
+        (Backend::Postgres, _) => Goal::EachWithin(ttl.mul_f64(1.11) + millis(200)),
         (_, Tuning::Fast) => Goal::EachWithin(millis(250)),
         _ => Goal::EachWithin(millis(1000)),
     })

@@ -3,6 +3,8 @@
 mod disk;
 #[cfg(feature = "etcd")]
 mod etcd;
+#[cfg(feature = "postgres")]
+mod postgres;
 #[cfg(feature = "zk")]
 mod zk;
 
@@ -60,6 +62,17 @@ pub async fn zk(server: &str) -> Result<Box<dyn Raw>> {
     return Ok(Box::new(zk::RawZk::connect(server).await?));
     #[cfg(not(feature = "zk"))]
     anyhow::bail!("the feature \"zk\" is off: no baseline for {server}")
+}
+
+/// The PostgreSQL baseline, through `tokio-postgres`.
+///
+/// # Errors
+/// When the server does not answer, or the feature `postgres` is off.
+pub async fn postgres(url: &str) -> Result<Box<dyn Raw>> {
+    #[cfg(feature = "postgres")]
+    return Ok(Box::new(postgres::RawPostgres::connect(url).await?));
+    #[cfg(not(feature = "postgres"))]
+    anyhow::bail!("the feature \"postgres\" is off: no baseline for {url}")
 }
 
 /// A TCP echo over loopback: the minimum cost of any request.

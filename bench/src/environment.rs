@@ -13,7 +13,16 @@ use std::{
 use anyhow::{Context, Result, bail};
 use election::{Coordinator, memory};
 use serde::Serialize;
-use testkit::{Backend, READY_WITHIN, etcd::Etcd, net::NetworkFault, proxy::Proxy, until, zk::Zk};
+use testkit::{
+    Backend, READY_WITHIN,
+    etcd::Etcd,
+    net::NetworkFault,
+    postgres::{Postgres, PostgresOptions},
+    process::children,
+    proxy::Proxy,
+    until,
+    zk::Zk,
+};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::{
@@ -32,7 +41,7 @@ pub struct Environment {
     setting: Setting,
     driver: PathBuf,
     ttl: Duration,
-    /// The address of the etcd or ZooKeeper leader. All clients, including the baseline's, connect to it: a follower
+    /// The address of the servers' leader or primary. All clients, including the baseline's, connect to it: a follower
     /// forwards writes, so a random choice of server would add noise.
     leader: String,
     /// The accumulated cost of reading the counters.
@@ -46,6 +55,7 @@ enum Running {
     Memory(memory::Service),
     Etcd(Etcd),
     Zk(Zk),
+    Postgres(Postgres),
     Raft(Group),
 }
 
@@ -59,11 +69,17 @@ impl Environment {
             Backend::Memory => Running::Memory(memory::Service::default()),
             Backend::Etcd => Running::Etcd(Etcd::start(setting.tuning.etcd().nodes(setting.servers)).await?),
             Backend::Zk => Running::Zk(Zk::start(setting.tuning.zk().nodes(setting.servers)).await?),
+            Backend::Postgres => {
+                let options = PostgresOptions::default().nodes(setting.servers);
+                let options = options.setting("fsync = on").setting("max_connections = 500");
+                Running::Postgres(Postgres::start_with(options).await?)
+            }
             Backend::Raft => Running::Raft(Group::new(setting)?),
         };
         let leader = match &servers {
             Running::Etcd(etcd) => etcd.endpoints().swap_remove(etcd.leader().await?),
             Running::Zk(zk) => zk.endpoints().swap_remove(zk.leader().await?),
+            Running::Postgres(postgres) => postgres.endpoints().swap_remove(postgres.primary()),
             Running::Memory(_) | Running::Raft(_) => String::new(),
         };
         Ok(Self {
@@ -169,7 +185,7 @@ impl Environment {
             Running::Memory(_) | Running::Raft(_) => {
                 Ok(Link { coordinator: self.local().await?, proxy: None })
             }
-            Running::Etcd(_) | Running::Zk(_) => {
+            Running::Etcd(_) | Running::Zk(_) | Running::Postgres(_) => {
                 let proxy = Proxy::to(&self.leader).await?;
                 Ok(Link { coordinator: self.connect(&proxy.endpoint()).await?, proxy: Some(proxy) })
             }
@@ -182,6 +198,7 @@ impl Environment {
             Running::Memory(service) => return Ok(service.connect()),
             Running::Etcd(_) => format!("etcd://{server}?ttl={ttl}ms"),
             Running::Zk(_) => format!("zk://{server}?ttl={ttl}ms"),
+            Running::Postgres(_) => format!("postgres://postgres@{server}/postgres?ttl={ttl}ms&create=yes"),
             Running::Raft(group) => group.url(self.ttl),
         };
         Ok(election::connect(&url).await?)
@@ -196,6 +213,7 @@ impl Environment {
             Running::Memory(_) => bail!("memory has no baseline"),
             Running::Etcd(_) => baseline::etcd(&self.leader).await,
             Running::Zk(_) => baseline::zk(&self.leader).await,
+            Running::Postgres(postgres) => baseline::postgres(&postgres.url()).await,
             Running::Raft(group) => Ok(Box::new(group.raw()?)),
         }
     }
@@ -209,6 +227,10 @@ impl Environment {
             Running::Memory(_) => Vec::new(),
             Running::Etcd(etcd) => (0..etcd.nodes()).filter_map(|i| etcd.node(i).id()).collect(),
             Running::Zk(zk) => (0..zk.nodes()).filter_map(|i| zk.node(i).id()).collect(),
+            Running::Postgres(postgres) => {
+                let servers = (0..postgres.nodes()).filter_map(|i| postgres.node(i).id());
+                servers.flat_map(|server| children(server).into_iter().chain([server])).collect()
+            }
             Running::Raft(group) => group.pids().await,
         };
         let mut readings = self.readings.lock().await;
@@ -223,7 +245,7 @@ impl Environment {
             Running::Raft(group) if self.local.initialized() => {
                 (Some(group.progress(self.ttl).await?.1 as f64), Some(group.flushes().await? as f64))
             }
-            Running::Memory(_) | Running::Raft(_) => (None, None),
+            Running::Memory(_) | Running::Postgres(_) | Running::Raft(_) => (None, None),
         };
         let now = Counters { requests: counted.0, fsyncs: counted.1, ..begun } - *readings;
         let spent = Counters::of_processes(&pids) - begun;
@@ -251,6 +273,9 @@ impl Environment {
                 };
                 format!("ZooKeeper {}", until("ZooKeeper's version", READY_WITHIN, told).await?)
             }
+            Running::Postgres(postgres) => {
+                format!("PostgreSQL {}", postgres.sql(0, "SELECT split_part(version(), ' ', 2)").await?)
+            }
             Running::Raft(_) => format!("embedded Raft {}", env!("CARGO_PKG_VERSION")),
         };
         let (flags, settings) = (self.setting.flags(), self.setting.ours(self.ttl));
@@ -264,6 +289,7 @@ impl Environment {
             Running::Memory(_) => Vec::new(),
             Running::Etcd(etcd) => etcd.endpoints(),
             Running::Zk(zk) => zk.endpoints(),
+            Running::Postgres(postgres) => postgres.endpoints(),
             Running::Raft(group) => group.endpoints(),
         }
     }
@@ -302,7 +328,9 @@ impl Environment {
         let mut args: Vec<String> = args.map(str::to_owned).into();
         match &self.servers {
             Running::Memory(_) => {}
-            Running::Etcd(_) | Running::Zk(_) => args.extend(["--endpoints".into(), endpoints.join(",")]),
+            Running::Etcd(_) | Running::Zk(_) | Running::Postgres(_) => {
+                args.extend(["--endpoints".into(), endpoints.join(",")])
+            }
             Running::Raft(group) => args.extend(group.member_args(i)),
         }
         args

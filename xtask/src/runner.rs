@@ -44,7 +44,7 @@ pub(crate) fn faults(arguments: &RunnerArguments) -> Result<ExitCode> {
 
 pub(crate) fn soak(arguments: &RunnerArguments) -> Result<ExitCode> {
     // A release build, so that memory use is that of a real service.
-    let what = ["--release", "--package", "bench", "--bins", "--features", "etcd,zk,raft"];
+    let what = ["--release", "--package", "bench", "--bins", "--features", "etcd,zk,raft,postgres"];
     build(&needed(arguments, machine::EVERYTHING)?, &what)?;
     run_built("release/soak", arguments)
 }

@@ -45,6 +45,10 @@ fn url(args: &Args) -> Result<String> {
     Ok(match args.backend {
         Backend::Etcd => format!("etcd://{endpoints}{ttl}"),
         Backend::Zk => format!("zk://{endpoints}{ttl}"),
+        Backend::Postgres => {
+            let query = if ttl.is_empty() { "?".to_owned() } else { ttl + "&" };
+            format!("postgres://postgres@{endpoints}/postgres{query}create=yes")
+        }
         Backend::Raft => raft_url(args)?,
         Backend::Memory => unreachable!("memory has no URL"),
     })

@@ -52,10 +52,10 @@ impl Counters {
 
     /// Only the CPU times, of these server processes and of this one.
     pub(super) fn of_processes(servers: &[u32]) -> Self {
-        let of_servers = || servers.iter().filter_map(|pid| cpu_seconds(*pid)).sum();
+        let of_servers = || servers.iter().filter_map(|pid| cpu_seconds(*pid, true)).sum();
         Self {
             server_cpu_s: (!servers.is_empty()).then(of_servers),
-            own_cpu_s: cpu_seconds(std::process::id()),
+            own_cpu_s: cpu_seconds(std::process::id(), false),
             ..Self::default()
         }
     }
@@ -98,12 +98,13 @@ pub(super) async fn of_zk(zk: &Zk) -> Result<(Option<f64>, Option<f64>)> {
     Ok((Some(requests), Some(fsyncs)))
 }
 
-/// User and kernel CPU seconds of a process, over all its threads.
-fn cpu_seconds(pid: u32) -> Option<f64> {
+/// User and kernel CPU seconds of a process, over all its threads, and optionally of its children that have ended.
+fn cpu_seconds(pid: u32, with_children: bool) -> Option<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name, in parentheses, may contain spaces. The third field is the first one after it.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let ticks = fields.get(11)?.parse::<f64>().ok()? + fields.get(12)?.parse::<f64>().ok()?;
+    let times = fields.get(11..if with_children { 15 } else { 13 })?;
+    let ticks: f64 = times.iter().map(|ticks| ticks.parse::<f64>().ok()).sum::<Option<_>>()?;
     // USER_HZ is 100 on every common architecture.
     Some(ticks / 100.0)
 }

@@ -71,6 +71,7 @@ impl Setting {
             (Backend::Etcd, true) => "--heartbeat-interval=10 --election-timeout=50",
             (Backend::Zk, false) => "tickTime=2000 initLimit=10 syncLimit=5 -Xmx1000m (the usual ones)",
             (Backend::Zk, true) => "tickTime=100 initLimit=100 syncLimit=2 -Xmx1000m",
+            (Backend::Postgres, _) => "shared_buffers=32MB max_connections=500, all standbys synchronous",
             (Backend::Raft, false) => "profile=default",
             (Backend::Raft, true) => "profile=lan",
         }
@@ -81,7 +82,7 @@ impl Setting {
         let ttl = format!("ttl={}ms", ttl.as_millis());
         match self.backend {
             Backend::Memory => String::new(),
-            Backend::Etcd | Backend::Zk => ttl,
+            Backend::Etcd | Backend::Zk | Backend::Postgres => ttl,
             Backend::Raft if self.diskless => ttl + ", mutual TLS, data in memory (tmpfs)",
             Backend::Raft => ttl + ", mutual TLS",
         }
@@ -106,6 +107,7 @@ pub fn is_available(backend: Backend) -> bool {
         Backend::Memory => true,
         Backend::Etcd => cfg!(feature = "etcd"),
         Backend::Zk => cfg!(feature = "zk"),
+        Backend::Postgres => cfg!(feature = "postgres"),
         Backend::Raft => cfg!(feature = "raft"),
     };
     is_built && backend.is_installed()
@@ -114,7 +116,7 @@ pub fn is_available(backend: Backend) -> bool {
 /// Every backend that can run here, on each of these numbers of servers.
 #[must_use]
 pub fn settings(servers: &[usize]) -> Vec<Setting> {
-    let backends = [Backend::Memory, Backend::Etcd, Backend::Zk, Backend::Raft]
+    let backends = [Backend::Memory, Backend::Etcd, Backend::Zk, Backend::Raft, Backend::Postgres]
         .into_iter()
         .filter(|it| is_available(*it));
     let on = |backend| {

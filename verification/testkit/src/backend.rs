@@ -19,6 +19,8 @@ pub enum Backend {
     Zk,
     /// An embedded Raft group
     Raft,
+    /// A PostgreSQL primary with synchronous standbys
+    Postgres,
     /// In memory: needs no servers, and shows the overhead of the trait itself
     Memory,
 }
@@ -32,9 +34,9 @@ pub enum Tuning {
     /// pings meanwhile: the worst possible configuration.
     #[default]
     Harsh,
-    /// Default settings: sessions of 2 s (etcd), 4 s (zk) and 600 ms (raft)
+    /// Default settings: sessions of 2 s (etcd, postgres), 4 s (zk) and 600 ms (raft)
     Usual,
-    /// For fast failovers: sessions of 1 s (etcd), 200 ms (zk) and 100 ms (raft). On a busy machine leaders lose them
+    /// For fast failovers: sessions of 1 s (etcd), 200 ms (zk, postgres) and 100 ms (raft). On a busy machine leaders lose them
     /// without any fault
     Fast,
 }
@@ -54,6 +56,7 @@ impl Backend {
             Self::Etcd => "etcd",
             Self::Zk => "zk",
             Self::Raft => "raft",
+            Self::Postgres => "postgres",
             Self::Memory => "memory",
         }
     }
@@ -67,6 +70,7 @@ impl Backend {
         match self {
             Self::Etcd => need::has(Tool::Etcd),
             Self::Zk => need::has(Tool::ZooKeeper),
+            Self::Postgres => need::has(Tool::Postgres),
             Self::Raft | Self::Memory => true,
         }
     }
@@ -75,13 +79,14 @@ impl Backend {
     #[must_use]
     pub fn ttl(self, tuning: Tuning) -> Duration {
         Duration::from_millis(match (self, tuning) {
-            (Self::Etcd | Self::Zk, Tuning::Harsh) | (Self::Etcd, Tuning::Usual) => 2000,
+            (Self::Etcd | Self::Zk | Self::Postgres, Tuning::Harsh)
+            | (Self::Etcd | Self::Postgres, Tuning::Usual) => 2000,
             // Long enough for several Raft elections on two busy cores.
             (Self::Raft, Tuning::Harsh) => 1600,
             (Self::Zk, Tuning::Usual) => 4000,
             (Self::Raft, Tuning::Usual) => 600,
             (Self::Etcd, Tuning::Fast) | (Self::Memory, _) => 1000,
-            (Self::Zk, Tuning::Fast) => 200,
+            (Self::Zk | Self::Postgres, Tuning::Fast) => 200,
             (Self::Raft, Tuning::Fast) => 100,
         })
     }
@@ -98,6 +103,8 @@ impl Backend {
             // Five ticks of 2 s.
             (Self::Zk, Tuning::Usual) => Duration::from_secs(10),
             (Self::Zk, _) => ZK_TICK * ZK_SYNC_LIMIT,
+            // A new epoch elects no leader for `max_ttl`, which the tests set to the TTL.
+            (Self::Postgres, _) => self.ttl(tuning),
             // Two elections of the default profile.
             (Self::Raft | Self::Memory, _) => Duration::from_millis(500),
         }

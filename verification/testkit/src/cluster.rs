@@ -21,8 +21,9 @@ use crate::{
     etcd::Etcd,
     need::{self, Tool},
     net::{Family, Host, Net},
+    postgres::{Postgres, PostgresOptions},
     raft::{RaftCluster, RaftOptions},
-    service::{EtcdService, RaftService, Service, ZkService},
+    service::{EtcdService, PostgresService, RaftService, Service, ZkService},
     until,
     worker::Mode,
     zk::Zk,
@@ -341,6 +342,10 @@ async fn start(
                 Worker::fixed(format!("member-{i}"), host.clone(), group.node(i).clone(), settings)
             }));
             Box::new(RaftService::over(group, ttl)?)
+        }
+        Backend::Postgres => {
+            let servers = Postgres::start_with(PostgresOptions::default().on(hosts.to_vec())).await?;
+            Box::new(PostgresService::over(servers, ttl))
         }
         Backend::Memory => bail!("the in-memory backend has no servers"),
     };

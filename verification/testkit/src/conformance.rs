@@ -304,6 +304,52 @@ pub mod zk {
     }
 }
 
+/// The laws on PostgreSQL.
+#[cfg(feature = "postgres")]
+pub mod postgres {
+    use std::time::Duration;
+
+    use election_core::conformance::Needs;
+
+    use super::ServerFixture;
+    use crate::{
+        need::{self, Tool},
+        postgres::{PgBouncer, Postgres},
+        service::{PostgresService, Shared, Used, slowed},
+    };
+
+    const TTL: Duration = Duration::from_millis(1600);
+
+    /// One server; `None` if Postgres is not installed.
+    ///
+    /// # Panics
+    /// When Postgres does not start, and under CI when it is missing.
+    pub async fn direct(needs: Needs) -> Option<ServerFixture<PostgresService>> {
+        Some(ServerFixture::new(PostgresService::new(server(needs).await?, None, slowed(TTL))))
+    }
+
+    /// The same behind a PgBouncer in transaction mode, where `LISTEN` succeeds and hears next to nothing.
+    ///
+    /// # Panics
+    /// As [`direct`].
+    pub async fn pooled() -> Option<ServerFixture<PostgresService>> {
+        if !need::has(Tool::PgBouncer) {
+            return None;
+        }
+        let server = server(Needs::Shared).await?;
+        let pooler = PgBouncer::start(&server, 3).await.expect("PgBouncer");
+        Some(ServerFixture::new(PostgresService::new(server, Some(pooler), slowed(TTL))))
+    }
+
+    async fn server(needs: Needs) -> Option<Used<Postgres>> {
+        static SERVER: Shared<Postgres> = Shared::new();
+        if !need::has(Tool::Postgres) {
+            return None;
+        }
+        Some(SERVER.get(needs, async || Postgres::start().await).await.expect("Postgres"))
+    }
+}
+
 /// The laws on the embedded Raft, with TLS between all processes.
 #[cfg(feature = "raft")]
 pub mod raft {

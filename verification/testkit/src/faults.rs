@@ -5,6 +5,7 @@
 
 mod administrator;
 mod clock;
+mod failover;
 mod network;
 mod processes;
 
@@ -23,6 +24,7 @@ use crate::{
 use Area::{Network, Servers, Store, Workers};
 use administrator::{Compaction, Removal, Removed};
 use clock::{ClockFault, FalseClock};
+use failover::Failover;
 use network::{BadLinks, Link, Partition, Shape};
 use processes::{Act, FullDisk, Processes, RollingRestart, Target};
 
@@ -125,6 +127,8 @@ pub struct Kind {
     proof: checker::Exercise,
     /// The only service that it makes sense on.
     only: Option<Backend>,
+    /// Whether it needs servers that replace their leader by themselves, which Postgres does not.
+    elects: bool,
     make: fn(StdRng) -> Box<dyn Fault>,
 }
 
@@ -136,11 +140,24 @@ impl Kind {
         about: &'static str,
         make: fn(StdRng) -> Box<dyn Fault>,
     ) -> Self {
-        Self { name, about, area, lasts, proof: checker::Exercise::Confirmed, only: None, make }
+        Self {
+            name,
+            about,
+            area,
+            lasts,
+            proof: checker::Exercise::Confirmed,
+            only: None,
+            elects: false,
+            make,
+        }
     }
 
     const fn only(self, backend: Backend) -> Self {
         Self { only: Some(backend), ..self }
+    }
+
+    const fn elects(self) -> Self {
+        Self { elects: true, ..self }
     }
 
     /// Marks a fault that ends a leadership. It counts only if the histories show that it outlasted the deadline.
@@ -173,7 +190,7 @@ impl Kind {
     /// True if it makes sense on that service.
     #[must_use]
     pub fn applies_to(&self, backend: Backend) -> bool {
-        self.only.is_none_or(|only| only == backend)
+        self.only.is_none_or(|only| only == backend) && !(self.elects && backend == Backend::Postgres)
     }
 
     /// Whether this machine has the tools for it.
@@ -241,9 +258,9 @@ pub static KINDS: &[Kind] = &[
     Kind::new("kill-server", Servers, lasts(0.5, 2.0), "SIGKILL of the server that the leader is connected to",
         |rng| Processes::boxed(Act::Kill, Target::LeadersServer, rng)),
     Kind::new("kill-server-leader", Servers, lasts(1.0, 2.0), "SIGKILL of the server that leads the others",
-        |rng| Processes::boxed(Act::Kill, Target::ServerLeader, rng)),
+        |rng| Processes::boxed(Act::Kill, Target::ServerLeader, rng)).elects(),
     Kind::new("kill-minority", Servers, lasts(1.0, 2.0), "SIGKILL of as many servers as may fail, their leader among them",
-        |rng| Processes::boxed(Act::Kill, Target::Minority, rng)),
+        |rng| Processes::boxed(Act::Kill, Target::Minority, rng)).elects(),
     Kind::new("kill-majority", Servers, lasts(0.5, 2.5), "SIGKILL of a majority of the servers",
         |rng| Processes::boxed(Act::Kill, Target::Majority, rng)),
     Kind::new("pause-leader", Workers, PAUSE, "SIGSTOP of the leading worker",
@@ -253,7 +270,7 @@ pub static KINDS: &[Kind] = &[
     Kind::new("pause-server", Servers, PAUSE, "SIGSTOP of the server that the leader is connected to",
         |rng| Processes::boxed(Act::Pause, Target::LeadersServer, rng)),
     Kind::new("pause-server-leader", Servers, LONG, "SIGSTOP of the server that leads the others",
-        |rng| Processes::boxed(Act::Pause, Target::ServerLeader, rng)),
+        |rng| Processes::boxed(Act::Pause, Target::ServerLeader, rng)).elects(),
     Kind::new("pause-majority", Servers, PAUSE, "SIGSTOP of a majority of the servers",
         |rng| Processes::boxed(Act::Pause, Target::Majority, rng)),
     Kind::new("rolling-restart", Servers, lasts(0.0, 0.0), "all servers restarted one by one",
@@ -262,6 +279,8 @@ pub static KINDS: &[Kind] = &[
         |rng| Box::new(FullDisk { rng, server: None })).only(Backend::Raft),
     Kind::new("restart-voter", Servers, CUT, "the Raft leader cut off from the other members, one of which is restarted",
         |rng| Partition::boxed(Shape::ServerLeaderAndVoter, rng)).only(Backend::Raft),
+    Kind::new("failover", Servers, lasts(4.0, 5.0), "a standby promoted while the old primary keeps running",
+        |rng| Box::new(Failover { rng, standby: None })).only(Backend::Postgres),
     Kind::new("cut-leader", Network, PAUSE, "the leader's host cut off from all",
         |rng| Partition::boxed(Shape::Leader, rng)).deposes(),
     Kind::new("cut-leaders-server", Network, CUT, "the leader's server cut off from the others, its link to the leader up",

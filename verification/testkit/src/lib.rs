@@ -24,17 +24,17 @@
 #![forbid(unsafe_code)]
 
 mod backend;
-#[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 pub mod chaos;
-#[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 pub mod cluster;
-#[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 pub mod comparison;
 pub mod config_strategies;
-#[cfg(any(feature = "etcd", feature = "zk", feature = "raft"))]
+#[cfg(any(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 pub mod conformance;
 pub mod etcd;
-#[cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 pub mod faults;
 pub mod interop;
 pub mod log;
@@ -46,7 +46,7 @@ pub mod process;
 pub mod proxy;
 pub mod raft;
 mod server;
-#[cfg(any(feature = "etcd", feature = "zk", feature = "raft"))]
+#[cfg(any(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 pub mod service;
 pub mod tls;
 mod work_dir;

@@ -33,6 +33,8 @@ pub enum Tool {
     Faketime,
     /// The Postgres server.
     Postgres,
+    /// The Postgres server and PgBouncer.
+    PgBouncer,
 }
 
 impl Tool {
@@ -49,6 +51,7 @@ impl Tool {
             Self::Ipv6 => "IPv6 in network namespaces (requires root and kernel support)",
             Self::Faketime => "libfaketime",
             Self::Postgres => "Postgres",
+            Self::PgBouncer => "PgBouncer",
         }
     }
 
@@ -76,6 +79,7 @@ impl Tool {
             }
             Self::Faketime => faketime().is_some(),
             Self::Postgres => postgres().is_some(),
+            Self::PgBouncer => Self::Postgres.is_present() && on_path("pgbouncer").is_some(),
         }
     }
 }

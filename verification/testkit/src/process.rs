@@ -142,6 +142,25 @@ impl Process {
         Ok(kill_process(pid, signal)?)
     }
 
+    /// Sends a signal to its children and, for SIGKILL and SIGSTOP, waits until none of them runs. The process must be
+    /// paused, so that it neither starts nor reaps a child meanwhile.
+    pub(crate) fn signal_children(&self, signal: Signal) -> Result<()> {
+        let (parent, children) = (self.id(), children(self.id()));
+        children
+            .iter()
+            .filter_map(|pid| Pid::from_raw(pid.cast_signed()))
+            .try_for_each(|pid| kill_process(pid, signal))?;
+        let is_done =
+            |state| signal == Signal::CONT || state == 'Z' || state == 'T' && signal == Signal::STOP;
+        for _ in 0..STOPS_WITHIN_MS {
+            if children.iter().all(|pid| child_state(parent, *pid).is_none_or(is_done)) {
+                return Ok(());
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        bail!("the children of process {parent} do not stop")
+    }
+
     fn child(&self) -> MutexGuard<'_, Child> {
         self.child.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -151,6 +170,22 @@ impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.kill();
     }
+}
+
+/// The ids of a process's children.
+#[must_use]
+pub fn children(parent: u32) -> Vec<u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let all = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    all.filter(|pid| child_state(parent, *pid).is_some()).collect()
+}
+
+/// The state of a process, if it is a child of `parent`.
+fn child_state(parent: u32, pid: u32) -> Option<char> {
+    // The state and the parent are the words after the name in parentheses.
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let mut words = stat.rsplit_once(") ")?.1.split(' ');
+    words.next()?.chars().next().filter(|_| words.next().and_then(|word| word.parse().ok()) == Some(parent))
 }
 
 /// Whether the kernel reports every thread of the process as stopped. False if the process does not exist.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use rustix::process::Signal;
 
 use crate::{
     net::Host,
@@ -45,6 +46,8 @@ pub struct Node {
     launch: Launch,
     /// `None` while the server is down.
     process: Mutex<Option<Process>>,
+    /// Whether the server does its work in child processes, which are then killed and paused with it.
+    has_children: bool,
 }
 
 impl Node {
@@ -54,7 +57,7 @@ impl Node {
     /// When the program or its log file cannot be opened.
     pub fn start(launch: Launch) -> Result<Self> {
         let process = Mutex::new(Some(spawn(&launch)?));
-        Ok(Self { launch, process })
+        Ok(Self { launch, process, has_children: false })
     }
 
     /// Its short name.
@@ -80,7 +83,12 @@ impl Node {
     /// # Errors
     /// When the kernel refuses.
     pub fn kill(&self) -> Result<()> {
-        self.process().take().map_or(Ok(()), |process| process.kill().map(drop))
+        let Some(process) = self.process().take() else { return Ok(()) };
+        // Fails if the server has ended by itself.
+        if self.has_children && process.pause().is_ok() {
+            process.signal_children(Signal::KILL)?;
+        }
+        process.kill().map(drop)
     }
 
     /// SIGSTOP.
@@ -88,7 +96,10 @@ impl Node {
     /// # Errors
     /// When the server is down; so do the other signals.
     pub fn pause(&self) -> Result<()> {
-        self.with_process(Process::pause)
+        self.with_process(|process| {
+            process.pause()?;
+            if self.has_children { process.signal_children(Signal::STOP) } else { Ok(()) }
+        })
     }
 
     /// SIGCONT.
@@ -96,7 +107,12 @@ impl Node {
     /// # Errors
     /// When the server is down.
     pub fn resume(&self) -> Result<()> {
-        self.with_process(Process::resume)
+        self.with_process(|process| {
+            if self.has_children && is_stopped(process.id()) {
+                process.signal_children(Signal::CONT)?;
+            }
+            process.resume()
+        })
     }
 
     /// SIGINT.
@@ -223,6 +239,12 @@ impl Servers {
 
     pub(crate) fn start(&mut self, launch: Launch) -> Result<()> {
         self.nodes.push(Arc::new(Node::start(launch)?));
+        Ok(())
+    }
+
+    /// Starts a server that does its work in child processes.
+    pub(crate) fn start_with_children(&mut self, launch: Launch) -> Result<()> {
+        self.nodes.push(Arc::new(Node { has_children: true, ..Node::start(launch)? }));
         Ok(())
     }
 

@@ -48,6 +48,11 @@ pub trait Service: Send + Sync + 'static {
         .await
     }
 
+    /// Makes the other servers follow the one that was promoted, where they do not by themselves.
+    async fn rebuild_standbys(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Waits until every server serves.
     async fn ready(&self) -> Result<()>;
 
@@ -91,7 +96,8 @@ pub trait Service: Send + Sync + 'static {
 }
 
 /// Multiplies a duration by `TESTKIT_SLOW`, for busy machines.
-pub(crate) fn slowed(duration: Duration) -> Duration {
+#[must_use]
+pub fn slowed(duration: Duration) -> Duration {
     static FACTOR: OnceLock<u32> = OnceLock::new();
     duration * *FACTOR.get_or_init(|| env::var("TESTKIT_SLOW").ok().and_then(|n| n.parse().ok()).unwrap_or(1))
 }
@@ -494,5 +500,150 @@ impl Service for RaftService {
     async fn end_session(&self, session: i64) -> Result<()> {
         ensure!(self.admin.end_session(u64::try_from(session)?).await?, "there is no session {session}");
         Ok(())
+    }
+}
+
+/// Postgres servers, and sessions on them. A root is a schema.
+#[cfg(feature = "postgres")]
+pub struct PostgresService {
+    pooler: Option<crate::postgres::PgBouncer>,
+    servers: Used<crate::postgres::Postgres>,
+    ttl: Duration,
+    /// One for each server.
+    admins: Vec<Reconnecting<tokio_postgres::Client>>,
+}
+
+#[cfg(feature = "postgres")]
+impl PostgresService {
+    /// These servers, with sessions of that TTL.
+    #[must_use]
+    pub fn over(servers: crate::postgres::Postgres, ttl: Duration) -> Self {
+        Self::new(servers.into(), None, ttl)
+    }
+
+    pub(crate) fn new(
+        servers: Used<crate::postgres::Postgres>,
+        pooler: Option<crate::postgres::PgBouncer>,
+        ttl: Duration,
+    ) -> Self {
+        let admins = (0..servers.nodes()).map(|_| Reconnecting::default()).collect();
+        Self { pooler, servers, ttl, admins }
+    }
+
+    fn schema(root: &str) -> String {
+        root.replace('-', "_")
+    }
+
+    /// Runs a statement on the primary. A schema that no process has created yet counts as empty.
+    async fn ask(&self, sql: &str) -> Result<Vec<tokio_postgres::Row>> {
+        let (primary, within) = (self.servers.primary(), slowed(Duration::from_secs(3)));
+        let connect = async || {
+            let url = self.servers.url_of(primary);
+            let connected =
+                tokio::time::timeout(within, tokio_postgres::connect(&url, tokio_postgres::NoTls));
+            let (client, connection) = connected.await??;
+            tokio::spawn(connection);
+            Ok(client)
+        };
+        let question = async |client: &tokio_postgres::Client| match tokio::time::timeout(
+            within,
+            client.query_typed(sql, &[]),
+        )
+        .await?
+        {
+            Err(error) if error.code() == Some(&tokio_postgres::error::SqlState::UNDEFINED_TABLE) => {
+                Ok(Vec::new())
+            }
+            rows => Ok(rows?),
+        };
+        self.admins[primary].ask(connect, question).await
+    }
+}
+
+#[cfg(feature = "postgres")]
+#[async_trait]
+impl Service for PostgresService {
+    fn endpoints(&self) -> Vec<String> {
+        self.pooler.as_ref().map_or_else(|| self.servers.endpoints(), |pooler| vec![pooler.endpoint()])
+    }
+
+    fn url(&self, authority: &str, root: &str) -> String {
+        let (ttl, timeout) = (self.ttl.as_millis(), slowed(Duration::from_secs(1)).as_millis());
+        let schema = Self::schema(root);
+        format!(
+            "postgres://postgres@{authority}/postgres?schema={schema}&create=yes&ttl={ttl}ms&max_ttl={ttl}ms&timeout={timeout}ms"
+        )
+    }
+
+    fn node(&self, i: usize) -> &Arc<Node> {
+        self.servers.node(i)
+    }
+
+    async fn leader(&self) -> Result<usize> {
+        Ok(self.servers.primary())
+    }
+
+    async fn promote(&self, i: usize) -> Result<()> {
+        self.servers.promote(i).await
+    }
+
+    async fn rebuild_standbys(&self) -> Result<()> {
+        self.servers.rebuild_standbys().await
+    }
+
+    async fn ready(&self) -> Result<()> {
+        self.servers.wait_ready().await
+    }
+
+    fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
+    fn takeover_bound(&self) -> Duration {
+        // A poll sees the last renewal up to a tenth of the TTL late, and the drift is added.
+        self.ttl.mul_f64(1.11) + Duration::from_millis(200)
+    }
+
+    async fn records(&self, root: &str, election: &ElectionName) -> Result<Vec<Record>> {
+        let schema = Self::schema(root);
+        let sql = format!(
+            "SELECT session, serial, value, token FROM {schema}.candidates WHERE election = '{election}' ORDER BY token"
+        );
+        let record = |row: &tokio_postgres::Row| {
+            let (session, serial): (i64, i64) = (row.get(0), row.get(1));
+            Record {
+                key: format!("{schema}/{session}/{serial}"),
+                value: row.get(2),
+                session,
+                order: row.get(3),
+            }
+        };
+        Ok(self.ask(&sql).await?.iter().map(record).collect())
+    }
+
+    async fn delete(&self, _election: &ElectionName, record: &Record) -> Result<bool> {
+        let (schema, _) = record.key.split_once('/').context("malformed record key")?;
+        let sql = format!("DELETE FROM {schema}.candidates WHERE token = {} RETURNING 1", record.order);
+        Ok(!self.ask(&sql).await?.is_empty())
+    }
+
+    async fn remove(&self, root: &str, election: &ElectionName) -> Result<()> {
+        let sql = format!("DELETE FROM {}.candidates WHERE election = '{election}'", Self::schema(root));
+        self.ask(&sql).await.map(drop)
+    }
+
+    async fn end_session(&self, session: i64) -> Result<()> {
+        let sql = format!(
+            "DO $$ DECLARE t regclass; BEGIN FOR t IN SELECT oid FROM pg_class WHERE relname = 'sessions' LOOP \
+             EXECUTE format('DELETE FROM %s WHERE id = {session}', t); END LOOP; END $$"
+        );
+        self.ask(&sql).await.map(drop)
+    }
+
+    /// The server holds no watches, so this counts the connections whose latest request was for an observer: a read,
+    /// or a poll with a NULL token.
+    async fn watches(&self) -> Result<usize> {
+        let sql = r"SELECT FROM pg_stat_activity WHERE query ~ '^SET .*\.(list\(|poll\(.*NULL)'";
+        Ok(self.ask(sql).await?.len())
     }
 }

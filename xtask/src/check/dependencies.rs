@@ -12,9 +12,13 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("election-core", &[]),
     ("election-etcd", &["election-core"]),
     ("election-zookeeper", &["election-core"]),
+    ("election-postgres", &["election-core"]),
     ("election-embedded", &["election-core"]),
     ("election-raft", &["election-core", "election-embedded"]),
-    ("election", &["election-core", "election-etcd", "election-zookeeper", "election-raft"]),
+    (
+        "election",
+        &["election-core", "election-etcd", "election-zookeeper", "election-raft", "election-postgres"],
+    ),
     ("history", &["election-core"]),
     (
         "testkit",

@@ -126,6 +126,7 @@ pub(crate) const EVERYTHING: &[Need] = &[
     HASHICORP,
     Need::program("openssl", &["openssl"]),
     Need { name: "postgres", packages: &["postgresql"], found: Found::By(has_postgres), otherwise: None },
+    Need::program("pgbouncer", &["pgbouncer"]),
     // Only `systemd-analyze` is needed; systemd itself is not started.
     Need::program("systemd-analyze", &["systemd"]),
 ];

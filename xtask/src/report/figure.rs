@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
 /// The backends to choose from, and what a reader calls them.
-pub(super) const BACKENDS: [(&str, &str); 3] = [("etcd", "etcd"), ("zk", "ZooKeeper"), ("raft", "Raft")];
+pub(super) const BACKENDS: [(&str, &str); 4] =
+    [("etcd", "etcd"), ("zk", "ZooKeeper"), ("raft", "Raft"), ("postgres", "PostgreSQL")];
 
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Figure {
@@ -219,7 +220,7 @@ pub(super) fn read(folder: &Path) -> Result<Vec<Figure>> {
     find(folder, &mut figures)?;
     ensure!(
         !figures.is_empty(),
-        "{} has no figure: run cargo bench -p bench --features etcd,zk,raft",
+        "{} has no figure: run cargo bench -p bench --features etcd,zk,raft,postgres",
         folder.display()
     );
     let order = |figure: &Figure| {

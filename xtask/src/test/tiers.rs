@@ -17,6 +17,7 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
     ("election-raft", "flood"),
     ("election-raft", "many_sessions"),
     ("election-zookeeper", "load"),
+    ("election-postgres", "postgres"),
     ("bench", EVERY),
     ("sim", EVERY),
     ("xtask", EVERY),

@@ -1,6 +1,6 @@
 //! Short chaos runs that inject the hardest faults for each service once.
 #![forbid(unsafe_code)]
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
 mod history_mutations;
 #[path = "../support/mod.rs"]
@@ -72,6 +72,23 @@ async fn zookeeper_breaks_no_law_part_two() -> anyhow::Result<()> {
         "kill-server",
     ];
     support::chaos(Backend::Zk, &faults).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_breaks_no_law() -> anyhow::Result<()> {
+    let faults = [
+        "failover",
+        "kill-leader",
+        "pause-leader",
+        "kill-server",
+        "pause-server",
+        "cut-leaders-server",
+        "lost-replies",
+        "half-open",
+        "reorder",
+        "delete-leader",
+    ];
+    support::chaos(Backend::Postgres, &faults).await
 }
 
 /// The members campaign too, so a fault of a server also hits a candidate.

@@ -1,7 +1,8 @@
-//! The laws of `election_core::conformance` on one etcd server, one ZooKeeper server and one Raft group.
+//! The laws of `election_core::conformance` on one server each of etcd, ZooKeeper and PostgreSQL, and on one Raft group.
 #![forbid(unsafe_code)]
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
 mod etcd;
+mod postgres;
 mod raft;
 mod zk;

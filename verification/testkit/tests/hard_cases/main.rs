@@ -8,7 +8,7 @@
 //! at least one service. A trial whose fault did not take effect is repeated; a test fails if more trials miss than
 //! were requested.
 #![forbid(unsafe_code)]
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft"))]
+#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
 mod deposed_server;
 #[path = "../support/mod.rs"]

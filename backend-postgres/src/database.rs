@@ -1,0 +1,131 @@
+//! [`Database`]: calls the functions of `schema.sql`, each in one round trip.
+
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use election_core::clock::rounded;
+use election_core::{Error, Kind, Operation, Result};
+use tokio::sync::broadcast;
+use tokio::time::timeout;
+
+use crate::config::{Config, millis, quoted};
+use crate::connection::Connection;
+use crate::error::{from_client, invalid};
+use crate::pool::Pool;
+
+/// How many notifications may wait to be handled. If more arrive, everything is polled.
+const NOTIFICATIONS: usize = 1024;
+
+pub(crate) struct Database {
+    pub(crate) config: Arc<Config>,
+    /// The payloads of the schema's notifications. Silent with a pool.
+    pub(crate) notifications: broadcast::Sender<String>,
+    schema: String,
+    transport: Transport,
+}
+
+enum Transport {
+    /// Sessions have a connection to themselves, so that a renewal never waits behind campaigns.
+    Own {
+        sessions: Connection,
+        requests: Connection,
+    },
+    Pool(Box<dyn Pool>),
+}
+
+impl Database {
+    pub(crate) fn new(config: Config, pool: Option<Box<dyn Pool>>) -> Result<Self> {
+        config.validate()?;
+        let (config, notifications) = (Arc::new(config), broadcast::Sender::new(NOTIFICATIONS));
+        let transport = match pool {
+            Some(pool) => Transport::Pool(pool),
+            None if config.servers.is_empty() => return Err(invalid("no server is given")),
+            None => Transport::Own {
+                sessions: Connection::new(config.clone(), None),
+                requests: Connection::new(config.clone(), config.listen.then(|| notifications.clone())),
+            },
+        };
+        Ok(Self { schema: quoted(&config.schema)?, config, notifications, transport })
+    }
+
+    /// Runs `call`, such as `renew(7, 1)`, in a transaction of its own, and returns after the commit.
+    ///
+    /// Arguments are literals, because only the simple query protocol sets the isolation level in the same round trip
+    /// with every client and pooler. They are numbers, hexadecimal digits, or names of `[A-Za-z0-9._-]`.
+    pub(crate) async fn call(&self, operation: Operation, call: &str) -> Result<Vec<Row>> {
+        // The server must not keep waiting for a lock after we have given up.
+        let (schema, wait) = (&self.schema, millis(self.timeout(operation)));
+        let sql = format!(
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = {wait}; SELECT * FROM {schema}.{call}"
+        );
+        self.run(operation, &sql).await
+    }
+
+    pub(crate) async fn run(&self, operation: Operation, sql: &str) -> Result<Vec<Row>> {
+        let within = self.timeout(operation);
+        let response = match (&self.transport, operation) {
+            (Transport::Own { sessions, .. }, Operation::Connect | Operation::Renew) => {
+                sessions.run(sql, within, operation).await
+            }
+            (Transport::Own { requests, .. }, _) => requests.run(sql, within, operation).await,
+            (Transport::Pool(pool), _) => {
+                let response = timeout(within, pool.run(sql)).await.ok();
+                response.map(|rows| rows.map_err(|error| from_client(error, operation)))
+            }
+        };
+        let rows = response.ok_or_else(|| {
+            Error::new(Kind::Timeout, operation).message(format!(
+                "no primary answered within {:?}: check that it and its synchronous standbys are reachable",
+                rounded(within)
+            ))
+        })??;
+        Ok(rows.into_iter().map(Row).collect())
+    }
+
+    fn timeout(&self, operation: Operation) -> Duration {
+        if operation == Operation::Renew { self.config.timing().attempt_timeout } else { self.config.timeout }
+    }
+}
+
+/// A row of a response.
+pub(crate) struct Row(Vec<Option<String>>);
+
+impl Row {
+    /// Returns the only row of a response.
+    pub(crate) fn only(rows: Vec<Self>) -> Result<Self> {
+        <[Self; 1]>::try_from(rows).map(|[row]| row).map_err(|_| malformed())
+    }
+
+    pub(crate) fn optional<T: FromStr>(&self, column: usize) -> Result<Option<T>> {
+        let text = self.0.get(column).ok_or_else(malformed)?;
+        text.as_ref().map(|text| text.parse().map_err(|_| malformed())).transpose()
+    }
+
+    pub(crate) fn get<T: FromStr>(&self, column: usize) -> Result<T> {
+        self.optional(column)?.ok_or_else(malformed)
+    }
+
+    pub(crate) fn flag(&self, column: usize) -> Result<bool> {
+        Ok(self.get::<char>(column)? == 't')
+    }
+
+    pub(crate) fn bytes(&self, column: usize) -> Result<Vec<u8>> {
+        hex::decode(self.get::<String>(column)?).map_err(|_| malformed())
+    }
+}
+
+/// Returns an SQL expression for a `bytea`.
+pub(crate) fn bytea(value: &[u8]) -> String {
+    format!("decode('{}', 'hex')", hex::encode(value))
+}
+
+/// Returns an SQL literal for a number that may be NULL.
+pub(crate) fn literal(number: Option<impl ToString>) -> String {
+    number.map_or_else(|| "NULL".to_owned(), |number| number.to_string())
+}
+
+fn malformed() -> Error {
+    Error::new(Kind::Unexpected, Operation::Observe)
+        .message("a function of the schema returned an unexpected result: was the schema changed?")
+}

@@ -1,0 +1,103 @@
+//! Translates the errors of the server and of the client libraries.
+
+use std::error::Error as StdError;
+
+use election_core::{Error, Kind, Operation};
+
+pub(crate) const BACKEND: &str = "postgres";
+
+/// The SQLSTATEs that the functions in `schema.sql` raise.
+const SESSION_ENDED: &str = "EL001";
+const EARLIER_EPOCH: &str = "EL002";
+const NOT_LEADER: &str = "EL003";
+const REJECTED_SETTING: &str = "EL004";
+const FOREIGN_TRANSACTION: &str = "EL005";
+
+/// The SQLSTATEs for a missing schema, function or table.
+pub(crate) const NO_SCHEMA: [&str; 3] = ["3F000", "42883", "42P01"];
+
+/// An error of a client library or of a [`Pool`](crate::Pool).
+pub type ClientError = Box<dyn StdError + Send + Sync>;
+
+pub(crate) fn invalid(message: impl Into<String>) -> Error {
+    Error::invalid_config(message).backend(BACKEND)
+}
+
+/// Returns the SQLSTATE and the message of the server's error, if `error` or one of its sources is one.
+pub(crate) fn server_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<(String, &'a str)> {
+    if let Some(error) = error.downcast_ref::<tokio_postgres::error::DbError>() {
+        return Some((error.code().code().to_owned(), error.message()));
+    }
+    #[cfg(feature = "sqlx")]
+    if let Some(sqlx::Error::Database(error)) = error.downcast_ref() {
+        return Some((error.code()?.into_owned(), error.message()));
+    }
+    server_error(error.source()?)
+}
+
+pub(crate) fn has_code(error: &Error, codes: &[&str]) -> bool {
+    server_error(error).is_some_and(|(code, _)| codes.contains(&code.as_str()))
+}
+
+pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
+    let (kind, message) = match server_error(&*error) {
+        Some((code, message)) => {
+            let (kind, advice) = classify(&code);
+            (kind, format!("{message} [{code}]: {advice}"))
+        }
+        None => {
+            // tokio-postgres names only the step that failed; the reason is in its source.
+            let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+            if cause.contains("certificate") || cause.contains("password missing") {
+                (Kind::PermissionDenied, format!("{cause}: check the credentials and the certificates"))
+            } else {
+                (Kind::Unavailable, format!("{cause}: check that the primary is running and reachable"))
+            }
+        }
+    };
+    Error::new(kind, operation).backend(BACKEND).message(message).source(error)
+}
+
+fn classify(code: &str) -> (Kind, &'static str) {
+    match (code, code.get(..2).unwrap_or_default()) {
+        (SESSION_ENDED, _) => (Kind::SessionLost, "campaign again"),
+        (EARLIER_EPOCH, _) => (
+            Kind::Unavailable,
+            "it is a former primary, or was restored from a backup and needs a higher epoch_offset",
+        ),
+        (NOT_LEADER, _) => (Kind::NotLeader, "roll back, stop the work, and campaign again"),
+        (REJECTED_SETTING, _) => (Kind::InvalidConfig, "change the setting or migrate the schema"),
+        // Retryable: the pool's next connection may be clean.
+        (FOREIGN_TRANSACTION, _) => (Kind::Unavailable, "the pool returned a connection in a transaction"),
+        _ if NO_SCHEMA.contains(&code) => {
+            (Kind::InvalidConfig, "add create=yes to the URL, or apply Config::migration")
+        }
+        ("3D000", _) => (Kind::InvalidConfig, "check the name of the database"),
+        ("42501", _) | (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
+        // lock_timeout, a cancelled statement, a deadlock or a serialization failure.
+        ("55P03" | "57014", _) | (_, "40") => (Kind::Timeout, "retry"),
+        // Connections, a read-only server, resources, a standby, a shutdown, I/O.
+        (_, "08" | "25" | "53" | "55" | "57" | "58") => (Kind::Unavailable, "retry on a running primary"),
+        _ => (Kind::Unexpected, "see the server's log"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_class_of_sqlstate_has_its_kind() {
+        for (kind, codes) in [
+            (Kind::SessionLost, &["EL001"][..]),
+            (Kind::NotLeader, &["EL003"]),
+            (Kind::InvalidConfig, &["EL004", "3F000", "42883", "42P01", "3D000"]),
+            (Kind::PermissionDenied, &["42501", "28P01", "28000"]),
+            (Kind::Timeout, &["55P03", "57014", "40001", "40P01"]),
+            (Kind::Unavailable, &["EL002", "EL005", "08P01", "25006", "53300", "55000", "57P01", "57P03"]),
+            (Kind::Unexpected, &["XX000", "22003", ""]),
+        ] {
+            codes.iter().for_each(|code| assert_eq!(classify(code).0, kind, "{code}"));
+        }
+    }
+}

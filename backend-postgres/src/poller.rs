@@ -1,0 +1,158 @@
+//! The task that polls all watches of a session in one statement, and ends the sessions that have expired.
+//!
+//! The database expires nothing by itself. A process times the sessions of its predecessors, of the leaders that it
+//! observes, and of its neighbours in id order. Notifications only make a poll happen sooner.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use election_core::backend::log_due;
+use election_core::clock::Instant;
+use election_core::{Backoff, Operation, Result};
+use futures::future::try_join_all;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::sleep;
+
+use crate::database::{Row, literal};
+use crate::session::{Session, outlast};
+use crate::watches::Status;
+
+/// How many neighbours a session times. So many dead sessions in a row expire together, not one TTL after another.
+const NEIGHBOURS: usize = 32;
+
+/// Polls until the future is dropped with its session.
+pub(crate) async fn run(session: &Session) {
+    let interval = session.database.config.poll_interval();
+    let mut notifications = session.database.notifications.subscribe();
+    let mut poller = Poller {
+        session,
+        timers: HashMap::new(),
+        opens_epoch_at: session.opens_epoch_at,
+        next: Instant::now(),
+        retry: Backoff::new(interval / 64, interval),
+    };
+    loop {
+        let all = Instant::now() >= poller.next;
+        if all {
+            poller.next = Instant::now() + interval;
+        }
+        if let Err(error) = poller.poll(all).await {
+            if session.state.valid().is_ok() && log_due(&error.reason()) {
+                tracing::warn!(%error, "a poll failed, retrying");
+            }
+            session.watches.unreachable();
+            poller.next = Instant::now() + poller.retry.next_delay();
+        }
+        // Notifications are matched only between polls, so they are compared with the latest predecessors.
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep(poller.next.saturating_duration_since(Instant::now())) => break,
+                notification = notifications.recv() => match notification {
+                    Ok(payload) if session.watches.notified(&payload) && notifications.is_empty() => break,
+                    Ok(_) => {}
+                    Err(RecvError::Lagged(_) | RecvError::Closed) => poller.next = Instant::now(),
+                },
+                () = session.watches.added.notified() => break,
+            }
+        }
+    }
+}
+
+struct Poller<'a> {
+    session: &'a Session,
+    timers: HashMap<i64, Timer>,
+    opens_epoch_at: Option<Instant>,
+    /// When to poll all watches again.
+    next: Instant,
+    retry: Backoff,
+}
+
+/// Times another session.
+#[derive(Clone, Copy)]
+struct Timer {
+    renewals: i64,
+    /// One TTL after the first response that showed `renewals` was received.
+    expires: Instant,
+}
+
+impl Poller<'_> {
+    async fn poll(&mut self, all: bool) -> Result<()> {
+        let session = self.session;
+        if self.opens_epoch_at.is_some_and(|at| Instant::now() >= at) {
+            session.call(Operation::Observe, "open_epoch", "").await?;
+            self.opens_epoch_at = None;
+        }
+        self.next = self.next.min(self.opens_epoch_at.unwrap_or(self.next));
+
+        let watches = session.watches.take(all);
+        if watches.is_empty() && !all {
+            return Ok(());
+        }
+        let elections: Vec<_> = watches.iter().map(|((election, _), _)| format!("\"{election}\"")).collect();
+        let tokens: Vec<_> = watches.iter().map(|(_, token)| literal(*token)).collect();
+        let neighbours = if all { NEIGHBOURS } else { 0 };
+        let arguments = format!("'{{{}}}', '{{{}}}', {neighbours}", elections.join(","), tokens.join(","));
+        let rows = session.call(Operation::Observe, "poll", &arguments).await?;
+        // Not when the request was sent: it may show a renewal that was sent after that.
+        let received = Instant::now();
+
+        // The sessions to purge, each with the counter at which it has expired, if it has.
+        let (mut seen, mut dead) = (HashMap::new(), HashMap::new());
+        for row in &rows {
+            if let Some((key, token)) = row.get::<usize>(0)?.checked_sub(1).and_then(|i| watches.get(i)) {
+                session.watches.update(key, status(row, token.is_some())?, row.optional(3)?);
+            }
+            let Some(other) = row.optional::<i64>(5)? else { continue };
+            let (renewals, ttl) = (row.get(6)?, outlast(row.get(7)?, session.state.timing().drift));
+            let running = self.timers.get(&other).filter(|timer| timer.renewals == renewals);
+            let timer = running.copied().unwrap_or(Timer { renewals, expires: received + ttl });
+            seen.insert(other, timer);
+            if other != session.id && received >= timer.expires {
+                dead.insert(other, Some(renewals));
+            } else if row.flag(8)? {
+                dead.entry(other).or_insert(None);
+            } else if other != session.id {
+                self.next = self.next.min(timer.expires);
+            }
+        }
+        if all {
+            self.timers.clear();
+        }
+        self.timers.extend(seen);
+        self.expire(dead, all).await
+    }
+
+    async fn expire(&mut self, dead: HashMap<i64, Option<i64>>, all: bool) -> Result<()> {
+        if dead.is_empty() {
+            if all {
+                self.retry.reset();
+            }
+            return Ok(());
+        }
+        let session = self.session;
+        let expire = |(other, renewals)| async move {
+            let arguments = format!("{other}, {}", literal(renewals));
+            Row::only(session.call(Operation::Observe, "expire", &arguments).await?)?.flag(0)
+        };
+        let deleted = try_join_all(dead.into_iter().map(expire)).await?.contains(&true);
+        // If nothing was deleted, a fence may hold the row, and no notification announces its release.
+        let delay = if deleted { Duration::ZERO } else { self.retry.next_delay() };
+        self.next = self.next.min(Instant::now() + delay);
+        Ok(())
+    }
+}
+
+fn status(row: &Row, is_candidate: bool) -> Result<Status> {
+    let (is_present, is_open, ahead) = (row.flag(1)?, row.flag(2)?, row.optional::<u64>(3)?);
+    Ok(match ahead {
+        Some(token) if !is_candidate && is_open && !row.flag(8)? => {
+            Status::Leader(Some((token, row.get(4)?)))
+        }
+        _ if !is_candidate => Status::Leader(None),
+        _ if !is_present => Status::Gone,
+        // A row that has ended still counts: only its deletion shows that no fence holds it.
+        None if is_open => Status::Leading,
+        _ => Status::Waiting,
+    })
+}

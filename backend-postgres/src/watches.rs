@@ -1,0 +1,143 @@
+//! [`Watches`]: the candidacies and observations of a session, and their status as of the last poll.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use election_core::{ElectionName, LeadershipHandle, Loss};
+use tokio::sync::{Notify, watch};
+
+/// An election, and the serial number of a watch on it.
+pub(crate) type Key = (String, u64);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// The candidate is not first, or the epoch is not open. Also the status before the first poll.
+    Waiting,
+    /// The candidate's row exists, no row is ahead of it, and the epoch is open, all in one snapshot.
+    Leading,
+    /// The candidate's row has ended or was deleted.
+    Gone,
+    /// For an observer: the leader's token and the version of its value.
+    Leader(Option<(u64, u64)>),
+    /// For an observer: the poll failed.
+    Unreachable,
+}
+
+#[derive(Default)]
+pub(crate) struct Watches {
+    state: Mutex<State>,
+    /// Notified when a new watch needs its first poll.
+    pub(crate) added: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    entries: BTreeMap<Key, Entry>,
+    /// The watches to poll without waiting for the interval.
+    due: BTreeSet<Key>,
+}
+
+struct Entry {
+    /// The candidate's token; `None` for an observer.
+    token: Option<u64>,
+    /// The token of the candidate's predecessor or, for an observer, of the first row.
+    ahead: Option<u64>,
+    status: watch::Sender<Status>,
+    leader: Option<LeadershipHandle>,
+}
+
+impl Watches {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Watches the candidate with this token or, without a token, the election's leader.
+    pub(crate) fn add(
+        &self,
+        election: &ElectionName,
+        serial: u64,
+        token: Option<u64>,
+        status: Status,
+    ) -> watch::Receiver<Status> {
+        let (key, (sender, receiver)) = ((election.to_string(), serial), watch::channel(status));
+        let mut state = self.state();
+        state.entries.insert(key.clone(), Entry { token, ahead: None, status: sender, leader: None });
+        if status != Status::Leading {
+            state.due.insert(key);
+            self.added.notify_one();
+        }
+        receiver
+    }
+
+    /// Ends `leader` as soon as its row is gone.
+    pub(crate) fn elected(&self, serial: u64, leader: LeadershipHandle) {
+        match self.state().entries.get_mut(&(leader.election().to_string(), serial)) {
+            Some(entry) if *entry.status.borrow() != Status::Gone => entry.leader = Some(leader),
+            _ => leader.end(Loss::Deposed),
+        }
+    }
+
+    /// Marks the watches that a notification concerns, and returns whether there are any. Its payload is the election
+    /// and the token of a changed row, or 0 for a new row.
+    pub(crate) fn notified(&self, payload: &str) -> bool {
+        let Some((election, token)) = payload.split_once(' ') else { return false };
+        let (State { entries, due }, changed) = (&mut *self.state(), token.parse().ok());
+        for (key, entry) in entries.range((election.to_owned(), 0)..=(election.to_owned(), u64::MAX)) {
+            if changed == entry.token || changed == entry.ahead || entry.token.or(entry.ahead).is_none() {
+                due.insert(key.clone());
+            }
+        }
+        !due.is_empty()
+    }
+
+    /// Returns the watches to poll, with their tokens: all of them, or only those that are due.
+    pub(crate) fn take(&self, all: bool) -> Vec<(Key, Option<u64>)> {
+        let State { entries, due } = &mut *self.state();
+        let due = mem::take(due);
+        if all {
+            return entries.iter().map(|(key, entry)| (key.clone(), entry.token)).collect();
+        }
+        due.into_iter().filter_map(|key| entries.get(&key).map(|entry| (key, entry.token))).collect()
+    }
+
+    /// Publishes the result of a poll.
+    pub(crate) fn update(&self, key: &Key, status: Status, ahead: Option<u64>) {
+        let mut state = self.state();
+        let Some(entry) = state.entries.get_mut(key) else { return };
+        entry.ahead = ahead;
+        // An observer hears of every poll, because its own reads may have seen a state between two equal polls.
+        entry.status.send_if_modified(|old| mem::replace(old, status) != status || entry.token.is_none());
+        if let (Status::Gone, Some(leader)) = (status, &entry.leader) {
+            leader.end(Loss::Deposed);
+        }
+    }
+
+    /// Tells the observers that a poll failed.
+    pub(crate) fn unreachable(&self) {
+        for entry in self.state().entries.values().filter(|entry| entry.token.is_none()) {
+            entry.status.send_replace(Status::Unreachable);
+        }
+    }
+
+    /// Returns a guard that removes the watch with this serial number, if there is one by then.
+    pub(crate) fn guard(self: &Arc<Self>, election: &ElectionName, serial: u64) -> WatchGuard {
+        WatchGuard(self.clone(), (election.to_string(), serial))
+    }
+}
+
+pub(crate) struct WatchGuard(Arc<Watches>, Key);
+
+impl WatchGuard {
+    pub(crate) fn remove(&self) {
+        // Dropped after the lock is released: it may hold the last handle of a leadership.
+        let entry = self.0.state().entries.remove(&self.1);
+        drop(entry);
+    }
+}
+
+impl Drop for WatchGuard {
+    fn drop(&mut self) {
+        self.remove();
+    }
+}

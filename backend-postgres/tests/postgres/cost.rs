@@ -1,0 +1,86 @@
+//! What elections cost the server, counted in its log and its statistics.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use futures::future::try_join_all;
+use testkit::postgres::{Postgres, PostgresOptions};
+use tokio::time::sleep;
+
+use crate::support::{Campaign, connect, lead, shows, start_with, ttl};
+
+/// Starts a server that logs every request with its duration.
+async fn logging() -> Result<Option<Postgres>> {
+    start_with(
+        PostgresOptions::default().setting("log_min_duration_statement = 0").setting("autovacuum = off"),
+    )
+    .await
+}
+
+/// Returns the function and the milliseconds of each request so far.
+fn requests(postgres: &Postgres) -> Result<Vec<(String, f64)>> {
+    let request = |line: &str| {
+        let (function, _) = line.split_once("FROM \"election\".")?.1.split_once('(')?;
+        Some((function.to_owned(), line.split_once("duration: ")?.1.split_once(" ms")?.0.parse().ok()?))
+    };
+    Ok(fs::read_to_string(postgres.node(0).log())?.lines().filter_map(request).collect())
+}
+
+/// Returns the functions that were called after the first `skip` requests, once the server is quiet.
+async fn calls(postgres: &Postgres, skip: usize) -> Result<Vec<String>> {
+    sleep(ttl() / 3).await;
+    let mut functions: Vec<_> =
+        requests(postgres)?.into_iter().skip(skip).map(|(function, _)| function).collect();
+    functions.sort();
+    Ok(functions)
+}
+
+#[tokio::test]
+async fn a_campaign_and_a_resignation_take_one_request_each_and_wake_only_the_successor() -> Result<()> {
+    let Some(postgres) = logging().await? else { return Ok(()) };
+    let mut processes = Vec::new();
+    for _ in 0..4 {
+        // No renewal and no periodic poll falls into the test, so the handover needs the notification.
+        processes.push(connect(&postgres.endpoints(), "ttl=10m&max_ttl=10m&poll=10m&timeout=20s").await?);
+    }
+    let before = calls(&postgres, 0).await?.len();
+    lead(&processes[0], "e").await?.resign().await?;
+    let made = calls(&postgres, before).await?;
+    ensure!(made == ["join_queue", "withdraw"], "{made:?}");
+
+    let (leader, mut queue) = (lead(&processes[0], "e").await?, Vec::new());
+    for process in &processes[1..] {
+        queue.push(Campaign::queued(process, "e").await?);
+    }
+    let before = calls(&postgres, 0).await?.len();
+    leader.resign().await?;
+    let _successor = queue.remove(0).wins().await?;
+    let made = calls(&postgres, before).await?;
+    ensure!(made == ["poll", "withdraw"], "{made:?}");
+    Ok(())
+}
+
+/// `docs/choosing.md` quotes what this prints.
+#[tokio::test]
+async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holding_one() -> Result<()> {
+    let Some(postgres) = logging().await? else { return Ok(()) };
+    let coordinator = connect(&postgres.endpoints(), "ttl=5s&timeout=20s").await?;
+    let names: Vec<String> = (0..1000).map(|i| format!("election-{i}")).collect();
+    let led = try_join_all(names.iter().map(|name| lead(&coordinator, name))).await?;
+    shows(&postgres, "SELECT count(*) FROM election.candidates", "1000").await?;
+    let number = async |query: &str| anyhow::Ok(postgres.sql(0, query).await?.parse::<u64>()?);
+    let (wal, size) =
+        ("SELECT pg_current_wal_lsn() - '0/0'", "SELECT pg_total_relation_size('election.candidates')");
+    let (bytes, written, before) = (number(size).await?, number(wal).await?, requests(&postgres)?.len());
+    sleep(std::time::Duration::from_secs(5)).await;
+    let (made, written) = (requests(&postgres)?.split_off(before), number(wal).await? - written);
+    let busy: f64 = made.iter().map(|(_, milliseconds)| milliseconds).sum();
+    println!(
+        "in 5 s: {} requests, {busy:.0} ms in the server, {written} bytes of WAL; {bytes} bytes of rows",
+        made.len()
+    );
+    // Three renewals and ten polls.
+    ensure!(made.len() <= 16 && written < 20_000 && number(size).await? == bytes, "{made:?}");
+    ensure!(led.iter().all(|leader| leader.check().is_ok()));
+    Ok(())
+}

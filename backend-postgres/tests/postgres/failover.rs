@@ -1,0 +1,151 @@
+//! Promotions of a standby, and restores from a backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use election_core::clock::Instant;
+use election_core::{Coordinator, FencingToken, Loss};
+use election_postgres::PostgresCoordinator;
+use futures::{StreamExt, TryStreamExt, future::ready};
+use testkit::postgres::PostgresOptions;
+use tokio::time::{sleep, timeout};
+
+use crate::support::{Campaign, HANG, client, connect, lead, renewed, shows, start, start_with, ttl};
+
+/// The first process sets the schema's `max_ttl` to twice the usual TTL, and uses all of it.
+async fn first_process(servers: &[String]) -> Result<Arc<PostgresCoordinator>> {
+    connect(servers, &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await
+}
+
+#[tokio::test]
+async fn with_a_synchronous_standby_the_old_leader_stops_before_the_new_one_starts() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let servers = postgres.endpoints();
+    // This process never learns of the new primary.
+    let first = first_process(&servers[..1]).await?;
+    let (second, watching) = (connect(&servers, "").await?, connect(&servers, "").await?);
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    let mut events = watching.elector("e")?.observe();
+    events.next().await;
+    postgres.promote(1).await?;
+    let successor = waiting.succeeds(&leader).await?;
+
+    // The old primary still answers reads, but observers have left it.
+    let token = Some(successor.token());
+    let mut seen = events.try_filter(|event| ready(event.leader().map(|leader| leader.token) == token));
+    ensure!(timeout(HANG, seen.try_next()).await??.is_some());
+    ensure!(first.candidates("e").await.is_err(), "SAFETY BROKEN: a list from the old primary");
+
+    // The epoch is stored as open, so a later process does not wait again.
+    let (later, begun) = (connect(&servers[1..], "").await?, Instant::now());
+    let _other = lead(&later, "other").await?;
+    ensure!(Instant::now() < begun + ttl());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_new_epoch_waits_for_a_leader_that_has_just_renewed() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let servers = postgres.endpoints();
+    let first = connect(&servers[..1], &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 4)).await?;
+    let leader = lead(&first, "e").await?;
+    postgres.promote(1).await?;
+    // Its own TTL is much shorter than the leader's, and it ends the old session as soon as it connects.
+    Campaign::start(&connect(&servers[1..], "").await?, "e").succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_commit_whose_wait_for_the_standby_was_cancelled_proves_nothing() -> Result<()> {
+    // Neither default may hide the warning or skip the wait.
+    let options = PostgresOptions::default()
+        .setting("client_min_messages = error")
+        .setting("synchronous_commit = local");
+    let Some(postgres) = start_with(options.nodes(2)).await? else { return Ok(()) };
+    let servers = postgres.endpoints();
+    let leader = lead(&first_process(&servers[..1]).await?, "e").await?;
+    let (administrator, mut cancelled) = (client(&postgres.url()).await?, 0);
+    let cancel = async {
+        loop {
+            let waiting = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+            cancelled += administrator.execute(waiting, &[]).await?;
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let takeover = async {
+        postgres.promote(1).await?;
+        Campaign::start(&connect(&servers[1..], "").await?, "e").succeeds(&leader).await.map(drop)
+    };
+    tokio::select! {
+        failed = cancel => failed,
+        outcome = takeover => outcome,
+    }?;
+    ensure!(cancelled > 0, "no renewal was cancelled");
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
+        return Ok(());
+    };
+    let servers = postgres.endpoints();
+    let first = first_process(&servers[..1]).await?;
+    let resigned = lead(&first, "e").await?;
+    let replayed = "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication";
+    shows(&postgres, replayed, "t").await?;
+    postgres.kill(1)?;
+    // The standby misses this resignation, and more tokens than a sequence skips after a crash.
+    let past = resigned.handle();
+    resigned.resign().await?;
+    for _ in 0..40 {
+        lead(&first, "e").await?.resign().await?;
+    }
+    let last = lead(&first, "e").await?;
+    postgres.kill(0)?;
+    postgres.restart(1).await?;
+    postgres.promote(1).await?;
+    let rows = postgres.sql(1, "SELECT token FROM election.candidates").await?;
+    ensure!(rows == past.token().to_string(), "no commit was lost: {rows}");
+    ensure!(
+        postgres.sql(1, &first.fence().sql(&past)).await.is_err(),
+        "SAFETY BROKEN: a past leader passed the fence"
+    );
+    Campaign::start(&connect(&servers, "").await?, "e").succeeds(&last).await.map(drop)
+}
+
+/// The limit that the documentation names.
+#[tokio::test]
+async fn an_asynchronous_primary_that_keeps_running_keeps_its_own_leader() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
+        return Ok(());
+    };
+    let servers = postgres.endpoints();
+    let old = lead(&first_process(&servers[..1]).await?, "e").await?;
+    shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
+    postgres.promote(1).await?;
+    let new = lead(&connect(&servers[1..], "").await?, "e").await?;
+    ensure!(new.check()? > old.check()?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() -> Result<()> {
+    let (Some(old), Some(new)) = (start().await?, start().await?) else { return Ok(()) };
+    let epoch = |token: FencingToken| token.get() >> 44;
+    let first = first_process(&old.endpoints()).await?;
+    let leader = lead(&first, "e").await?;
+    old.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
+    ensure!(timeout(HANG, leader.lost()).await? == Loss::SessionExpired);
+    let raised = Campaign::start(&first, "e").succeeds(&leader).await?;
+    ensure!((epoch(leader.token()), epoch(raised.token())) == (1, 101));
+
+    // As after pg_upgrade: another system identifier, and the timeline is 1 again.
+    new.sql(0, &old.dump("election").await?).await?;
+    renewed(&raised).await?;
+    old.kill(0)?;
+    let restored = Campaign::start(&connect(&new.endpoints(), "").await?, "e").succeeds(&raised).await?;
+    ensure!(epoch(restored.token()) == 102);
+    Ok(())
+}

@@ -1,0 +1,12 @@
+//! The PostgreSQL backend on real servers. The conformance laws and the chaos runs are in `testkit`.
+#![forbid(unsafe_code)]
+
+mod advisory_locks;
+mod cost;
+mod failover;
+mod fence;
+mod pgbouncer;
+mod races;
+mod server_faults;
+mod setup;
+mod support;

@@ -1,0 +1,49 @@
+//! The backend behind PgBouncer in transaction mode: laws of every topic that needs no server of its own, and the fence.
+
+use anyhow::{Result, ensure};
+use election_core::Kind;
+use election_core::conformance::{self, run};
+use testkit::conformance::postgres::pooled;
+use testkit::need::{self, Tool};
+use testkit::postgres::PgBouncer;
+
+use crate::support::{Campaign, LONG, client, connect, lead, start, ttl};
+
+macro_rules! laws {
+    ($($topic:ident::$law:ident)*) => {$(
+        #[test]
+        fn $law() {
+            run(pooled(), |fixture| Box::pin(conformance::$topic::$law(fixture)));
+        }
+    )*};
+}
+
+laws! {
+    campaign::candidates_lead_in_the_order_of_arrival
+    cancel::a_campaign_dropped_anywhere_leaves_nothing
+    takeover::a_partitioned_leader_stops_before_its_successor_starts
+    loss::a_deleted_record_deposes_its_leader
+    tokens::tokens_are_unique_under_contention
+    observe::a_takeover_is_seen
+    values::a_changed_value_is_seen_under_the_same_token
+    close::close_ends_everything
+}
+
+#[tokio::test]
+async fn the_fence_holds_without_notifications() -> Result<()> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let pooler = PgBouncer::start(&postgres, 2).await?;
+    let coordinator = connect(&[pooler.endpoint()], &format!("{LONG}&listen=no")).await?;
+    let mut connection = client(&format!("postgres://postgres@{}/postgres", pooler.endpoint())).await?;
+    let leader = lead(&coordinator, "e").await?;
+    let (handle, mut waiting) = (leader.handle(), Campaign::queued(&coordinator, "e").await?);
+    let transaction = connection.transaction().await?;
+    coordinator.fence().lock(&transaction, &handle).await?;
+    drop(leader);
+    waiting.keeps_waiting(ttl() / 3).await?;
+    transaction.commit().await?;
+    let _successor = waiting.wins().await?;
+    let error = coordinator.fence().lock(&connection.transaction().await?, &handle).await.unwrap_err();
+    ensure!(error.kind() == Kind::NotLeader, "{error}");
+    Ok(())
+}

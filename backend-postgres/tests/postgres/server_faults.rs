@@ -1,0 +1,164 @@
+//! A server that restarts, pauses, loses its standby, has its clock stepped, or cannot vacuum.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::{Context, Result, ensure};
+use election_core::Loss;
+use testkit::WorkDir;
+use testkit::need::{self, Tool};
+use testkit::postgres::PostgresOptions;
+use testkit::proxy::Proxy;
+use tokio::time::{sleep, timeout};
+
+use crate::support::{Campaign, HANG, LONG, client, connect, lead, renewed, shows, start, start_with, ttl};
+
+#[tokio::test]
+async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
+    // With this default, a crash would lose the commits of the last ten seconds.
+    let options =
+        PostgresOptions::default().setting("synchronous_commit = off").setting("wal_writer_delay = 10s");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let (first, second) =
+        (connect(&postgres.endpoints(), LONG).await?, connect(&postgres.endpoints(), LONG).await?);
+    let leader = lead(&first, "e").await?;
+    let mut waiting = Campaign::queued(&second, "e").await?;
+    postgres.restart(0).await?;
+    let rows = postgres.sql(0, "SELECT count(*) FROM election.candidates").await?;
+    ensure!(rows == "2", "SAFETY BROKEN: acknowledged joins were lost");
+    waiting.keeps_waiting(ttl() / 3).await?;
+    let token = leader.check()?;
+    leader.resign().await?;
+    ensure!(waiting.wins().await?.token() > token);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_paused_server_ends_the_leadership_at_its_deadline() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let (first, second) =
+        (connect(&postgres.endpoints(), "").await?, connect(&postgres.endpoints(), "").await?);
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    postgres.pause(0)?;
+    sleep(ttl()).await;
+    ensure!(leader.check() == Err(Loss::Unproven), "SAFETY BROKEN: {leader:?}");
+    sleep(ttl()).await;
+    postgres.resume(0)?;
+    let _successor = waiting.succeeds(&leader).await?;
+    // The requests that were sent during the pause leave nothing behind.
+    shows(
+        &postgres,
+        "SELECT (SELECT count(*) FROM election.sessions), count(*) FROM election.candidates",
+        "2|1",
+    )
+    .await
+}
+
+#[tokio::test]
+async fn a_silent_server_in_the_list_is_skipped() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let server = &postgres.endpoints()[0];
+    let (first, second) = (Proxy::to(server).await?, Proxy::to(server).await?);
+    let coordinator =
+        connect(&[first.endpoint(), second.endpoint()], &format!("ttl={}ms", ttl().as_millis() * 2)).await?;
+    let leader = lead(&coordinator, "e").await?;
+    first.sever();
+    renewed(&leader).await?;
+    drop(leader);
+    lead(&coordinator, "e").await.map(drop)
+}
+
+#[tokio::test]
+async fn without_its_synchronous_standby_no_process_leads_and_connections_do_not_pile_up() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let coordinator = connect(&postgres.endpoints(), "timeout=200ms").await?;
+    let leader = lead(&coordinator, "e").await?;
+    postgres.kill(1)?;
+    timeout(HANG, leader.lost()).await?;
+    let mut waiting = Campaign::start(&coordinator, "e");
+    waiting.keeps_waiting(ttl() * 4).await?;
+    // One renewal, and one attempt to open a session.
+    let stuck = postgres.sql(0, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'").await?;
+    ensure!(stuck.parse::<u32>()? <= 2, "{stuck} connections wait for the standby");
+    postgres.restart(1).await?;
+    waiting.succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test]
+async fn steps_of_the_databases_clock_change_nothing() -> Result<()> {
+    if !need::has(Tool::Faketime) {
+        return Ok(());
+    }
+    let folder = WorkDir::new("clock-")?;
+    let file = folder.path().join("offset");
+    fs::set_permissions(folder.path(), Permissions::from_mode(0o755))?;
+    let step = |seconds: i32| {
+        fs::write(file.with_extension("new"), format!("{seconds:+}\n"))?;
+        fs::rename(file.with_extension("new"), &file)
+    };
+    step(0)?;
+    let options =
+        PostgresOptions::default().env("LD_PRELOAD", need::faketime().context("libfaketime")?.display());
+    let options = options.env("FAKETIME_TIMESTAMP_FILE", file.display()).env("FAKETIME_NO_CACHE", 1);
+    let Some(postgres) = start_with(options.env("FAKETIME_DONT_FAKE_MONOTONIC", 1)).await? else {
+        return Ok(());
+    };
+    let clock = async || {
+        anyhow::Ok(postgres.sql(0, "SELECT extract(epoch FROM now())::bigint").await?.parse::<i64>()?)
+    };
+    let link = Proxy::to(&postgres.endpoints()[0]).await?;
+    let (first, second) =
+        (connect(&[link.endpoint()], "").await?, connect(&postgres.endpoints(), LONG).await?);
+    let (leader, begun) = (lead(&first, "e").await?, clock().await?);
+    let waiting = Campaign::queued(&second, "e").await?;
+    for seconds in [86_400, -86_400] {
+        step(seconds)?;
+        ensure!((clock().await? - begun - i64::from(seconds)).abs() < 600, "the clock was not stepped");
+        renewed(&leader).await?;
+    }
+    // A step forward does not hasten the takeover, and a step back does not prevent it.
+    link.sever();
+    step(86_400)?;
+    let step_back = async {
+        sleep(ttl() / 2).await;
+        Ok(step(-86_400)?)
+    };
+    let (_successor, ()) = tokio::try_join!(waiting.succeeds(&leader), step_back)?;
+    // libfaketime removes these only at a clean exit.
+    let pid = postgres.node(0).id().context("the server is running")?;
+    for name in ["faketime_shm", "sem.faketime_sem"] {
+        let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn elections_go_on_while_vacuum_is_blocked() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let link = Proxy::to(&postgres.endpoints()[0]).await?;
+    let second = connect(&postgres.endpoints(), LONG).await?;
+    let old_snapshot = client(&postgres.url()).await?;
+    old_snapshot
+        .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM pg_class")
+        .await?;
+    let first = connect(&[link.endpoint()], "").await?;
+    for _ in 0..1000 {
+        lead(&second, "e").await?.resign().await?;
+    }
+    // The renewals of an hour with the default TTL, each of which leaves a version of the row behind.
+    let renewals =
+        "FOR i IN 1..2160 LOOP UPDATE election.sessions SET renewals = renewals + 1; COMMIT; END LOOP";
+    postgres.sql(0, &format!("DO $$ BEGIN {renewals}; END $$")).await?;
+    postgres.sql(0, "VACUUM election.sessions, election.candidates").await?;
+    let size = "SELECT pg_relation_size('election.sessions') + pg_relation_size('election.candidates')";
+    let bloated: u64 = postgres.sql(0, size).await?.parse()?;
+    println!("{bloated} bytes in 1,000 dead candidates and 4,320 dead versions of sessions");
+    ensure!((300_000..1_500_000).contains(&bloated), "{bloated} bytes");
+
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    renewed(&leader).await?;
+    link.sever();
+    waiting.succeeds(&leader).await.map(drop)
+}

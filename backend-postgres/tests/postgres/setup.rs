@@ -1,0 +1,120 @@
+//! The schema, roles, TLS, and the application's own clients.
+
+use anyhow::{Result, ensure};
+use election_core::{Candidate, Coordinator, Kind};
+use election_postgres::{Config, Pool, PostgresCoordinator};
+use futures::future::try_join_all;
+use testkit::postgres::PostgresOptions;
+use testkit::tls::Certificates;
+
+use crate::support::{Campaign, LONG, client, connect, lead, start, start_with};
+
+async fn refusal(url: &str) -> (Kind, String) {
+    let error = election_postgres::connect(url).await.expect_err(url);
+    (error.kind(), error.to_string())
+}
+
+#[tokio::test]
+async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
+    let options = PostgresOptions::default().rule("host all owner,guest all scram-sha-256");
+    // Defaults that the backend must override.
+    let options = options.setting("default_transaction_isolation = serializable").setting("search_path = ''");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let roles = "CREATE ROLE owner LOGIN PASSWORD 'secret'; CREATE ROLE guest LOGIN PASSWORD 'secret'";
+    postgres.sql(0, &format!("{roles}; CREATE SCHEMA \"user\" AUTHORIZATION owner")).await?;
+    let server = &postgres.endpoints()[0];
+    let url = |who: &str, more: &str| format!("postgres://{who}@{server}/postgres?{LONG}&schema=user&{more}");
+
+    let (kind, text) = refusal(&url("owner:wrong", "")).await;
+    ensure!(kind == Kind::PermissionDenied && !text.contains("wrong"), "{text}");
+    let (kind, text) = refusal(&url("owner:secret", "")).await;
+    ensure!(kind == Kind::InvalidConfig && text.contains("create=yes"), "{text}");
+    let (kind, text) = refusal(&url("owner:secret", "create=yes&schema=other")).await;
+    ensure!(kind == Kind::PermissionDenied, "{text}");
+
+    // Several processes create it at once.
+    let creating = url("owner:secret", "create=yes");
+    let owners = try_join_all((0..4).map(|_| election_postgres::connect(&creating))).await?;
+    let leader = lead(&owners[0], "e").await?;
+    let (kind, text) = refusal(&url("owner:secret", "ttl=61s")).await;
+    ensure!(kind == Kind::InvalidConfig && text.contains("max_ttl of 60000 ms"), "{text}");
+
+    let (kind, text) = refusal(&url("guest:secret", "")).await;
+    ensure!(kind == Kind::PermissionDenied, "{text}");
+    let grants = include_str!("../../src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! GRANT"));
+    for grant in grants {
+        postgres.sql(0, &format!("GRANT {}", grant.replace("election TO app", "\"user\" TO guest"))).await?;
+    }
+    let guest = election_postgres::connect(&url("guest:secret", "")).await?;
+    let waiting = Campaign::queued(&guest, "e").await?;
+    leader.resign().await?;
+    let mut connection = client(&format!("postgres://guest:secret@{server}/postgres")).await?;
+    guest.fence().lock(&connection.transaction().await?, &*waiting.wins().await?).await?;
+    Ok(guest.close().await?)
+}
+
+#[tokio::test]
+async fn the_printed_migration_serves_the_applications_own_client_and_pool() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let config = Config::parse(&format!("{}?{LONG}", postgres.url()))?;
+    postgres.sql(0, &config.migration()?).await?;
+    let first = PostgresCoordinator::with_pool(client(&postgres.url()).await?, config.clone()).await?;
+    #[cfg(feature = "sqlx")]
+    let pool = sqlx::PgPool::connect(&postgres.url()).await?;
+    #[cfg(not(feature = "sqlx"))]
+    let pool = client(&postgres.url()).await?;
+    let second = PostgresCoordinator::with_pool(pool, config.clone()).await?;
+
+    let leader = first.elector("e")?.campaign(Candidate::new("a")?.with_value(&b"\0'\\"[..])?).await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    let queue = second.candidates("e").await?;
+    ensure!(queue[0].value == b"\0'\\"[..] && queue[0].token == Some(leader.token()), "{queue:?}");
+    first.close().await?;
+    let successor = waiting.succeeds(&leader).await?;
+    // The server's errors keep their meaning through a pool.
+    let too_long = Config { ttl: config.ttl * 2, ..config.clone() };
+    #[cfg(feature = "sqlx")]
+    let pool = sqlx::PgPool::connect(&postgres.url()).await?;
+    #[cfg(not(feature = "sqlx"))]
+    let pool = client(&postgres.url()).await?;
+    ensure!(PostgresCoordinator::with_pool(pool, too_long).await.unwrap_err().kind() == Kind::InvalidConfig);
+    successor.resign().await?;
+
+    // Inside the application's transaction a response would not mean a commit.
+    let in_transaction = client(&postgres.url()).await?;
+    in_transaction.run("BEGIN").await.map_err(anyhow::Error::from_boxed)?;
+    let config = Config { timeout: std::time::Duration::from_millis(500), ..config };
+    let coordinator = PostgresCoordinator::with_pool(in_transaction, config).await?;
+    let won = coordinator.elector("e")?.campaign(Candidate::new("a")?).await;
+    ensure!(won.is_err(), "SAFETY BROKEN: elected by a transaction that was never committed");
+    Ok(())
+}
+
+#[tokio::test]
+async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Result<()> {
+    let (ours, foreign) = (Certificates::new("app")?, Certificates::new("app")?);
+    let options = PostgresOptions::default().rule("hostssl all app all cert").rule("host all app all reject");
+    let Some(postgres) = start_with(options.tls(&ours)).await? else { return Ok(()) };
+    connect(&postgres.endpoints(), LONG).await?;
+    postgres.sql(0, "CREATE ROLE app LOGIN IN ROLE pg_read_all_data, pg_write_all_data").await?;
+    let url = format!("postgres://app@{}/postgres?{LONG}", postgres.endpoints()[0]);
+    let trusting = |whom: &Certificates| format!("{url}&sslrootcert={}", whom.authority().display());
+    let identity =
+        format!("&sslcert={}&sslkey={}", ours.client_certificate().display(), ours.client_key().display());
+
+    for refused in [url.clone(), trusting(&ours), trusting(&foreign) + &identity] {
+        let (kind, text) = refusal(&refused).await;
+        ensure!(kind == Kind::PermissionDenied, "{refused}: {text}");
+    }
+    let coordinator = election_postgres::connect(&(trusting(&ours) + &identity)).await?;
+    lead(&coordinator, "e").await?.resign().await?;
+
+    // There is no fallback to plain text.
+    postgres.sql(0, "ALTER SYSTEM SET ssl = off").await?;
+    postgres.restart(0).await?;
+    let downgraded =
+        connect(&postgres.endpoints(), &format!("sslrootcert={}", ours.authority().display())).await?;
+    let error = downgraded.candidates("e").await.unwrap_err();
+    ensure!(error.to_string().contains("does not support TLS"), "{error}");
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! Helpers for all tests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use election_core::{Candidate, Coordinator, Leadership};
+use election_postgres::PostgresCoordinator;
+use testkit::need::{self, Tool};
+use testkit::postgres::{Postgres, PostgresOptions};
+use testkit::service::slowed;
+use testkit::until;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tokio_postgres::{Client, NoTls};
+
+/// Only a hang exceeds it.
+pub(crate) const HANG: Duration = Duration::from_secs(40);
+
+/// The parameters of a session that does not expire during a test.
+pub(crate) const LONG: &str = "ttl=60s&poll=100ms&timeout=20s";
+
+/// The TTL of sessions, unless a test sets another.
+pub(crate) fn ttl() -> Duration {
+    slowed(Duration::from_millis(1500))
+}
+
+/// Starts servers; `None` if Postgres is not installed.
+pub(crate) async fn start_with(options: PostgresOptions) -> Result<Option<Postgres>> {
+    Ok(if need::has(Tool::Postgres) { Some(Postgres::start_with(options).await?) } else { None })
+}
+
+pub(crate) async fn start() -> Result<Option<Postgres>> {
+    start_with(PostgresOptions::default()).await
+}
+
+/// Connects as the administrator, and creates the schema. `parameters` override the defaults.
+pub(crate) async fn connect(servers: &[String], parameters: &str) -> Result<Arc<PostgresCoordinator>> {
+    let (servers, ttl) = (servers.join(","), ttl().as_millis());
+    let defaults = format!("create=yes&ttl={ttl}ms&max_ttl=60s&timeout={ttl}ms");
+    Ok(election_postgres::connect(&format!("postgres://postgres@{servers}/postgres?{defaults}&{parameters}"))
+        .await?)
+}
+
+pub(crate) async fn client(url: &str) -> Result<Client> {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+/// A campaign on its own task, which retries what is retryable.
+pub(crate) struct Campaign(JoinHandle<election_core::Result<Leadership>>);
+
+impl Campaign {
+    pub(crate) fn start(coordinator: &Arc<PostgresCoordinator>, election: &str) -> Self {
+        let elector = coordinator.elector(election).expect("a valid name");
+        Self(tokio::spawn(async move {
+            loop {
+                match elector.campaign(Candidate::new("candidate")?).await {
+                    Err(error) if error.is_retryable() => sleep(Duration::from_millis(20)).await,
+                    result => return result,
+                }
+            }
+        }))
+    }
+
+    /// Starts a campaign, and waits until the queue has grown.
+    pub(crate) async fn queued(coordinator: &Arc<PostgresCoordinator>, election: &str) -> Result<Self> {
+        let length = || async { coordinator.candidates(election).await.ok().map(|queue| queue.len()) };
+        let before = until("a list", HANG, || async { Ok(length().await) }).await?;
+        let campaign = Self::start(coordinator, election);
+        until("a longer queue", HANG, || async { Ok(length().await.filter(|now| *now > before)) }).await?;
+        Ok(campaign)
+    }
+
+    pub(crate) async fn wins(mut self) -> Result<Leadership> {
+        Ok(timeout(HANG, &mut self.0).await.context("the campaign was not won")???)
+    }
+
+    /// Wins, and checks that `former` had stopped by then and has a lower token.
+    pub(crate) async fn succeeds(self, former: &Leadership) -> Result<Leadership> {
+        let successor = self.wins().await?;
+        ensure!(former.check().is_err(), "SAFETY BROKEN: {former:?} and {successor:?} both lead");
+        ensure!(successor.token() > former.token(), "SAFETY BROKEN: {successor:?} after {former:?}");
+        Ok(successor)
+    }
+
+    pub(crate) async fn keeps_waiting(&mut self, time: Duration) -> Result<()> {
+        let result = timeout(time, &mut self.0).await;
+        ensure!(result.is_err(), "SAFETY BROKEN: a campaign that must wait ended with {result:?}");
+        Ok(())
+    }
+}
+
+impl Drop for Campaign {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+pub(crate) async fn lead(coordinator: &Arc<PostgresCoordinator>, election: &str) -> Result<Leadership> {
+    Campaign::start(coordinator, election).wins().await
+}
+
+/// Waits until a renewal that was sent after this call has extended the deadline.
+pub(crate) async fn renewed(leader: &Leadership) -> Result<()> {
+    for _ in 0..2 {
+        let before = leader.valid_until()?;
+        until("a renewal", HANG, || async { Ok((leader.valid_until()? > before).then_some(())) }).await?;
+    }
+    Ok(())
+}
+
+/// Waits until a query on the primary returns `expected`.
+pub(crate) async fn shows(postgres: &Postgres, query: &str, expected: &str) -> Result<()> {
+    let is_shown =
+        || async { Ok((postgres.sql(postgres.primary(), query).await? == expected).then_some(())) };
+    until(format!("{query} to return {expected}"), HANG, is_shown).await
+}
