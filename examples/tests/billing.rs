@@ -1,5 +1,5 @@
 //! End-to-end tests of the billing demo.
-#![cfg(any(feature = "etcd", feature = "raft", feature = "zk"))]
+#![cfg(any(feature = "etcd", feature = "postgres", feature = "raft", feature = "zk"))]
 
 use tokio::process::Command;
 
@@ -46,6 +46,15 @@ async fn on_zookeeper() {
     if testkit::need::has(testkit::need::Tool::ZooKeeper) {
         let zk = testkit::zk::Zk::single().await.unwrap();
         every_invoice_is_charged_once(&[&format!("zk://{}?ttl=4s", zk.authority())]).await;
+    }
+}
+
+#[cfg(feature = "postgres")]
+#[tokio::test]
+async fn on_postgres_with_the_row_lock() {
+    if testkit::need::has(testkit::need::Tool::Postgres) {
+        let postgres = testkit::postgres::Postgres::start().await.unwrap();
+        every_invoice_is_charged_once(&[&format!("{}?ttl=2s&create=yes", postgres.url())]).await;
     }
 }
 

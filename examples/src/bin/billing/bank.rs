@@ -18,7 +18,16 @@ const CHARGE: Duration = Duration::from_millis(8);
 pub(crate) struct Bank {
     /// How often each invoice was charged. Only the fence prevents a second charge.
     charges: Vec<u32>,
-    fence: Option<MemoryFence>,
+    fence: Fencing,
+}
+
+enum Fencing {
+    Off,
+    /// Compares each token with the highest so far.
+    Tokens(MemoryFence),
+    /// Commits each charge in a transaction that holds the leader's row.
+    #[cfg(feature = "postgres")]
+    RowLock(crate::ledger::Ledger),
 }
 
 /// A worker's request, with the channel for its response.
@@ -32,19 +41,31 @@ pub(crate) struct Request {
 
 impl Bank {
     /// Creates invoices `0..invoices`. Without a fence, the bank ignores tokens.
-    pub(crate) fn new(invoices: usize, fence: bool) -> Self {
-        Self { charges: vec![0; invoices], fence: fence.then(MemoryFence::default) }
+    pub(crate) async fn new(invoices: usize, url: Option<&str>, fence: bool) -> anyhow::Result<Self> {
+        let fence = match url {
+            _ if !fence => Fencing::Off,
+            #[cfg(feature = "postgres")]
+            Some(url) if url.starts_with("postgres") => {
+                Fencing::RowLock(crate::ledger::Ledger::connect(url).await?)
+            }
+            _ => Fencing::Tokens(MemoryFence::default()),
+        };
+        Ok(Self { charges: vec![0; invoices], fence })
     }
 
     /// Executes a request and sends the response.
     ///
     /// # Errors
-    /// If a higher token has been seen. The worker receives the error too.
-    pub(crate) fn serve(&mut self, request: Request) -> election::Result<()> {
+    /// If the request comes from a former leader. The worker receives the error too.
+    pub(crate) async fn serve(&mut self, request: Request) -> anyhow::Result<()> {
         let checked = match &mut self.fence {
             // Check reads too, so that no former leader can charge the invoice that this read returns.
-            Some(fence) => fence.check_token(&ElectionName::new("billing")?, request.token),
-            None => Ok(()),
+            Fencing::Tokens(fence) => {
+                fence.check_token(&ElectionName::new("billing")?, request.token).map_err(anyhow::Error::from)
+            }
+            #[cfg(feature = "postgres")]
+            Fencing::RowLock(ledger) => ledger.record(request.token, request.invoice).await,
+            Fencing::Off => Ok(()),
         };
         let answer = match (&checked, request.invoice) {
             (Err(error), _) => format!("refused: {error}"),

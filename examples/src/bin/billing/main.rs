@@ -5,6 +5,8 @@
 //! happens.
 
 mod bank;
+#[cfg(feature = "postgres")]
+mod ledger;
 mod worker;
 
 use std::fmt::Display;
@@ -45,7 +47,8 @@ usage: billing [--no-fence] [URL]
 
 Three workers elect a leader, which charges 300 invoices. Meanwhile leaders are killed, paused and stopped.
 
-  URL         where to elect: etcd://127.0.0.1:2379 (build with --features etcd) or zk://127.0.0.1:2181 (--features zk);
+  URL         where to elect: etcd://127.0.0.1:2379 (build with --features etcd), zk://127.0.0.1:2181 (--features zk) or
+              postgres://user@127.0.0.1/database?create=yes (--features postgres), where the fence is a row lock;
               by default the workers are a Raft group
   --no-fence  the bank ignores fencing tokens, and customers are charged twice
 
@@ -91,7 +94,7 @@ async fn run(url: Option<&str>, fence: bool) -> anyhow::Result<bool> {
     let mut demo = Demo {
         began: Instant::now(),
         workers: workers(url, &address, data.path())?,
-        bank: Bank::new(INVOICES, fence),
+        bank: Bank::new(INVOICES, url, fence).await?,
         requests,
         token: 0,
         last_fault: None,
@@ -184,12 +187,12 @@ impl Demo {
                     self.inject(fault, request, invoice).await?;
                     break;
                 }
-                self.bank.serve(request)?;
+                self.bank.serve(request).await?;
             }
         }
         while self.bank.charged_over(0) < INVOICES {
             let request = self.next_request().await?;
-            self.bank.serve(request)?;
+            self.bank.serve(request).await?;
         }
         self.log("all invoices are paid, and the workers are stopped");
         self.workers.iter().try_for_each(|worker| worker.signal(Signal::TERM))?;
@@ -235,16 +238,16 @@ impl Demo {
         self.workers[leader].signal(signal)?;
         self.last_fault = Some((fault, Instant::now()));
         let mut late = Some(charge);
-        if fault == Fault::Stop {
-            // A graceful shutdown finishes the current charge.
-            late.take().map(|charge| self.bank.serve(charge)).transpose()?;
+        // A graceful shutdown finishes the current charge.
+        if let Some(charge) = late.take_if(|_| fault == Fault::Stop) {
+            self.bank.serve(charge).await?;
         }
         while self.token == token.get() || self.bank.charges(invoice) == 0 {
             let request = self.next_request().await?;
-            self.bank.serve(request)?;
+            self.bank.serve(request).await?;
         }
         if let Some(charge) = late {
-            let outcome = match self.bank.serve(charge) {
+            let outcome = match self.bank.serve(charge).await {
                 Ok(()) => format!("is carried out: invoice {invoice} is charged twice"),
                 Err(_) => format!("is refused, as {token} is older than {}", self.token),
             };

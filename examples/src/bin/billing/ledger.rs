@@ -1,0 +1,39 @@
+//! The bank's records in the PostgreSQL database that also elects the leader.
+
+use election::FencingToken;
+use election::postgres::Config;
+use tokio_postgres::config::TargetSessionAttrs;
+use tokio_postgres::{Client, NoTls};
+
+pub(crate) struct Ledger {
+    client: Client,
+    /// The schema of the election.
+    schema: String,
+}
+
+impl Ledger {
+    /// Connects without TLS. The table is temporary, so that the demo leaves no charges behind.
+    pub(crate) async fn connect(url: &str) -> anyhow::Result<Self> {
+        let Config { servers, mut connection, schema, .. } = Config::parse(url)?;
+        for (host, port) in servers {
+            connection.host(host).port(port);
+        }
+        let (client, driver) =
+            connection.target_session_attrs(TargetSessionAttrs::ReadWrite).connect(NoTls).await?;
+        tokio::spawn(driver);
+        client.batch_execute("CREATE TEMPORARY TABLE charges (invoice bigint)").await?;
+        Ok(Self { client, schema })
+    }
+
+    /// Records a charge, if there is one. Fails unless `token` leads until the commit.
+    pub(crate) async fn record(&mut self, token: FencingToken, invoice: Option<usize>) -> anyhow::Result<()> {
+        let transaction = self.client.transaction().await?;
+        // No token is stored or compared: this locks the leader's row. A process that has the leadership at hand calls
+        // `RowFence::lock` instead.
+        transaction.batch_execute(&format!("SELECT \"{}\".fence('billing', {token})", self.schema)).await?;
+        if let Some(invoice) = invoice {
+            transaction.execute("INSERT INTO charges VALUES ($1)", &[&i64::try_from(invoice)?]).await?;
+        }
+        Ok(transaction.commit().await?)
+    }
+}
