@@ -1,0 +1,242 @@
+//! Model of the PostgreSQL backend across failovers that lose commits.
+//!
+//! The standby is any earlier state of the primary. It is promoted up to twice, each time onto a new timeline, which is
+//! the epoch. The queue is reduced to its first row, and its statements are atomic: `postgres_queue` and
+//! `postgres_renewal` cover their interleavings. Two clients lead in turn, and a third opens new epochs.
+//!
+//! | action | meaning |
+//! | --- | --- |
+//! | `Replicate`, `Promote` | the standby catches up; it becomes the primary |
+//! | `Lead`, `Renew`, `Resign` | a client creates a session and wins; it renews; it resigns |
+//! | `Delete` | the leader's row is deleted, because its session has expired or belongs to an earlier epoch |
+//! | `SeeEpoch`, `SendOpen`, `Open` | a client learns the epoch; after the maximum TTL it asks to open it; that commits |
+//! | `Write` | a present or past leader runs a fenced transaction |
+
+use stateright::{Model, Property};
+
+use crate::check::{breaks, holds};
+
+const MAX_TTL: u8 = 2;
+const OPENERS_TTL: u8 = 1;
+const TIMELINES: u8 = 3;
+const LEADERSHIPS: u8 = 3;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Recipe {
+    Real,
+    /// The token is the election's number alone.
+    TokenWithoutEpoch,
+    /// A new epoch is open at once.
+    NoWait,
+    /// The client that opens an epoch waits for its own TTL, which is less than the maximum.
+    WaitsOwnTtl,
+    /// The request opens the epoch in which it arrives, not the one that was waited for.
+    OpensAnyEpoch,
+    /// A session of an earlier epoch can still be renewed.
+    RenewalIgnoresEpoch,
+    /// The fence accepts a session of an earlier epoch.
+    FenceIgnoresEpoch,
+    /// The old primary still acknowledges commits. No client can detect this: the deployment must prevent it.
+    OldPrimaryCommits,
+}
+
+#[derive(Clone)]
+struct PostgresFailover(Recipe);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Token {
+    epoch: u8,
+    number: u8,
+}
+
+/// A session with its candidate. Ids are random, so they are not reused after commits are lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Session {
+    id: u8,
+    epoch: u8,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Database {
+    open_epoch: u8,
+    last_number: u8,
+    leader: Option<Session>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Client {
+    session: Option<Session>,
+    /// The time until its deadline.
+    left: u8,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct State {
+    timeline: u8,
+    primary: Database,
+    standby: Database,
+    clients: [Client; 2],
+    /// The epoch that the opening client knows, and for how long it has known it.
+    known: (u8, u8),
+    /// The epoch in a request to open that is in flight.
+    opening: Option<u8>,
+    /// The number of leaderships so far, which is also the id of the latest session.
+    leaderships: u8,
+    highest_token: Token,
+    token_out_of_order: bool,
+    wrote_after_takeover: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Action {
+    Tick,
+    Replicate,
+    Promote,
+    Delete,
+    SeeEpoch,
+    SendOpen,
+    Open,
+    Lead(usize),
+    Renew(usize),
+    Resign(usize),
+    Write(usize),
+}
+
+impl PostgresFailover {
+    fn lead(&self, state: &mut State, client: usize) -> Option<()> {
+        let open = state.primary.open_epoch == state.timeline || self.0 == Recipe::NoWait;
+        let idle = state.clients[client].left == 0 && state.leaderships < LEADERSHIPS;
+        if !open || !idle || state.primary.leader.is_some() {
+            return None;
+        }
+        state.leaderships += 1;
+        state.primary.last_number += 1;
+        state.primary.leader = Some(Session { id: state.leaderships, epoch: state.timeline });
+        state.clients[client] = Client { session: state.primary.leader, left: MAX_TTL };
+        let epoch = if self.0 == Recipe::TokenWithoutEpoch { 0 } else { state.timeline };
+        let token = Token { epoch, number: state.primary.last_number };
+        state.token_out_of_order |= token <= state.highest_token;
+        state.highest_token = token;
+        Some(())
+    }
+
+    fn leader_action(&self, state: &mut State, client: usize, action: Action) -> Option<()> {
+        let own = &mut state.clients[client];
+        let session = own.session?;
+        let stored = state.primary.leader == Some(session);
+        let current = session.epoch == state.timeline;
+        match action {
+            Action::Renew(_) if own.left > 0 => {
+                let at_primary = stored && (current || self.0 == Recipe::RenewalIgnoresEpoch);
+                let at_old_primary = !current && self.0 == Recipe::OldPrimaryCommits;
+                own.left = (at_primary || at_old_primary).then_some(MAX_TTL)?;
+            }
+            Action::Resign(_) => own.left = 0,
+            Action::Write(_) if stored && (current || self.0 == Recipe::FenceIgnoresEpoch) => {
+                state.wrote_after_takeover |= session.id < state.leaderships;
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+impl Model for PostgresFailover {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        let database = Database { open_epoch: 1, ..Database::default() };
+        vec![State {
+            timeline: 1,
+            primary: database,
+            standby: database,
+            known: (1, MAX_TTL),
+            ..State::default()
+        }]
+    }
+
+    fn actions(&self, _: &State, actions: &mut Vec<Action>) {
+        use Action::*;
+        actions.extend([Tick, Replicate, Promote, Delete, SeeEpoch, SendOpen, Open]);
+        actions
+            .extend((0..2).flat_map(|client| [Lead(client), Renew(client), Resign(client), Write(client)]));
+    }
+
+    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+        let mut state = last.clone();
+        match action {
+            Action::Tick => {
+                state.clients.iter_mut().for_each(|client| client.left = client.left.saturating_sub(1));
+                state.known.1 = (state.known.1 + 1).min(MAX_TTL);
+            }
+            Action::Replicate => state.standby = state.primary,
+            Action::Promote if state.timeline < TIMELINES => {
+                state.timeline += 1;
+                state.primary = state.standby;
+            }
+            Action::Delete => {
+                let session = state.primary.leader.take()?;
+                let valid = state.clients.iter().any(|own| own.session == Some(session) && own.left > 0);
+                if valid && session.epoch == state.timeline {
+                    return None;
+                }
+            }
+            Action::SeeEpoch if state.known.0 != state.timeline => state.known = (state.timeline, 0),
+            Action::SendOpen => {
+                let (epoch, age) = state.known;
+                let wait = if self.0 == Recipe::WaitsOwnTtl { OPENERS_TTL } else { MAX_TTL };
+                state.opening = Some((age >= wait).then_some(epoch)?);
+            }
+            Action::Open => {
+                if state.opening.take()? == state.timeline || self.0 == Recipe::OpensAnyEpoch {
+                    state.primary.open_epoch = state.timeline;
+                }
+            }
+            Action::Lead(client) => self.lead(&mut state, client)?,
+            Action::Renew(client) | Action::Resign(client) | Action::Write(client) => {
+                self.leader_action(&mut state, client, action)?;
+            }
+            Action::Promote | Action::SeeEpoch => return None,
+        }
+        Some(state)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(S1, |_: &Self, state: &State| state.clients.iter().any(|own| own.left == 0)),
+            Property::always(S2, |_: &Self, state: &State| !state.token_out_of_order),
+            Property::always(S3, |_: &Self, state: &State| !state.wrote_after_takeover),
+            Property::sometimes("a leader on the last timeline", |_: &Self, state: &State| {
+                state.highest_token.epoch == TIMELINES
+            }),
+            Property::sometimes("a valid leader whose row was lost", |_: &Self, state: &State| {
+                state.primary.last_number == 0 && state.clients.iter().any(|own| own.left > 0)
+            }),
+            Property::sometimes("a past leader whose row has returned", |_: &Self, state: &State| {
+                state.primary.leader.is_some_and(|session| session.id < state.leaderships)
+            }),
+        ]
+    }
+}
+
+const S1: &str = "S1: at most one leader";
+const S2: &str = "S2: tokens strictly increase";
+const S3: &str = "S3: no fenced write commits after a takeover";
+
+#[test]
+fn failover_holds() {
+    holds("PostgreSQL, failover", PostgresFailover(Recipe::Real), 15_000);
+}
+
+#[test]
+fn naive_failovers_are_caught() {
+    let naive = |name, recipe, property| breaks(name, PostgresFailover(recipe), property);
+    naive("PostgreSQL, tokens without an epoch", Recipe::TokenWithoutEpoch, S2);
+    naive("PostgreSQL, no wait on a new timeline", Recipe::NoWait, S1);
+    naive("PostgreSQL, a wait shorter than the maximum TTL", Recipe::WaitsOwnTtl, S1);
+    naive("PostgreSQL, opening without comparing the epoch", Recipe::OpensAnyEpoch, S1);
+    naive("PostgreSQL, sessions renewed on a new timeline", Recipe::RenewalIgnoresEpoch, S1);
+    naive("PostgreSQL, a fence that ignores the epoch", Recipe::FenceIgnoresEpoch, S3);
+    naive("PostgreSQL, an old primary that still commits", Recipe::OldPrimaryCommits, S1);
+}
