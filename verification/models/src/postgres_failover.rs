@@ -1,16 +1,18 @@
-//! Model of the PostgreSQL backend across failovers that lose commits.
+//! Model of the PostgreSQL backend's epochs (`backend-postgres/src/schema.sql`), across failovers that lose commits.
 //!
-//! The standby is any earlier state of the primary. It is promoted up to twice, each time onto a new timeline, which is
-//! the epoch. The queue is reduced to its first row, and its statements are atomic: `postgres_queue` and
-//! `postgres_renewal` cover their interleavings. Two clients lead in turn, and a third opens new epochs.
+//! The standby is any earlier state of the primary. A new epoch begins up to twice: the standby is promoted onto a new
+//! timeline, or an operator raises `epoch_offset`. The queue is reduced to its first row; `postgres_queue` and
+//! `postgres_renewal` cover the rest. Two clients lead in turn, and a third opens new epochs.
 //!
-//! | action | meaning |
+//! | action | code |
 //! | --- | --- |
 //! | `Replicate`, `Promote` | the standby catches up; it becomes the primary |
-//! | `Lead`, `Renew`, `Resign` | a client creates a session and wins; it renews; it resigns |
-//! | `Delete` | the leader's row is deleted, because its session has expired or belongs to an earlier epoch |
-//! | `SeeEpoch`, `SendOpen`, `Open` | a client learns the epoch; after the maximum TTL it asks to open it; that commits |
-//! | `Write` | a present or past leader runs a fenced transaction |
+//! | `RaiseOffset` | an operator raises the offset on the running primary, and that is replicated |
+//! | `Enter`, `Lead` | `join_queue` or `poll` of a new session passes `enter`; its next statement finds no row ahead |
+//! | `Renew`, `Resign` | `renew`; the leadership ends locally |
+//! | `Delete` | the leader's row is deleted: it has resigned, or its session has expired or belongs to an earlier epoch |
+//! | `SeeEpoch`, `SendOpen`, `Open` | `open_session` returns the epoch; after `max_ttl`, `open_epoch` is sent; it commits |
+//! | `Write` | a present or past leader runs a transaction with `fence` |
 
 use stateright::{Model, Property};
 
@@ -18,13 +20,13 @@ use crate::check::{breaks, holds};
 
 const MAX_TTL: u8 = 2;
 const OPENERS_TTL: u8 = 1;
-const TIMELINES: u8 = 3;
+const EPOCHS: u8 = 3;
 const LEADERSHIPS: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Recipe {
     Real,
-    /// The token is the election's number alone.
+    /// The token is the sequence's number alone.
     TokenWithoutEpoch,
     /// A new epoch is open at once.
     NoWait,
@@ -32,6 +34,8 @@ enum Recipe {
     WaitsOwnTtl,
     /// The request opens the epoch in which it arrives, not the one that was waited for.
     OpensAnyEpoch,
+    /// The epoch is compared only in `enter`, not in the snapshot that shows the queue.
+    EpochComparedEarly,
     /// A session of an earlier epoch can still be renewed.
     RenewalIgnoresEpoch,
     /// The fence accepts a session of an earlier epoch.
@@ -65,14 +69,17 @@ struct Database {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Client {
+    /// The session with which it last led.
     session: Option<Session>,
+    /// The epoch in which its running request has passed `enter`.
+    entered: Option<u8>,
     /// The time until its deadline.
     left: u8,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
-    timeline: u8,
+    epoch: u8,
     primary: Database,
     standby: Database,
     clients: [Client; 2],
@@ -92,28 +99,43 @@ enum Action {
     Tick,
     Replicate,
     Promote,
+    RaiseOffset,
     Delete,
     SeeEpoch,
     SendOpen,
     Open,
+    Enter(usize),
     Lead(usize),
     Renew(usize),
     Resign(usize),
     Write(usize),
 }
 
+impl Client {
+    fn leads(&self) -> bool {
+        self.session.is_some() && self.left > 0
+    }
+}
+
 impl PostgresFailover {
     fn lead(&self, state: &mut State, client: usize) -> Option<()> {
-        let open = state.primary.open_epoch == state.timeline || self.0 == Recipe::NoWait;
-        let idle = state.clients[client].left == 0 && state.leaderships < LEADERSHIPS;
-        if !open || !idle || state.primary.leader.is_some() {
+        let Client { entered, left, .. } = state.clients[client];
+        let epoch = entered?;
+        let open = state.primary.open_epoch == epoch || self.0 == Recipe::NoWait;
+        let current = epoch == state.epoch || self.0 == Recipe::EpochComparedEarly;
+        if !open
+            || !current
+            || left == 0
+            || state.primary.leader.is_some()
+            || state.leaderships == LEADERSHIPS
+        {
             return None;
         }
         state.leaderships += 1;
         state.primary.last_number += 1;
-        state.primary.leader = Some(Session { id: state.leaderships, epoch: state.timeline });
-        state.clients[client] = Client { session: state.primary.leader, left: MAX_TTL };
-        let epoch = if self.0 == Recipe::TokenWithoutEpoch { 0 } else { state.timeline };
+        state.primary.leader = Some(Session { id: state.leaderships, epoch });
+        state.clients[client] = Client { session: state.primary.leader, entered: None, left };
+        let epoch = if self.0 == Recipe::TokenWithoutEpoch { 0 } else { epoch };
         let token = Token { epoch, number: state.primary.last_number };
         state.token_out_of_order |= token <= state.highest_token;
         state.highest_token = token;
@@ -124,7 +146,7 @@ impl PostgresFailover {
         let own = &mut state.clients[client];
         let session = own.session?;
         let stored = state.primary.leader == Some(session);
-        let current = session.epoch == state.timeline;
+        let current = session.epoch == state.epoch;
         match action {
             Action::Renew(_) if own.left > 0 => {
                 let at_primary = stored && (current || self.0 == Recipe::RenewalIgnoresEpoch);
@@ -148,7 +170,7 @@ impl Model for PostgresFailover {
     fn init_states(&self) -> Vec<State> {
         let database = Database { open_epoch: 1, ..Database::default() };
         vec![State {
-            timeline: 1,
+            epoch: 1,
             primary: database,
             standby: database,
             known: (1, MAX_TTL),
@@ -158,9 +180,12 @@ impl Model for PostgresFailover {
 
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
         use Action::*;
-        actions.extend([Tick, Replicate, Promote, Delete, SeeEpoch, SendOpen, Open]);
-        actions
-            .extend((0..2).flat_map(|client| [Lead(client), Renew(client), Resign(client), Write(client)]));
+        actions.extend([Tick, Replicate, Promote, RaiseOffset, Delete, SeeEpoch, SendOpen, Open]);
+        actions.extend(
+            (0..2).flat_map(|client| {
+                [Enter(client), Lead(client), Renew(client), Resign(client), Write(client)]
+            }),
+        );
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
@@ -171,47 +196,60 @@ impl Model for PostgresFailover {
                 state.known.1 = (state.known.1 + 1).min(MAX_TTL);
             }
             Action::Replicate => state.standby = state.primary,
-            Action::Promote if state.timeline < TIMELINES => {
-                state.timeline += 1;
+            Action::Promote if state.epoch < EPOCHS => {
+                state.epoch += 1;
                 state.primary = state.standby;
+                // A running request does not move to the new primary.
+                state
+                    .clients
+                    .iter_mut()
+                    .filter(|own| own.entered.is_some())
+                    .for_each(|own| *own = Client::default());
+            }
+            Action::RaiseOffset if state.epoch < EPOCHS => {
+                state.epoch += 1;
+                state.standby = state.primary;
+            }
+            Action::Enter(client) if state.clients[client].left == 0 => {
+                state.clients[client] = Client { session: None, entered: Some(state.epoch), left: MAX_TTL };
             }
             Action::Delete => {
                 let session = state.primary.leader.take()?;
                 let valid = state.clients.iter().any(|own| own.session == Some(session) && own.left > 0);
-                if valid && session.epoch == state.timeline {
+                if valid && session.epoch == state.epoch {
                     return None;
                 }
             }
-            Action::SeeEpoch if state.known.0 != state.timeline => state.known = (state.timeline, 0),
+            Action::SeeEpoch if state.known.0 != state.epoch => state.known = (state.epoch, 0),
             Action::SendOpen => {
                 let (epoch, age) = state.known;
                 let wait = if self.0 == Recipe::WaitsOwnTtl { OPENERS_TTL } else { MAX_TTL };
                 state.opening = Some((age >= wait).then_some(epoch)?);
             }
             Action::Open => {
-                if state.opening.take()? == state.timeline || self.0 == Recipe::OpensAnyEpoch {
-                    state.primary.open_epoch = state.timeline;
+                if state.opening.take()? == state.epoch || self.0 == Recipe::OpensAnyEpoch {
+                    state.primary.open_epoch = state.epoch;
                 }
             }
             Action::Lead(client) => self.lead(&mut state, client)?,
             Action::Renew(client) | Action::Resign(client) | Action::Write(client) => {
                 self.leader_action(&mut state, client, action)?;
             }
-            Action::Promote | Action::SeeEpoch => return None,
+            Action::Promote | Action::RaiseOffset | Action::Enter(_) | Action::SeeEpoch => return None,
         }
         Some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(S1, |_: &Self, state: &State| state.clients.iter().any(|own| own.left == 0)),
+            Property::always(S1, |_: &Self, state: &State| !state.clients.iter().all(Client::leads)),
             Property::always(S2, |_: &Self, state: &State| !state.token_out_of_order),
             Property::always(S3, |_: &Self, state: &State| !state.wrote_after_takeover),
-            Property::sometimes("a leader on the last timeline", |_: &Self, state: &State| {
-                state.highest_token.epoch == TIMELINES
+            Property::sometimes("a leader in the last epoch", |_: &Self, state: &State| {
+                state.highest_token.epoch == EPOCHS
             }),
             Property::sometimes("a valid leader whose row was lost", |_: &Self, state: &State| {
-                state.primary.last_number == 0 && state.clients.iter().any(|own| own.left > 0)
+                state.primary.last_number == 0 && state.clients.iter().any(Client::leads)
             }),
             Property::sometimes("a past leader whose row has returned", |_: &Self, state: &State| {
                 state.primary.leader.is_some_and(|session| session.id < state.leaderships)
@@ -226,7 +264,7 @@ const S3: &str = "S3: no fenced write commits after a takeover";
 
 #[test]
 fn failover_holds() {
-    holds("PostgreSQL, failover", PostgresFailover(Recipe::Real), 15_000);
+    holds("PostgreSQL, failover", PostgresFailover(Recipe::Real), 100_000);
 }
 
 #[test]
@@ -236,6 +274,7 @@ fn naive_failovers_are_caught() {
     naive("PostgreSQL, no wait on a new timeline", Recipe::NoWait, S1);
     naive("PostgreSQL, a wait shorter than the maximum TTL", Recipe::WaitsOwnTtl, S1);
     naive("PostgreSQL, opening without comparing the epoch", Recipe::OpensAnyEpoch, S1);
+    naive("PostgreSQL, the epoch compared before the queue is read", Recipe::EpochComparedEarly, S1);
     naive("PostgreSQL, sessions renewed on a new timeline", Recipe::RenewalIgnoresEpoch, S1);
     naive("PostgreSQL, a fence that ignores the epoch", Recipe::FenceIgnoresEpoch, S3);
     naive("PostgreSQL, an old primary that still commits", Recipe::OldPrimaryCommits, S1);

@@ -1,18 +1,20 @@
-//! Model of the PostgreSQL backend's queue and fence, on one primary under READ COMMITTED.
+//! Model of the PostgreSQL backend's queue and fence (`backend-postgres/src/schema.sql`), under READ COMMITTED.
 //!
 //! Three candidates, each with a session of its own, campaign once. A statement reads what was committed when it began,
-//! and a row lock is held until the commit. A client may stop waiting for any statement, which then still runs.
+//! and a lock is held until the commit. A client may stop waiting for any statement, which then still runs.
 //!
-//! | action | meaning |
+//! | action | code |
 //! | --- | --- |
-//! | `Send`, `Begin` | the client sends its join; the statement begins |
-//! | `Lock`, `Commit` | the join locks the election's row, takes a number, inserts its row and reads the queue; it commits |
-//! | `Resend` | the client repeats a join that has timed out |
-//! | `Read`, `Receive` | a waiting candidate reads the queue; the response to a join or a read arrives |
-//! | `Leave`, `Withdraw` | the client resigns or cancels; `ended = true` commits on its row, or a tombstone is inserted |
-//! | `Lapse`, `EndSession` | the client's deadline passes; another client ends the session (`postgres_renewal`) |
-//! | `Delete` | any client deletes a row that has ended, or whose session has |
-//! | `CheckFence`, `LockFence`, `Write` | a transaction of a present or past leader reads its row, locks it, and commits |
+//! | `Send`, `Begin` | the client sends `join_queue`; the statement begins |
+//! | `Lock`, `Commit` | the join takes the election's lock and a number, inserts its row and reads the queue; it commits |
+//! | `Resend` | a naive client repeats a join that has timed out |
+//! | `Read`, `Receive` | a waiting candidate runs `poll`; the response to a join or a poll arrives |
+//! | `Leave`, `Withdraw` | the client resigns or cancels; `withdraw` ends its row, or inserts a tombstone |
+//! | `Lapse`, `EndSession` | the client's deadline passes; `expire` or `close_session` ends the session |
+//! | `Delete` | `withdraw` or `purge` deletes a row that has ended, or whose session has, unless it is locked |
+//! | `CheckFence`, `LockFence`, `Write` | `fence` reads the row of a present or past leader, and locks it; the commit |
+//!
+//! Where the code ends and deletes a row in one transaction, the model takes two steps, which allows more interleavings.
 
 use stateright::{Model, Property};
 
@@ -25,14 +27,16 @@ enum Recipe {
     Real,
     /// The join is one statement, so it reads the queue from a snapshot older than the election's lock.
     SnapshotBeforeLock,
-    /// Numbers come from a sequence, and the election's row is not locked.
+    /// The join takes no lock, so the numbers of the sequence can commit out of order.
     NoElectionLock,
     /// The number is one more than the highest in the queue.
     NumberFromQueue,
     /// A withdrawal that finds no row leaves no tombstone.
     NoTombstone,
-    /// A join that has timed out is repeated with the same candidate id.
+    /// A join that has timed out is repeated with the same serial number.
     JoinRepeated,
+    /// A waiter that finds an ended row ahead ends that row's session, which may lead other elections.
+    EndedRowEndsSession,
     /// The fence reads the leader's row without locking it.
     FenceWithoutLock,
     /// A candidate leads as soon as the rows ahead have ended, without waiting for their deletion.
@@ -214,7 +218,7 @@ impl PostgresQueue {
                 own.row = match own.row {
                     Row::Queued { number, .. } => Row::Queued { number, ended: true },
                     _ if self.0 == Recipe::NoTombstone => Row::None,
-                    // The insert waits for an uncommitted row with the same id.
+                    // The insert waits for an uncommitted row with the same key.
                     _ if own.is_inserting() => return None,
                     _ => Row::Tombstone,
                 };
@@ -230,6 +234,9 @@ impl PostgresQueue {
         let locked = own.fence == Fence::Passed && self.0 != Recipe::FenceWithoutLock;
         match (step, own.row) {
             (Step::EndSession, _) if own.client == Client::Lapsed => own.session_ended = true,
+            (Step::EndSession, Row::Queued { ended: true, .. }) if self.0 == Recipe::EndedRowEndsSession => {
+                own.session_ended = true;
+            }
             (Step::Delete, Row::Tombstone) if own.session_ended => own.row = Row::None,
             (Step::Delete, Row::Queued { .. }) if !own.is_live() && !locked => {
                 own.row = Row::None;
@@ -305,6 +312,9 @@ impl Model for PostgresQueue {
             Property::always(L5, |_: &Self, state: &State| {
                 state.candidates.iter().all(|own| own.client != Client::Leading || own.is_live())
             }),
+            Property::always(SESSION, |_: &Self, state: &State| {
+                state.candidates.iter().all(|own| !own.session_ended || own.client == Client::Lapsed)
+            }),
             Property::sometimes("the last candidate leads", |_: &Self, state: &State| {
                 usize::from(state.highest_token) == CANDIDATES
             }),
@@ -319,6 +329,7 @@ impl Model for PostgresQueue {
 }
 
 const S1: &str = "S1: at most one leader";
+const SESSION: &str = "S1: a session is not ended before its deadline";
 const S2: &str = "S2: tokens strictly increase";
 const S3: &str = "S3: no fenced write commits after a takeover";
 const L3: &str = "L3: a withdrawn candidate leaves no live row";
@@ -333,10 +344,11 @@ fn the_queue_holds() {
 fn naive_queues_are_caught() {
     let naive = |name, recipe, property| breaks(name, PostgresQueue(recipe), property);
     naive("PostgreSQL, the queue read from a snapshot older than the lock", Recipe::SnapshotBeforeLock, S1);
-    naive("PostgreSQL, numbers from a sequence", Recipe::NoElectionLock, S1);
+    naive("PostgreSQL, a join without the election's lock", Recipe::NoElectionLock, S1);
     naive("PostgreSQL, numbers from the queue", Recipe::NumberFromQueue, S2);
     naive("PostgreSQL, a withdrawal without a tombstone", Recipe::NoTombstone, L3);
-    naive("PostgreSQL, a join repeated with the same id", Recipe::JoinRepeated, L3);
+    naive("PostgreSQL, a join repeated with the same serial number", Recipe::JoinRepeated, L3);
+    naive("PostgreSQL, an ended row ends its session", Recipe::EndedRowEndsSession, SESSION);
     naive("PostgreSQL, a fence without a row lock", Recipe::FenceWithoutLock, S3);
     naive("PostgreSQL, ended rows skipped", Recipe::EndedRowsSkipped, S3);
 }

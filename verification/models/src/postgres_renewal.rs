@@ -1,15 +1,16 @@
-//! Model of the PostgreSQL backend's proof of renewal, and of the rule by which one client ends another's session.
+//! Model of the PostgreSQL backend's proof of renewal (`backend-postgres/src/session.rs`), and of the rule by which one
+//! client ends another's session (`poller.rs`).
 //!
 //! The database expires nothing by itself. The *holder* renews its session by incrementing a counter. The *waiter* reads
 //! that counter, and ends the session once the counter has not changed for the session's TTL on the waiter's own clock.
 //! At first the waiter may be timing another session, whose counter has the same value. Drift is left to `deadline`.
 //!
-//! | action | meaning |
+//! | action | code |
 //! | --- | --- |
-//! | `Begin`, `Renew`, `Prove` | the holder sends a renewal, the renewal commits, the response arrives |
+//! | `Begin`, `Renew`, `Prove` | the holder sends `renew`, it commits, the response arrives |
 //! | `GiveUp`, `RenewLate` | the attempt times out; the statement may still commit |
-//! | `Poll`, `Read`, `Receive` | the waiter sends a read, the read takes its snapshot, the response arrives |
-//! | `SendEnd`, `End` | the waiter sends `ended = true` with the counter that it timed; the statement commits |
+//! | `Poll`, `Read`, `Receive` | the waiter sends `poll`, it takes its snapshot, the response arrives |
+//! | `SendEnd`, `End` | the waiter sends `expire` with the counter that it timed; the statement commits |
 //! | `StepClock` | the wall clock of the database's host is set forward |
 
 use stateright::{Model, Property};
