@@ -117,6 +117,12 @@ impl Config {
 
     /// Returns the SQL that creates the tables and functions, for your own migration tool.
     ///
+    /// ```
+    /// let config = election_postgres::Config { schema: "leaders".into(), ..Default::default() };
+    /// print!("{}", config.migration()?);
+    /// # Ok::<(), election_core::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// As [`validate`](Self::validate).
     pub fn migration(&self) -> Result<String> {

@@ -27,10 +27,13 @@
 //! An uncontested campaign and a resignation take one round trip each. No clock of the database decides anything, and
 //! no state is tied to a connection, so it works through a transaction pooler. The protocol is in `src/schema.sql`.
 //!
+//! A crashed process's session ends only after another process has watched it for a TTL. So a process that starts when no
+//! other is running waits one TTL behind a dead leader, and lists and observes it meanwhile, however long ago it died.
+//!
 //! # The schema
 //!
 //! `create=yes` creates it at startup; [`Config::migration`] returns the same SQL for your own migration tool. Neither
-//! needs a superuser. A role that does not own the schema needs:
+//! needs a superuser. A role that does not own the schema needs these grants, even if it only observes:
 //!
 //! ```sql
 //! GRANT USAGE ON SCHEMA election TO app;
