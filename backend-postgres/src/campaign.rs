@@ -75,7 +75,11 @@ impl CandidateRecord for Record {
         let version = self.version.fetch_add(1, Ordering::SeqCst) + 1;
         let (session, arguments) =
             (self.session.clone(), format!("{}, {version}, {}", self.serial, bytea(&value)));
-        let set = async move { session.call(Operation::SetValue, "set_value", &arguments).await };
+        let shared = self.shared.clone();
+        let set = async move {
+            let permit = shared.limiter.acquire(shared.timeout).await?;
+            session.call(Operation::SetValue, "set_value", &arguments).await.inspect(|_| permit.answered())
+        };
         let exists = Row::only(run_on_task(Operation::SetValue, set).await?)?.flag(0)?;
         if exists { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::SetValue)) }
     }

@@ -33,6 +33,9 @@ use crate::error::{BACKEND, ClientError, invalid};
 pub struct Config {
     /// The primary and its standbys, as host and port. The first one that accepts writes is used. A host that
     /// begins with `/` is the directory of a Unix socket.
+    ///
+    /// List only physical standbys. Unrelated servers or logical replicas each elect their own leader, with the same
+    /// tokens. A running process refuses to move to another cluster, but a new one cannot tell which is the right one.
     pub servers: Vec<(String, u16)>,
     /// The user, password, database and other connection settings. It must name no host or port.
     pub connection: tokio_postgres::Config,

@@ -80,6 +80,16 @@ impl Connection {
         response
     }
 
+    /// Makes this connection prefer the server that `other` is connected to.
+    pub(crate) fn follow(&self, other: &Self) {
+        let server = other.preferred.load(Ordering::Relaxed);
+        self.preferred.store(server, Ordering::Relaxed);
+        // Fails while it is connecting. If that ends on another server, the next session corrects it.
+        if let Ok(mut current) = self.current.try_lock() {
+            current.take_if(|open| open.server != server);
+        }
+    }
+
     async fn get(&self, within: Duration) -> Result<Arc<Open>> {
         let mut current = self.current.lock().await;
         if let Some(open) = current.as_ref().filter(|open| !open.client.is_closed()) {
@@ -92,7 +102,7 @@ impl Connection {
             if turn > 0 {
                 sleep(stagger * turn).await;
             }
-            self.open((first + i) % count).await
+            self.open((first + i) % count, within).await
         };
         let mut attempts: FuturesUnordered<_> = (0..count).zip(0..).map(attempt).collect();
         let mut errors = Vec::new();
@@ -111,9 +121,13 @@ impl Connection {
         Err(if count > 1 { Error::new(error.kind(), Operation::Connect).message(reasons) } else { error })
     }
 
-    async fn open(&self, server: usize) -> Result<Open, tokio_postgres::Error> {
+    async fn open(&self, server: usize, within: Duration) -> Result<Open, tokio_postgres::Error> {
         let (mut settings, (host, port)) = (self.config.connection.clone(), &self.config.servers[server]);
         settings.host(host).port(*port).target_session_attrs(TargetSessionAttrs::ReadWrite);
+        // The limit is per address, so a name whose first address is silent leaves time for the next.
+        if settings.get_connect_timeout().is_none() {
+            settings.connect_timeout(within / 3);
+        }
         if settings.get_application_name().is_none() {
             settings.application_name("election");
         }

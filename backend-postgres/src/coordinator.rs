@@ -20,8 +20,9 @@ use crate::pool::Pool;
 use crate::session_service::PostgresSessions;
 use crate::shared::{Shared, run_on_task};
 
-/// How many requests are in flight at most.
+/// How many requests are in flight at most: on our own connection, and on a pool, where each takes a connection.
 const IN_FLIGHT: usize = 16;
+const IN_FLIGHT_ON_A_POOL: usize = 4;
 
 /// The connection of one process to PostgreSQL: one session for all its elections.
 ///
@@ -68,9 +69,10 @@ impl PostgresCoordinator {
 
     async fn start(config: Config, pool: Option<Box<dyn Pool>>) -> Result<Arc<Self>> {
         let (busy, fence, timeout) = (BusyWarning::start(), RowFence::new(&config.schema)?, config.timeout);
+        let in_flight = if pool.is_some() { IN_FLIGHT_ON_A_POOL } else { IN_FLIGHT };
         let service = PostgresSessions::new(Arc::new(Database::new(config, pool)?));
         run_on_task(Operation::Connect, async move {
-            let (sessions, limiter) = (Sessions::start(service, timeout), RequestLimiter::new(IN_FLIGHT));
+            let (sessions, limiter) = (Sessions::start(service, timeout), RequestLimiter::new(in_flight));
             sessions.connected().await?;
             let shared =
                 Arc::new(Shared { sessions, observers: Observers::new(), limiter, timeout, _busy: busy });

@@ -65,8 +65,13 @@ impl Database {
     pub(crate) async fn run(&self, operation: Operation, sql: &str) -> Result<Vec<Row>> {
         let within = self.timeout(operation);
         let response = match (&self.transport, operation) {
-            (Transport::Own { sessions, .. }, Operation::Connect | Operation::Renew) => {
-                sessions.run(sql, within, operation).await
+            (Transport::Own { sessions, requests }, Operation::Connect | Operation::Renew) => {
+                let response = sessions.run(sql, within, operation).await;
+                // If two servers accept writes, the new session exists only on this one.
+                if operation == Operation::Connect && matches!(response, Some(Ok(_))) {
+                    requests.follow(sessions);
+                }
+                response
             }
             (Transport::Own { requests, .. }, _) => requests.run(sql, within, operation).await,
             (Transport::Pool(pool), _) => {

@@ -63,7 +63,7 @@ fn classify(code: &str) -> (Kind, &'static str) {
         (SESSION_ENDED, _) => (Kind::SessionLost, "campaign again"),
         (EARLIER_EPOCH, _) => (
             Kind::Unavailable,
-            "it is a former primary, or was restored from a backup and needs a higher epoch_offset",
+            "it is a former primary, an unrelated server, or was restored and needs a higher epoch_offset",
         ),
         (NOT_LEADER, _) => (Kind::NotLeader, "roll back, stop the work, and campaign again"),
         (REJECTED_SETTING, _) => (Kind::InvalidConfig, "change the setting or migrate the schema"),

@@ -4,12 +4,13 @@
 //! observes, and of its neighbours in id order. Notifications only make a poll happen sooner.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::clock::Instant;
 use election_core::{Backoff, Operation, Result};
-use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
@@ -96,6 +97,7 @@ impl Poller<'_> {
         let rows = session.call(Operation::Observe, "poll", &arguments).await?;
         // Not when the request was sent: it may show a renewal that was sent after that.
         let received = Instant::now();
+        session.polled.store(received.as_nanos(), Ordering::Relaxed);
 
         // The sessions to purge, each with the counter at which it has expired, if it has.
         let (mut seen, mut dead) = (HashMap::new(), HashMap::new());
@@ -135,7 +137,9 @@ impl Poller<'_> {
             let arguments = format!("{other}, {}", literal(renewals));
             Row::only(session.call(Operation::Observe, "expire", &arguments).await?)?.flag(0)
         };
-        let deleted = try_join_all(dead.into_iter().map(expire)).await?.contains(&true);
+        // A few at a time, so that they do not take all connections of a pool.
+        let deleted: Vec<bool> = stream::iter(dead).map(expire).buffer_unordered(2).try_collect().await?;
+        let deleted = deleted.contains(&true);
         // If nothing was deleted, a fence may hold the row, and no notification announces its release.
         let delay = if deleted { Duration::ZERO } else { self.retry.next_delay() };
         self.next = self.next.min(Instant::now() + delay);

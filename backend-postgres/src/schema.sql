@@ -113,7 +113,8 @@ BEGIN
 END $$;
 
 CREATE FUNCTION @schema@.open_session(_format int, _session bigint, _known_epoch bigint, _ttl_ms bigint,
-                                      OUT epoch bigint, OUT is_open boolean, OUT wait_ms bigint)
+                                      _known_system bigint DEFAULT 0,
+                                      OUT epoch bigint, OUT is_open boolean, OUT wait_ms bigint, OUT system bigint)
 LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.prepare(_known_epoch);
@@ -126,6 +127,11 @@ BEGIN
         RAISE 'ttl is % ms, above the schema''s max_ttl of % ms', _ttl_ms, wait_ms USING ERRCODE = 'EL004';
     END IF;
     epoch := @schema@.epoch();
+    system := (pg_control_system()).system_identifier;
+    -- Only a later epoch may be on another system, as after pg_upgrade.
+    IF epoch = _known_epoch AND system <> _known_system THEN
+        RAISE 'epoch % belongs to another PostgreSQL cluster than this server''s', epoch USING ERRCODE = 'EL002';
+    END IF;
     UPDATE @schema@.cluster c SET system_id = s.system_identifier, timeline = t, epoch_offset = epoch - t
     FROM pg_control_system() s, @schema@.timeline() t
     WHERE c.singleton AND (c.system_id, c.timeline) <> (s.system_identifier, t);

@@ -28,6 +28,8 @@ pub(crate) struct Session {
     pub(crate) database: Arc<Database>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) serials: AtomicU64,
+    /// When the last poll was answered, in nanoseconds on the session's clock.
+    pub(crate) polled: AtomicU64,
 }
 
 impl AsRef<Arc<SessionState>> for Session {

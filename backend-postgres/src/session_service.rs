@@ -1,10 +1,11 @@
 //! [`PostgresSessions`]: opens, renews and closes sessions. The proof of a renewal is argued in `session.rs`.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use election_core::backend::{SessionService, SessionState};
 use election_core::clock::{BootClock, Instant};
-use election_core::{Kind, Operation, Result};
+use election_core::{Error, Kind, Operation, Result};
 use rand::Rng;
 
 use crate::config::millis;
@@ -20,11 +21,13 @@ pub(crate) struct PostgresSessions {
     database: Arc<Database>,
     /// The highest epoch so far, and when the first response that showed it was received.
     epoch: Mutex<Option<(i64, Instant)>>,
+    /// The system identifier of the server that showed it.
+    system: AtomicI64,
 }
 
 impl PostgresSessions {
     pub(crate) fn new(database: Arc<Database>) -> Self {
-        Self { database, epoch: Mutex::default() }
+        Self { database, epoch: Mutex::default(), system: AtomicI64::new(0) }
     }
 
     fn epoch(&self) -> MutexGuard<'_, Option<(i64, Instant)>> {
@@ -34,13 +37,15 @@ impl PostgresSessions {
     async fn try_open(&self) -> Result<Session> {
         let (config, id) = (&self.database.config, rand::rng().random_range(1..i64::MAX));
         let known = self.epoch().map_or(0, |(epoch, _)| epoch);
-        let call = format!("open_session({FORMAT}, {id}, {known}, {})", millis(config.ttl));
+        let (ttl, system) = (millis(config.ttl), self.system.load(Ordering::Relaxed));
+        let call = format!("open_session({FORMAT}, {id}, {known}, {ttl}, {system})");
         let sent = Instant::now();
         let row = Row::only(self.database.call(Operation::Connect, &call).await?)?;
         let (epoch, is_open, wait) = (row.get(0)?, row.flag(1)?, outlast(row.get(2)?, config.drift));
         let mut highest = self.epoch();
         highest.take_if(|(known, _)| *known != epoch);
         let (_, since) = *highest.get_or_insert((epoch, Instant::now()));
+        self.system.store(row.get(3)?, Ordering::Relaxed);
         if !is_open {
             tracing::warn!(
                 epoch,
@@ -56,6 +61,7 @@ impl PostgresSessions {
             database: self.database.clone(),
             watches: Arc::default(),
             serials: 0.into(),
+            polled: Instant::now().as_nanos().into(),
         })
     }
 }
@@ -82,7 +88,12 @@ impl SessionService for PostgresSessions {
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
-        let sent = Instant::now();
+        let (sent, config) = (Instant::now(), &self.database.config);
+        // A process that can only renew neither removes its rows nor learns that it leads, and would block its queues.
+        if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + config.ttl + config.timeout {
+            let why = "the session is not renewed while its polls fail: check the server's connection limits";
+            return Err(Error::new(Kind::Unavailable, Operation::Renew).backend(BACKEND).message(why));
+        }
         match session.call(Operation::Renew, "renew", "").await {
             // Fails only if the session has already ended.
             Ok(_) => drop(session.state.prove(sent)),

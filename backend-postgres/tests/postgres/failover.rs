@@ -149,3 +149,18 @@ async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() 
     ensure!(epoch(restored.token()) == 102);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_process_whose_two_connections_reach_different_primaries_recovers() -> Result<()> {
+    let options = PostgresOptions::default().nodes(2).asynchronous();
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let coordinator = first_process(&postgres.endpoints()).await?;
+    shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
+    let gate = client(&postgres.url()).await?;
+    postgres.promote(1).await?;
+    // This lock makes a join time out. Its connection moves to the new primary, while renewals stay on the old one.
+    gate.batch_execute("BEGIN; ALTER SEQUENCE election.numbers CACHE 1").await?;
+    ensure!(coordinator.elector("e")?.campaign(election_core::Candidate::new("a")?).await.is_err());
+    drop(gate);
+    lead(&coordinator, "other").await.map(drop)
+}

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
-use election_core::Loss;
+use election_core::{Coordinator, Loss};
 use testkit::WorkDir;
 use testkit::need::{self, Tool};
 use testkit::postgres::PostgresOptions;
@@ -160,5 +160,40 @@ async fn elections_go_on_while_vacuum_is_blocked() -> Result<()> {
     let waiting = Campaign::queued(&second, "e").await?;
     renewed(&leader).await?;
     link.sever();
+    waiting.succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_process_that_can_only_renew_does_not_block_the_queue() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let second = connect(&postgres.endpoints(), LONG).await?;
+    postgres.sql(0, "CREATE ROLE app LOGIN IN ROLE pg_read_all_data, pg_write_all_data").await?;
+    let (server, millis) = (&postgres.endpoints()[0], ttl().as_millis());
+    let url = format!("postgres://app@{server}/postgres?ttl={millis}ms&timeout={millis}ms");
+    let first = election_postgres::connect(&url).await?;
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    renewed(&leader).await?;
+    postgres.sql(0, "ALTER ROLE app CONNECTION LIMIT 1").await?;
+    let requests = "pg_stat_activity WHERE usename = 'app' AND query !~ 'renew'";
+    postgres.sql(0, &format!("SELECT pg_terminate_backend(pid, 10000) FROM {requests}")).await?;
+    drop(leader);
+    waiting.wins().await.map(drop)
+}
+
+#[tokio::test]
+async fn a_running_process_does_not_move_to_an_unrelated_server() -> Result<()> {
+    let (Some(ours), Some(unrelated)) = (start().await?, start().await?) else { return Ok(()) };
+    connect(&unrelated.endpoints(), LONG).await?.close().await?;
+    let link = Proxy::to(&unrelated.endpoints()[0]).await?;
+    link.sever();
+    let coordinator = connect(&[ours.endpoints().remove(0), link.endpoint()], "").await?;
+    let leader = lead(&coordinator, "e").await?;
+    link.heal().await?;
+    ours.kill(0)?;
+    timeout(HANG, leader.lost()).await?;
+    let mut waiting = Campaign::start(&coordinator, "e");
+    waiting.keeps_waiting(ttl() * 2).await?;
+    ours.restart(0).await?;
     waiting.succeeds(&leader).await.map(drop)
 }
