@@ -43,7 +43,8 @@
 //!
 //! # Failover
 //!
-//! A promotion starts a new epoch. It ends all sessions, and no leader is elected for [`Config::max_ttl`]. Tokens of the
+//! A promotion starts a new epoch. It ends all sessions, and no leader is elected for [`Config::max_ttl`]. Meanwhile
+//! observers report `Disconnected`, because the old leader may still be valid. Tokens of the
 //! new epoch are higher than all before, even if commits were lost.
 //!
 //! **There is at most one leader only if the old primary acknowledges no commit after the promotion.** Either stop it

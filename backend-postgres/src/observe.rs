@@ -36,6 +36,11 @@ async fn read(
     });
     let rows = read.await?;
     session.state.valid().map_err(|loss| loss.during(Operation::Observe))?;
+    // Not a vacancy: a leader of the previous epoch may still be valid, and its row may be lost.
+    if rows.last().is_some_and(|row| matches!(row.optional::<u64>(0), Ok(None))) {
+        let why = "the leader is unknown until max_ttl has passed since the failover";
+        return Err(Error::new(Kind::Unavailable, Operation::Observe).message(why));
+    }
     Ok(rows)
 }
 

@@ -240,17 +240,19 @@ BEGIN
     RETURN FOUND;
 END $$;
 
--- The live candidates among the first _limit rows of a queue.
+-- The live candidates among the first _limit rows of a queue, and a row of NULLs if the epoch is not open.
 CREATE FUNCTION @schema@.list(_session bigint, _epoch bigint, _election text, _limit bigint)
 RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     RETURN QUERY
-    SELECT q.token, q.version, q.place = 1 AND (SELECT @schema@.epoch_is_open(_epoch)), q.id, encode(q.value, 'hex')
+    SELECT q.token, q.version, q.place = 1, q.id, encode(q.value, 'hex')
     FROM (SELECT c.*, row_number() OVER (ORDER BY c.token) AS place FROM @schema@.candidates c
           WHERE c.election = _election ORDER BY c.token LIMIT _limit) q
     JOIN @schema@.sessions s ON s.id = q.session
-    WHERE NOT q.ended AND NOT s.ended AND s.epoch = _epoch ORDER BY q.token;
+    WHERE NOT q.ended AND NOT s.ended AND s.epoch = _epoch
+    UNION ALL SELECT NULL, NULL, NULL, NULL, NULL WHERE NOT (SELECT @schema@.epoch_is_open(_epoch))
+    ORDER BY 1;
 END $$;
 
 -- Reads everything that a process watches, in one snapshot. For the n-th election it returns whether the candidate

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use election_core::clock::Instant;
-use election_core::{Coordinator, FencingToken, Loss};
+use election_core::{Coordinator, FencingToken, LeaderEvent, Loss};
 use election_postgres::PostgresCoordinator;
 use futures::{StreamExt, TryStreamExt, future::ready};
 use testkit::postgres::PostgresOptions;
@@ -53,7 +53,11 @@ async fn a_new_epoch_waits_for_a_leader_that_has_just_renewed() -> Result<()> {
     let leader = lead(&first, "e").await?;
     postgres.promote(1).await?;
     // Its own TTL is much shorter than the leader's, and it ends the old session as soon as it connects.
-    Campaign::start(&connect(&servers[1..], "").await?, "e").succeeds(&leader).await.map(drop)
+    let second = connect(&servers[1..], "").await?;
+    let event = second.elector("e")?.observe().try_next().await?;
+    let is_unknown = matches!(event, Some(LeaderEvent::Disconnected { .. }));
+    ensure!(is_unknown || leader.check().is_err(), "SAFETY BROKEN: {event:?} while the old leader is valid");
+    Campaign::start(&second, "e").succeeds(&leader).await.map(drop)
 }
 
 #[tokio::test]
