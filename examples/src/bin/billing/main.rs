@@ -199,7 +199,7 @@ impl Demo {
         // A leader stops only when its request in flight has been answered.
         let serve = async {
             while let Some(request) = self.requests.recv().await {
-                self.bank.serve(request).ok();
+                self.bank.serve(request).await.ok();
             }
         };
         tokio::select! {
