@@ -44,9 +44,9 @@ pub enum Clock {
     True,
     /// All clocks run at this rate from the worker's start.
     Rate(f64),
-    /// The wall clock can be stepped: see [`Worker::step_clock`].
+    /// The wall clock can be stepped: see `Worker::step_clock`.
     Steppable,
-    /// A suspend of its machine can be simulated: see [`Worker::has_slept`].
+    /// A suspend of its machine can be simulated: see `Worker::has_slept`.
     Suspendable,
 }
 
