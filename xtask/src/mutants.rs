@@ -170,6 +170,12 @@ fn cargo_in_copy(provided: &Provided) -> Result<Run> {
     for file in &files {
         update(&copy().join(file), &fs::read(patched.path().join(file))?)?;
     }
+    // The testkit looks for ZooKeeper relative to its own sources.
+    let link = copy().join(machine::ZOOKEEPER_FOLDER);
+    if !link.is_symlink() {
+        fs::create_dir_all(copy().join("target"))?;
+        std::os::unix::fs::symlink(std::path::absolute(machine::ZOOKEEPER_FOLDER)?, link)?;
+    }
     let cargo = provided.to(Run::cargo()).current_dir(&copy());
     let cargo =
         cargo.env("CARGO_TARGET_DIR", copy().join("target")).env("CARGO_BUILD_BUILD_DIR", run::target_dir());

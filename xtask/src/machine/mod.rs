@@ -7,6 +7,7 @@ mod protoc;
 mod zookeeper;
 
 pub(crate) use needs::{BUILD, EVERYTHING, Need, PEERS};
+pub(crate) use zookeeper::FOLDER as ZOOKEEPER_FOLDER;
 
 use std::env;
 

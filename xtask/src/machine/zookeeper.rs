@@ -12,7 +12,7 @@ use super::apt;
 
 /// Where the testkit looks for `zookeeper.jar` and `zookeeper-jute.jar`. What else they need comes with the machine's own
 /// ZooKeeper.
-const FOLDER: &str = "target/zookeeper";
+pub(crate) const FOLDER: &str = "target/zookeeper";
 
 /// The Debian release that has it.
 const RELEASE: &str = "trixie";
