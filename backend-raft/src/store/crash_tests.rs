@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use election_embedded::data_dir::Directory;
 use election_embedded::testing::disk::{Faults, SimulatedDisk};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -294,6 +295,8 @@ async fn no_byte_rots_unseen() {
                 }
                 for change in [1 << (at % 8), 0xff] {
                     let rotten = disk.killed();
+                    // Only bytes that have reached the disk can rot.
+                    rotten.open(&name).unwrap().sync().unwrap();
                     rotten.rot(&name, at, change);
                     match open(&rotten) {
                         Ok(mut store) => {
