@@ -308,7 +308,7 @@ impl Task {
                     self.forward(&mut stream, command);
                 }
                 _ = ticks.tick() => {
-                    // Without watches, no heartbeat is needed.
+                    // There are no watches to check: restart the timer, so that no heartbeat falls due.
                     if self.watches.is_empty() {
                         stream.reset_heartbeat();
                     } else if let Err(error) = stream.heartbeat(self.heartbeat) {

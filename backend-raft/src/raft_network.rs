@@ -21,8 +21,8 @@ use tokio::runtime::Handle;
 
 use self::append_coalescing::coalesce;
 use crate::network::{
-    BootTracker, CallError, Hello, NodeClient, NodeClientConfig, Request, Response, Security, Sender, Status,
-    VerifyPeer, limits,
+    CallError, CopyDetector, Hello, NodeClient, NodeClientConfig, Request, Response, Security, Sender,
+    Status, VerifyPeer, limits,
 };
 use crate::raft_messages::{self, RaftRequest, RaftResponse, SnapshotChunk, TransferLeader};
 use crate::types::{NodeId, Snapshot, TypeConfig, Vote};
@@ -56,7 +56,7 @@ pub(crate) struct PeersConfig {
     pub(crate) list: BTreeMap<NodeId, String>,
     pub(crate) security: Security,
     pub(crate) verify: VerifyPeer,
-    pub(crate) boots: Arc<BootTracker>,
+    pub(crate) boots: Arc<CopyDetector>,
 }
 
 /// The purpose of each of the three connections.
@@ -100,7 +100,7 @@ impl Peers {
         self.listed_others().map(|(id, address)| (*id, self.anonymous_client(*id, address))).collect()
     }
 
-    pub(crate) fn boots(&self) -> &Arc<BootTracker> {
+    pub(crate) fn boots(&self) -> &Arc<CopyDetector> {
         &self.config.boots
     }
 
@@ -181,7 +181,7 @@ pub(crate) struct Peer {
     target: NodeId,
     client: NodeClient,
     retry_interval: Duration,
-    boots: Arc<BootTracker>,
+    boots: Arc<CopyDetector>,
 }
 
 impl Peer {

@@ -128,7 +128,7 @@ async fn probe_members(ctx: &NodeContext) {
         let next = others.iter().find(|(id, _)| **id > last).or(others.first_key_value());
         if let Some((id, address)) = next.filter(|_| !ctx.is_serving()) {
             last = *id;
-            // If the handshake is refused, the `NodeClient` keeps the reason, and `rejection` reads it there.
+            // An error can be ignored: if the peer refuses the handshake, its `NodeClient` keeps the reason for `rejection`.
             if let Ok(status) = fetch_status(&ctx.peers.client(*id, address), PROBE_TIMEOUT).await {
                 ctx.peers.boots().record_commits(*id, status.commits);
             }

@@ -51,7 +51,7 @@ use self::raft_service::RaftService;
 use crate::config::{self, Join, NodeConfig, RaftConfig, RaftTiming};
 use crate::error::NodeError;
 use crate::network::{
-    BootInfo, BootTracker, ConnectionLimiter, ConnectionLimits, HandshakeError, Security, Sender,
+    BootInfo, ConnectionLimiter, ConnectionLimits, CopyDetector, HandshakeError, Security, Sender,
     ServerContext, limits, serve,
 };
 use crate::raft_adapter::{Raft, StateMachineAdapter};
@@ -284,7 +284,7 @@ async fn start_raft(
         nonce: rand::rng().random(),
         commits: log.commits(),
     };
-    let boots = Arc::<BootTracker>::default();
+    let boots = Arc::<CopyDetector>::default();
     let peers = Peers::new(PeersConfig {
         cluster: config.cluster.clone(),
         id,

@@ -19,7 +19,7 @@ use super::engine::fatal;
 use super::membership::MembershipChanger;
 use super::status;
 use crate::network::{
-    Answer, BootInfo, BootTracker, ConnectionInfo, Failure, Handler, HandshakeError, Hello, Identity,
+    Answer, BootInfo, ConnectionInfo, CopyDetector, Failure, Handler, HandshakeError, Hello, Identity,
     LocalNode, Principal, Request, Response, Security, Sender, VerifyPeer,
 };
 use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
@@ -207,7 +207,7 @@ impl RaftService {
 }
 
 /// Verifies outgoing connections. No callback is needed: the process that answers at a member's address is that member.
-pub(super) fn peer_verifier(replica: Replica, log: LogStore, boots: Arc<BootTracker>) -> VerifyPeer {
+pub(super) fn peer_verifier(replica: Replica, log: LogStore, boots: Arc<CopyDetector>) -> VerifyPeer {
     Arc::new(move |id, boot| {
         let (replica, log, boots) = (replica.clone(), log.clone(), boots.clone());
         Box::pin(async move {

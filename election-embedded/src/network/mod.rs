@@ -19,12 +19,12 @@
 //! Frames that are ready together are sent in one write, which makes many small requests cheap. gRPC would cost several
 //! times as much per request, and would need `protoc`.
 
-mod boot_tracker;
 mod client;
 mod cluster_client;
 mod connect;
 mod connection;
 mod connection_limits;
+mod copy_detector;
 mod error;
 pub(crate) mod frame;
 mod handshake;
@@ -37,11 +37,11 @@ mod server;
 mod tests;
 mod tls;
 
-pub use boot_tracker::BootTracker;
 pub use client::{NodeClient, NodeClientConfig, VerifyPeer};
 pub use cluster_client::{ClusterClient, LocalNode};
 pub use connection::Subscription;
 pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
+pub use copy_detector::CopyDetector;
 pub use error::{CallError, ClusterError, TlsError};
 pub use principal::{Identity, Principal};
 pub use protocol::{

@@ -5,9 +5,9 @@
 
 mod administrator;
 mod clock;
-mod failover;
 mod network;
 mod processes;
+mod standby_promotion;
 
 use std::{fmt, time::Duration};
 
@@ -24,9 +24,9 @@ use crate::{
 use Area::{Network, Servers, Store, Workers};
 use administrator::{Compaction, Removal, Removed};
 use clock::{ClockFault, FalseClock};
-use failover::Failover;
 use network::{BadLinks, Link, Partition, Shape};
 use processes::{Act, FullDisk, Processes, RollingRestart, Target};
+use standby_promotion::Failover;
 
 /// One fault. Its methods are called once each, in the order in which they are declared.
 #[async_trait]

@@ -1,8 +1,8 @@
 //! Checks that the required faults took effect. A run in which they did not proves nothing, and is rejected.
 
 use super::claim::Claim;
-use super::metadata::{Exercise, Requirement, RunMetadata};
 use super::run::{FaultSpan, Run};
+use super::run_metadata::{Exercise, Requirement, RunMetadata};
 
 /// Returns one message per unmet requirement, and one if no candidate ever led.
 pub(super) fn check(run: &Run<'_>, metadata: &RunMetadata) -> Vec<String> {

@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use super::claim::Claim;
-use super::metadata::{LeftoverRecord, RunMetadata};
 use super::run::{Campaign, FaultSpan, Outcome, Run};
+use super::run_metadata::{LeftoverRecord, RunMetadata};
 use super::violation::{Law, Violation};
 use crate::{Effect, Op, Phase};
 

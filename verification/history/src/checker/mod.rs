@@ -15,10 +15,10 @@ mod claim;
 mod faked_clocks;
 mod fault_coverage;
 mod liveness;
-mod metadata;
 mod observers;
 mod report;
 mod run;
+mod run_metadata;
 mod safety;
 #[cfg(test)]
 mod tests;
@@ -26,9 +26,9 @@ mod timeline;
 mod violation;
 
 pub use claim::{Bracket, Claim, Failure};
-pub use metadata::{Bounds, Exercise, LeftoverRecord, Requirement, RunMetadata, SinkRow};
 pub use report::{Counts, Margin, Report, Verdict};
 pub use run::{Campaign, FaultSpan, Outcome, Process, Run, Snapshot, Stream};
+pub use run_metadata::{Bounds, Exercise, LeftoverRecord, Requirement, RunMetadata, SinkRow};
 pub use timeline::{render, render_all};
 pub use violation::{Law, Violation};
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use super::claim::Claim;
-use super::metadata::RunMetadata;
 use super::run::{Campaign, Outcome, Run, Stream};
+use super::run_metadata::RunMetadata;
 use super::violation::{Law, Violation};
 use crate::View;
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::claim::{Builder, Claim};
 use super::faked_clocks::Clocks;
-use super::metadata::Bounds;
+use super::run_metadata::Bounds;
 use crate::{Effect, Event, Fault, History, Op, Phase, View};
 
 /// One incarnation of a process.

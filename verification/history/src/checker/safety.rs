@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use super::claim::Claim;
-use super::metadata::{RunMetadata, SinkRow};
 use super::run::{FaultSpan, Outcome, Run};
+use super::run_metadata::{RunMetadata, SinkRow};
 use super::violation::{Law, Violation};
 use crate::{Effect, Event, Op, Phase};
 

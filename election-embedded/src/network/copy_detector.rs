@@ -1,4 +1,4 @@
-//! [`BootTracker`]: detects members that run on a copy of a data directory.
+//! [`CopyDetector`]: detects members that run on a copy of a data directory.
 //!
 //! Raft assumes that each id is one process that never forgets. A copied data directory violates that, and comparing
 //! incarnations (the random ids of data directories) does not reveal it, because the copy has the same one:
@@ -25,9 +25,9 @@ struct Known {
 
 /// The current process of each other member, and its acknowledged disk commits.
 #[derive(Debug, Default)]
-pub struct BootTracker(Mutex<BTreeMap<NodeId, Known>>);
+pub struct CopyDetector(Mutex<BTreeMap<NodeId, Known>>);
 
-impl BootTracker {
+impl CopyDetector {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Known>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_restart_with_fewer_commits_than_acknowledged_is_data_loss() {
-        let boots = BootTracker::default();
+        let boots = CopyDetector::default();
         let boot = |nonce, commits| BootInfo { incarnation: 7, nonce, commits };
         assert_eq!(boots.is_current(2, 1), None);
         boots.register(2, &boot(1, 10)).unwrap();
