@@ -1,0 +1,1 @@
+//! Leader election on an embedded Paxos group that needs no disk.

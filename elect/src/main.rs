@@ -1,0 +1,3 @@
+//! Runs any program on one machine at a time.
+
+fn main() {}
