@@ -1,8 +1,9 @@
 //! Real servers and real faults for this workspace's tests. Never published.
 //!
-//! It starts etcd, ZooKeeper, Raft groups and Postgres in temporary directories, on free loopback ports or in network
-//! namespaces, and injects faults into them and into worker processes ([`chaos`], [`proxy`]). Everything that a test
-//! starts ends with the test process, even if that is killed. A server's log is printed when its test panics.
+//! It starts etcd, ZooKeeper, Raft groups, Postgres and Kubernetes API servers in temporary directories, on free
+//! loopback ports or in network namespaces, and injects faults into them and into worker processes ([`chaos`],
+//! [`proxy`]). Everything that a test starts ends with the test process, even if that is killed.
+//! A server's log is printed when its test panics.
 //!
 //! ```no_run
 //! # async fn demo() -> anyhow::Result<()> {
@@ -37,6 +38,8 @@ pub mod etcd;
 #[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 pub mod faults;
 pub mod interop;
+#[cfg(feature = "kubernetes")]
+pub mod kubernetes;
 pub mod log;
 pub mod need;
 pub mod net;

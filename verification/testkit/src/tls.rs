@@ -44,6 +44,19 @@ impl Certificates {
         self.folder.path().join("ca.pem")
     }
 
+    /// The same in DER.
+    #[cfg(feature = "kubernetes")]
+    pub(crate) fn authority_der(&self) -> Result<Vec<u8>> {
+        use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
+        Ok(CertificateDer::from_pem_slice(&fs::read(self.authority())?)?.to_vec())
+    }
+
+    /// The folder of the files, which lasts as long as any clone of this value.
+    #[must_use]
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
     /// The server's certificate, for `localhost` and `127.0.0.1`.
     #[must_use]
     pub fn server_certificate(&self) -> PathBuf {

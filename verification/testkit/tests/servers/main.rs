@@ -3,6 +3,8 @@
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
 mod etcd;
+#[cfg(feature = "kubernetes")]
+mod kubernetes;
 mod net;
 mod postgres;
 mod process_cleanup;
