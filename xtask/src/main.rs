@@ -38,7 +38,9 @@ fn perform(task: Task) -> Result<ExitCode> {
     env::set_current_dir(root).with_context(|| format!("cannot enter {}", root.display()))?;
     let mut steps = Steps::default();
     match task {
-        Task::Setup => steps.run("what the tests need", || machine::provide(machine::EVERYTHING).map(drop)),
+        Task::Setup => {
+            steps.run("what the tests need", || machine::provide(&machine::with_kubernetes()).map(drop))
+        }
         Task::Test(arguments) => test::all(&mut steps, &arguments),
         Task::Mutants(arguments) => mutants::all(&mut steps, &arguments)?,
         Task::Check => check::all(&mut steps),

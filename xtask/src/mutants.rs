@@ -66,7 +66,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &MutantsArguments) -> Result<()>
     }
     let mut binaries = Vec::new();
     steps.run("build the tests with all mutants", || {
-        binaries = build(&machine::provide(machine::EVERYTHING)?, &mutants)?;
+        binaries = build(&machine::provide(&machine::with_kubernetes())?, &mutants)?;
         Ok(())
     });
     if steps.any_failed() {

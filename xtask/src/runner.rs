@@ -32,12 +32,12 @@ pub(crate) fn code(outcome: Result<ExitCode>) -> ExitCode {
 }
 
 pub(crate) fn chaos(arguments: &RunnerArguments) -> Result<ExitCode> {
-    build(&needed(arguments, machine::EVERYTHING)?, &["--package", "testkit", "--bins"])?;
+    build(&needed(arguments, &servers(arguments))?, &["--package", "testkit", "--bins"])?;
     run_built("debug/testkit-chaos", arguments)
 }
 
 pub(crate) fn faults(arguments: &RunnerArguments) -> Result<ExitCode> {
-    let needs = [machine::EVERYTHING, machine::PEERS].concat();
+    let needs = [&machine::with_kubernetes(), machine::PEERS].concat();
     build(&needed(arguments, &needs)?, &["--package", "testkit", "--bins"])?;
     run_built("debug/testkit-faults", arguments)
 }
@@ -45,7 +45,7 @@ pub(crate) fn faults(arguments: &RunnerArguments) -> Result<ExitCode> {
 pub(crate) fn soak(arguments: &RunnerArguments) -> Result<ExitCode> {
     // A release build, so that memory use is that of a real service.
     let what = ["--release", "--package", "bench", "--bins", "--features", "etcd,zk,raft,postgres"];
-    build(&needed(arguments, machine::EVERYTHING)?, &what)?;
+    build(&needed(arguments, &servers(arguments))?, &what)?;
     run_built("release/soak", arguments)
 }
 
@@ -74,6 +74,12 @@ impl Seeds {
         ensure!(output.status.success(), "the simulation failed ({})", output.status);
         Ok(())
     }
+}
+
+/// What a run on the backend that the arguments name needs.
+fn servers(arguments: &RunnerArguments) -> Vec<Need> {
+    let on_kubernetes = arguments.arguments.iter().any(|argument| argument.ends_with("kubernetes"));
+    if on_kubernetes { machine::with_kubernetes() } else { machine::EVERYTHING.to_vec() }
 }
 
 /// Installs what a run needs, unless only help or a list is asked for.

@@ -41,7 +41,8 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     let mut provided = Provided::default();
     steps.run("what the tests need", || {
         selection = tiers::select(arguments.all, &arguments.packages)?;
-        provided = machine::provide_if_possible(machine::EVERYTHING)?;
+        let needs = if arguments.all { machine::with_kubernetes() } else { machine::EVERYTHING.to_vec() };
+        provided = machine::provide_if_possible(&needs)?;
         Ok(())
     });
     if steps.any_failed() {

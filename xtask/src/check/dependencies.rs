@@ -13,11 +13,19 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("election-etcd", &["election-core"]),
     ("election-zookeeper", &["election-core"]),
     ("election-postgres", &["election-core"]),
+    ("election-kubernetes", &["election-core"]),
     ("election-embedded", &["election-core"]),
     ("election-raft", &["election-core", "election-embedded"]),
     (
         "election",
-        &["election-core", "election-etcd", "election-zookeeper", "election-raft", "election-postgres"],
+        &[
+            "election-core",
+            "election-etcd",
+            "election-zookeeper",
+            "election-raft",
+            "election-postgres",
+            "election-kubernetes",
+        ],
     ),
     ("history", &["election-core"]),
     (
@@ -35,10 +43,11 @@ const ARROWS: &[(&str, &[&str])] = &[
 ];
 
 /// The clients and engines, and the packages that may depend on them. The testkit inspects the services with them, and
-/// the benches measure raw limits; neither is published.
+/// the benches measure raw limits, and an example is a Kubernetes controller; none of them is published.
 const OWNERS: &[(&str, &[&str])] = &[
     ("etcd-client", &["election-etcd", "testkit", "bench"]),
     ("zookeeper-client", &["election-zookeeper", "testkit", "bench"]),
+    ("kube", &["election-kubernetes", "testkit", "bench", "examples"]),
     ("openraft", &["election-raft"]),
     ("openraft-rt", &["election-raft"]),
     ("openraft-rt-tokio", &["election-raft"]),
@@ -52,17 +61,17 @@ const TREES: &[(&str, &[&str], &str, &[&str])] = &[
         "election-core",
         &["--all-features"],
         "normal",
-        &["etcd-client", "zookeeper-client", "openraft", "tonic"],
+        &["etcd-client", "zookeeper-client", "openraft", "tonic", "kube"],
     ),
     (
         "election",
         &["--no-default-features"],
         "normal",
-        &["etcd-client", "zookeeper-client", "openraft", "tonic"],
+        &["etcd-client", "zookeeper-client", "openraft", "tonic", "kube"],
     ),
     // The default features need no protoc.
-    ("election", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build"]),
-    ("examples", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build"]),
+    ("election", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build", "kube"]),
+    ("examples", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build", "kube"]),
     ("xtask", &[], "normal,build", &["election-core", "prost-build"]),
 ];
 

@@ -3,10 +3,10 @@
 use std::{
     env, fs,
     io::{IsTerminal, stdin},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::run::{Run, on_path};
 
@@ -40,27 +40,49 @@ pub(super) fn install(packages: &[&str]) -> Result<()> {
     apt.run(command())
 }
 
-/// Unpacks packages of that Debian release into a new folder, without what they depend on, and returns their versions. The
-/// lists and the packages are kept apart from the machine's own, so nothing there changes.
+/// Unpacks packages of that Debian release into a new folder, without what they depend on, and returns their versions.
 pub(super) fn unpack(packages: &[&str], release: &str, folder: &Path) -> Result<Vec<String>> {
-    ensure!(on_path("apt-get").is_some(), "there is no apt-get here");
-    let _ = fs::remove_dir_all(folder);
-    fs::create_dir_all(folder.join("lists/partial"))?;
-    let folder = env::current_dir()?.join(folder);
-    let sources = folder.join("debian.sources");
-    let archive = archive();
-    fs::write(
-        &sources,
-        format!(
-            "Types: deb\nURIs: {archive}\nSuites: {release}\nComponents: main\nTargets: Packages\nLanguages: none\n\
-             Signed-By: {DEBIAN_KEYS}\n"
-        ),
-    )?;
-    let apt = |arguments: &[&str]| {
+    Archive::of_packages(release, folder)?.unpack(packages)
+}
+
+/// One Debian release. Its lists and downloads are kept in a folder of their own, so nothing on the machine changes.
+pub(super) struct Archive {
+    release: String,
+    folder: PathBuf,
+}
+
+impl Archive {
+    /// Empties the folder, and fetches the list of binary packages.
+    pub(super) fn of_packages(release: &str, folder: &Path) -> Result<Self> {
+        Self::open("Types: deb\nTargets: Packages\nLanguages: none", release, folder)
+    }
+
+    /// The same for source packages.
+    pub(super) fn of_sources(release: &str, folder: &Path) -> Result<Self> {
+        Self::open("Types: deb-src", release, folder)
+    }
+
+    fn open(kind: &str, release: &str, folder: &Path) -> Result<Self> {
+        ensure!(on_path("apt-get").is_some(), "there is no apt-get here");
+        let _ = fs::remove_dir_all(folder);
+        fs::create_dir_all(folder.join("lists/partial"))?;
+        let sources = format!(
+            "{kind}\nURIs: {}\nSuites: {release}\nComponents: main\nSigned-By: {DEBIAN_KEYS}\n",
+            archive()
+        );
+        fs::write(folder.join("debian.sources"), sources)?;
+        let archive = Self { release: release.to_owned(), folder: env::current_dir()?.join(folder) };
+        archive.apt().args(["update"]).succeed()?;
+        Ok(archive)
+    }
+
+    fn apt(&self) -> Run {
         let settings = [
-            ("Dir::Etc::sourcelist", sources.display().to_string()),
+            ("Dir::Etc::sourcelist", self.folder.join("debian.sources").display().to_string()),
             ("Dir::Etc::sourceparts", "/dev/null".to_owned()),
-            ("Dir::State::lists", folder.join("lists").display().to_string()),
+            ("Dir::State::lists", self.folder.join("lists").display().to_string()),
+            // As if nothing were installed.
+            ("Dir::State::status", "/dev/null".to_owned()),
             ("Dir::Cache::pkgcache", String::new()),
             ("Dir::Cache::srcpkgcache", String::new()),
             ("Acquire::Retries", "3".to_owned()),
@@ -69,25 +91,46 @@ pub(super) fn unpack(packages: &[&str], release: &str, folder: &Path) -> Result<
         ];
         let settings = settings.iter().map(|(name, value)| format!("-o{name}={value}"));
         // apt-get downloads into its working directory.
-        let at = format!("--chdir={}", folder.display());
-        Run::new("env").args([&at, "apt-get"]).args(settings).args(arguments).succeed()
-    };
-    apt(&["update"])?;
-    let named: Vec<String> = packages.iter().map(|package| format!("{package}/{release}")).collect();
-    apt(&[&["download"], &named.iter().map(String::as_str).collect::<Vec<_>>()[..]].concat())?;
-    let mut versions = Vec::new();
-    for file in fs::read_dir(&folder)?.flatten().map(|file| file.path()) {
-        if file.extension().is_some_and(|extension| extension == "deb") {
-            Run::new("dpkg").args(["-x".as_ref(), file.as_path(), &folder]).succeed()?;
+        Run::new("apt-get").current_dir(&self.folder).args(settings)
+    }
+
+    /// The names of a package and of all that it depends on.
+    pub(super) fn with_dependencies(&self, package: &str) -> Result<Vec<String>> {
+        let plan = self.apt().args(["install", "--simulate", "--no-install-recommends", package]).output()?;
+        let names = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Unpacks packages into the folder, and returns their versions.
+    pub(super) fn unpack(&self, packages: &[&str]) -> Result<Vec<String>> {
+        let named = packages.iter().map(|package| format!("{package}/{}", self.release));
+        self.apt().args(["download"]).args(named).succeed()?;
+        let mut versions = Vec::new();
+        for file in self.downloads(".deb")? {
+            Run::new("dpkg").args(["-x".as_ref(), file.as_path(), &self.folder]).output()?;
             // Named `package_version_architecture.deb`.
             let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
             versions.push(name.split('_').take(2).collect::<Vec<_>>().join(" "));
             fs::remove_file(file)?;
         }
+        ensure!(
+            versions.len() == packages.len(),
+            "apt-get has downloaded {versions:?} only, of {packages:?}"
+        );
+        versions.sort();
+        Ok(versions)
     }
-    ensure!(versions.len() == packages.len(), "apt-get has downloaded {versions:?} only, of {packages:?}");
-    versions.sort();
-    Ok(versions)
+
+    /// Downloads a source package, and returns the path of the sources as their authors released them.
+    pub(super) fn upstream_tarball(&self, package: &str) -> Result<PathBuf> {
+        self.apt().args(["source", "--download-only", package]).succeed()?;
+        self.downloads(".orig.tar.gz")?.pop().context("apt-get has downloaded no tarball")
+    }
+
+    fn downloads(&self, ending: &str) -> Result<Vec<PathBuf>> {
+        let files = fs::read_dir(&self.folder)?.flatten().map(|file| file.path());
+        Ok(files.filter(|file| file.to_string_lossy().ends_with(ending)).collect())
+    }
 }
 
 /// The Debian archive that this machine uses, or else the public one.

@@ -1,12 +1,13 @@
 //! What the build and the tests need from the machine, and how to get it.
 
 mod apt;
+mod kubernetes;
 mod needs;
 mod peers;
 mod protoc;
 mod zookeeper;
 
-pub(crate) use needs::{BUILD, EVERYTHING, Need, PEERS};
+pub(crate) use needs::{BUILD, EVERYTHING, Need, PEERS, with_kubernetes};
 pub(crate) use zookeeper::FOLDER as ZOOKEEPER_FOLDER;
 
 use std::env;

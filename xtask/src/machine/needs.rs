@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use anyhow::Result;
 
-use super::{Environment, apt, peers, protoc, zookeeper};
+use super::{Environment, apt, kubernetes, peers, protoc, zookeeper};
 use crate::run::on_path;
 
 /// Something that is looked for and can be installed.
@@ -87,7 +87,7 @@ const HASHICORP: Need = Need {
 /// What every build with all features needs.
 pub(crate) const BUILD: &[Need] = &[COMPILER, PROTOC];
 
-/// What `cargo xtask faults` needs besides [`EVERYTHING`].
+/// What `cargo xtask faults` needs besides [`with_kubernetes`].
 pub(crate) const PEERS: &[Need] = &[
     Need { name: "pip", packages: &["python3-pip"], found: Found::By(peers::has_pip), otherwise: None },
     Need {
@@ -98,7 +98,24 @@ pub(crate) const PEERS: &[Need] = &[
     },
 ];
 
-/// What the whole test suite needs.
+/// [`EVERYTHING`], and what the tests on Kubernetes need. Getting that can take minutes, so they run only with `--all`.
+pub(crate) fn with_kubernetes() -> Vec<Need> {
+    let programs = Need {
+        name: "kube-apiserver and kubectl",
+        packages: &[],
+        found: Found::By(kubernetes::has_programs),
+        otherwise: Some(|| kubernetes::get_programs().map(|()| Environment::new())),
+    };
+    let client_go = Need {
+        name: "client-go",
+        packages: &[],
+        found: Found::By(kubernetes::has_client_go),
+        otherwise: Some(|| kubernetes::get_client_go().map(|()| Environment::new())),
+    };
+    [EVERYTHING, &[programs, client_go]].concat()
+}
+
+/// What the test suite needs, but for Kubernetes.
 pub(crate) const EVERYTHING: &[Need] = &[
     COMPILER,
     PROTOC,
@@ -149,7 +166,9 @@ mod tests {
 
     #[test]
     fn every_need_can_be_met() {
-        assert!(EVERYTHING.iter().all(|need| !need.packages().is_empty() || need.otherwise().is_some()));
+        assert!(
+            with_kubernetes().iter().all(|need| !need.packages().is_empty() || need.otherwise().is_some())
+        );
     }
 
     #[test]
