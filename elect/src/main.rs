@@ -1,3 +1,5 @@
 //! Runs any program on one machine at a time.
 
-fn main() {}
+fn main() -> std::process::ExitCode {
+    elect::main()
+}

@@ -19,6 +19,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "election",
         &["election-core", "election-etcd", "election-zookeeper", "election-raft", "election-postgres"],
     ),
+    ("elect", &["election"]),
     ("history", &["election-core"]),
     (
         "testkit",
@@ -62,6 +63,7 @@ const TREES: &[(&str, &[&str], &str, &[&str])] = &[
     ),
     // The default features need no protoc.
     ("election", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build"]),
+    ("elect", &[], "normal,build", &["etcd-client", "prost-build"]),
     ("examples", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build"]),
     ("xtask", &[], "normal,build", &["election-core", "prost-build"]),
 ];

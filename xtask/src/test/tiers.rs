@@ -10,6 +10,7 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
     ("testkit", "servers"),
     ("testkit", "interop"),
     ("examples", EVERY),
+    ("elect", "elect"),
     ("models", EVERY),
     ("testkit", "chaos"),
     ("testkit", "hard_cases"),

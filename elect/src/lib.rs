@@ -1,0 +1,68 @@
+//! The command `elect`, which runs any program on one machine at a time. README.md is its manual.
+//!
+//! This library has no API: it exists so that the benches can build the same program. In Rust, use the crate `election`.
+
+mod exit;
+mod observe;
+mod options;
+mod output;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Parser, Subcommand};
+
+use crate::options::Global;
+
+/// Runs any program on one machine at a time
+#[derive(Parser)]
+#[command(name = "elect", version, after_long_help = exit::HELP)]
+struct Arguments {
+    #[command(flatten)]
+    global: Global,
+    #[command(subcommand)]
+    command: Command,
+}
+
+// The help of a command is the doc comment of its arguments.
+#[derive(Subcommand)]
+enum Command {
+    Observe(observe::Observe),
+}
+
+impl Command {
+    /// Returns the exit code.
+    async fn execute(self, global: &Global) -> Result<u8> {
+        match self {
+            Self::Observe(observe) => observe.execute(global).await,
+        }
+    }
+}
+
+/// Runs the command with the arguments of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    let Arguments { global, command } = match Arguments::try_parse() {
+        Ok(arguments) => arguments,
+        Err(error) if error.use_stderr() => {
+            output::usage_error(&error);
+            return exit::FAILED.into();
+        }
+        Err(help) => help.exit(),
+    };
+    output::start_log(global.json);
+    let done = block_on(command.execute(&global));
+    ExitCode::from(done.unwrap_or_else(|error| {
+        output::error(&error, global.json);
+        exit::code_of(&error)
+    }))
+}
+
+/// Runs a command on the main thread. Sessions are renewed on a thread of the library.
+fn block_on(command: impl Future<Output = Result<u8>>) -> Result<u8> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let done = runtime.block_on(command);
+    // Dropping it would wait for a name lookup that hangs.
+    runtime.shutdown_background();
+    done
+}

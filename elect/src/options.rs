@@ -1,0 +1,58 @@
+//! The options that several commands share.
+
+use std::{fs, sync::Arc};
+
+use anyhow::{Context, Result};
+use clap::Args;
+use election::{Candidate, CandidateId, Coordinator};
+
+// No `Debug` is derived: the URL may hold a password.
+#[derive(Args)]
+pub(crate) struct Global {
+    /// The coordination service, such as postgres://app@db/app or zk://zk1:2181,zk2:2181,zk3:2181
+    ///
+    /// Every backend takes the parameters ttl and timeout, as in etcd://etcd1:2379?ttl=5s. If the URL holds a password,
+    /// set it in the environment: every user of a machine can read command lines.
+    #[arg(long, global = true, env = "ELECT_URL", hide_env_values = true, display_order = 100)]
+    url: Option<String>,
+    /// Prints JSON, one object on each line: results on standard output, the log and errors on standard error
+    #[arg(long, global = true, display_order = 100)]
+    pub(crate) json: bool,
+}
+
+impl Global {
+    pub(crate) fn url(&self) -> Result<&str> {
+        let url = self.url.as_deref().filter(|url| !url.is_empty());
+        url.context("no coordination service: give --url or set ELECT_URL, as in postgres://app@db/app")
+    }
+
+    /// Succeeds even if the service is unreachable: see [`election::connect`].
+    pub(crate) async fn connect(&self) -> Result<Arc<dyn Coordinator>> {
+        Ok(election::connect(self.url()?).await?)
+    }
+}
+
+/// What others learn about this candidate.
+#[derive(Debug, Args)]
+pub(crate) struct Identity {
+    /// This candidate's name: up to 128 of A-Z a-z 0-9 . _ - [default: the host name]
+    #[arg(long)]
+    id: Option<CandidateId>,
+    /// What observers see while this candidate leads, such as its address: up to 64 KiB
+    #[arg(long)]
+    value: Option<String>,
+}
+
+impl Identity {
+    pub(crate) fn candidate(&self) -> Result<Candidate> {
+        let candidate = match &self.id {
+            Some(id) => Candidate::new(id)?,
+            None => named_after_host().context("the host name cannot serve as the id, so give --id")?,
+        };
+        Ok(candidate.with_value(self.value.clone().unwrap_or_default())?)
+    }
+}
+
+fn named_after_host() -> Result<Candidate> {
+    Ok(Candidate::new(fs::read_to_string("/proc/sys/kernel/hostname")?.trim())?)
+}

@@ -1,0 +1,61 @@
+//! What goes to standard error: the log, and the error that ends the program.
+
+use std::{
+    env,
+    io::{IsTerminal, Write, stderr},
+};
+
+use tracing_subscriber::EnvFilter;
+
+/// What is logged unless `RUST_LOG` says otherwise. The clients of the services repeat what the backends report.
+const LOGGED: &str = "warn,elect=info,openraft=error,zookeeper_client=error";
+
+pub(crate) fn start_log(json: bool) {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| LOGGED.into());
+    // Lines that cannot be written are dropped: reporting that on standard error would panic.
+    let log =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr).log_internal_errors(false);
+    if json {
+        log.json().flatten_event(true).init();
+    } else {
+        log.with_ansi(stderr().is_terminal()).with_target(false).init();
+    }
+}
+
+pub(crate) fn error(error: &anyhow::Error, json: bool) {
+    let mut causes = Vec::new();
+    for cause in error.chain() {
+        causes.push(cause.to_string());
+        // Its message includes its source.
+        if cause.is::<election::Error>() {
+            break;
+        }
+    }
+    let message = without_urls(causes.join(": "));
+    let line = if json {
+        serde_json::json!({ "level": "ERROR", "message": message }).to_string()
+    } else {
+        format!("elect: {message}")
+    };
+    writeln!(stderr(), "{line}").ok();
+}
+
+pub(crate) fn usage_error(error: &clap::Error) {
+    write!(stderr(), "{}", without_urls(error.to_string())).ok();
+}
+
+/// Hides the URLs of the command line. A message quotes one that was given in the wrong place, with its password.
+fn without_urls(mut message: String) -> String {
+    for argument in env::args_os() {
+        let argument = argument.to_string_lossy();
+        if let Some((_, rest)) = argument.split_once("://").filter(|(_, rest)| !rest.is_empty()) {
+            // A long name is quoted only in part.
+            let start: String = argument.chars().take(32).collect();
+            message = message.replace(&format!("://{rest}"), "://…");
+            if start.contains("://") {
+                message = message.replace(&start, "…");
+            }
+        }
+    }
+    message
+}

@@ -1,0 +1,43 @@
+//! What all commands share: the URL, errors and exit codes.
+
+use anyhow::Result;
+use serde_json::Value;
+
+use crate::support::{elect, finish};
+
+#[tokio::test]
+async fn a_missing_url_is_explained() -> Result<()> {
+    let ended = finish(&elect(&["observe", "billing"])).await?;
+    assert_eq!(ended.code, Some(125));
+    assert!(ended.stderr.contains("give --url or set ELECT_URL"), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_error_is_json_on_request() -> Result<()> {
+    let ended = finish(&elect(&["observe", "--json", "--url", "consul://host", "billing"])).await?;
+    let error: Value = serde_json::from_str(&ended.stderr)?;
+    assert_eq!((ended.code, ended.stdout.as_str(), error["level"].as_str()), (Some(125), "", Some("ERROR")));
+    assert!(error["message"].to_string().contains("unknown scheme"), "{error}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_output_shows_a_password() -> Result<()> {
+    let url = "postgres://app:hunter2@127.0.0.1:1/app?ttl=soon";
+    let long = format!("{url}&application_name={}", "a".repeat(200));
+    let mistakes: [&[&str]; 6] = [
+        &["--help"],
+        &["observe", "billing"],
+        &["observe", url],
+        &["observe", &long],
+        &["observe", "billing", url],
+        &[url],
+    ];
+    for arguments in mistakes {
+        let ended = finish(elect(arguments).env("ELECT_URL", url)).await?;
+        assert_eq!(ended.code, Some(if arguments == ["--help"] { 0 } else { 125 }), "{ended:?}");
+        assert!(!format!("{ended:?}").contains("hunter2"), "{ended:?}");
+    }
+    Ok(())
+}

@@ -1,0 +1,4 @@
+//! The program `elect`, on real servers.
+
+mod command_line;
+mod support;

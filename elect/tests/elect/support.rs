@@ -1,0 +1,221 @@
+//! Servers of every backend, and `elect` processes that use them.
+
+use std::{
+    collections::HashMap,
+    fs::{self, File},
+    ops::Deref,
+    process::{Command, Stdio},
+    sync::{
+        Arc, LazyLock, Weak,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail};
+use testkit::{
+    Backend, Record, WorkDir,
+    etcd::Etcd,
+    postgres::Postgres,
+    process::Process,
+    proxy::Proxy,
+    raft::{RaftCluster, RaftOptions},
+    service::{EtcdService, PostgresService, RaftService, Service, ZkService, slowed},
+    until,
+    zk::{Zk, ZkOptions},
+};
+use tokio::sync::Mutex;
+
+pub(crate) const ELECT: &str = env!("CARGO_BIN_EXE_elect");
+
+/// The timeout for anything that must happen.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Makes a test of `async fn NAME(Site) -> Result<()>` for every backend, or for those listed: `NAME::etcd` and so on.
+macro_rules! on_backends {
+    ($test:ident) => {
+        $crate::support::on_backends!($test: etcd = Etcd, postgres = Postgres, raft = Raft, zk = Zk);
+    };
+    ($test:ident: $($name:ident = $backend:ident),+) => {
+        mod $test {
+            $(#[tokio::test]
+            async fn $name() -> anyhow::Result<()> {
+                let Some(site) = $crate::support::Site::on(testkit::Backend::$backend).await? else { return Ok(()) };
+                super::$test(site).await
+            })+
+        }
+    };
+}
+pub(crate) use on_backends;
+
+/// One test's part of a server that it shares with other tests. To cut a process off, use [`Site::proxied`].
+pub(crate) struct Site {
+    pub(crate) service: Arc<dyn Service>,
+    root: String,
+    /// A folder for the test's files.
+    pub(crate) folder: WorkDir,
+}
+
+impl Site {
+    /// `None` if the backend's server is not installed.
+    pub(crate) async fn on(backend: Backend) -> Result<Option<Self>> {
+        static RUNNING: LazyLock<Mutex<HashMap<Backend, Weak<dyn Service>>>> = LazyLock::new(Mutex::default);
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        if !backend.is_installed() {
+            return Ok(None);
+        }
+        let mut running = RUNNING.lock().await;
+        let service = match running.get(&backend).and_then(Weak::upgrade) {
+            Some(service) => service,
+            None => start(backend).await?,
+        };
+        running.insert(backend, Arc::downgrade(&service));
+        let root = format!("test-{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        Ok(Some(Self { service, root, folder: WorkDir::new("elect-")? }))
+    }
+
+    /// For a test that does not depend on the backend.
+    pub(crate) async fn any() -> Result<Self> {
+        Self::on(Backend::Raft).await?.context("Raft needs no server")
+    }
+
+    pub(crate) fn url(&self) -> String {
+        self.service.url(&self.service.endpoints().join(","), &self.root)
+    }
+
+    /// A link that can be severed, and the URL that uses it.
+    pub(crate) async fn proxied(&self) -> Result<(Proxy, String)> {
+        let proxy = Proxy::to(&self.service.endpoints()[0]).await?;
+        let url = self.service.url(&proxy.endpoint(), &self.root);
+        Ok((proxy, url))
+    }
+
+    /// An election's name that no other test uses.
+    pub(crate) fn election(&self, name: &str) -> String {
+        self.service.election(&self.root, name).to_string()
+    }
+
+    /// `elect` with these arguments and the URL in its environment, in the test's folder.
+    pub(crate) fn elect(&self, arguments: &[&str]) -> Command {
+        let mut command = elect(arguments);
+        command.env("ELECT_URL", self.url()).current_dir(self.folder.path());
+        command
+    }
+
+    /// Waits until the election has `count` candidates, and returns their records, the leader's first.
+    pub(crate) async fn candidates(&self, election: &str, count: usize) -> Result<Vec<Record>> {
+        let election = election.parse()?;
+        until(format!("{count} candidates in {election}"), PATIENCE, || async {
+            let records = self.service.records(&self.root, &election).await.ok();
+            Ok(records.filter(|records| records.len() == count))
+        })
+        .await
+    }
+}
+
+/// One server, with sessions that survive a busy machine.
+async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
+    let ttl = slowed(Duration::from_secs(4));
+    let service: Arc<dyn Service> = match backend {
+        Backend::Etcd => Arc::new(EtcdService::over(Etcd::single().await?, ttl)),
+        Backend::Postgres => Arc::new(PostgresService::over(Postgres::start().await?, ttl)),
+        Backend::Zk => {
+            Arc::new(ZkService::over(Zk::start(ZkOptions::new().fast().tick(ttl / 10)).await?, ttl))
+        }
+        Backend::Raft => {
+            // With a member's URL, any command that keeps running is a member.
+            let arguments = |_, url| ["observe".into(), "--url".into(), url, "nothing".into()].into();
+            let member = RaftOptions::new(ELECT).nodes(1).embedded_in(ELECT.as_ref(), arguments);
+            Arc::new(RaftService::over(RaftCluster::start(member).await?, ttl)?)
+        }
+        other => bail!("{other} cannot be shared by processes"),
+    };
+    service.ready().await?;
+    Ok(service)
+}
+
+/// `elect` with these arguments and no URL.
+pub(crate) fn elect(arguments: &[&str]) -> Command {
+    let mut command = Command::new(ELECT);
+    command.args(arguments).env_remove("ELECT_URL").env_remove("RUST_LOG");
+    command
+}
+
+/// A process whose output is kept. It is killed when dropped.
+pub(crate) struct Running {
+    process: Process,
+    folder: WorkDir,
+}
+
+/// What a process has left.
+#[derive(Debug)]
+pub(crate) struct Ended {
+    /// `None` if a signal ended it.
+    pub(crate) code: Option<i32>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
+
+impl Running {
+    pub(crate) fn start(command: &Command) -> Result<Self> {
+        let folder = WorkDir::new("output-")?;
+        let create = |name| File::create(folder.path().join(name));
+        let (stdout, stderr) = (create("stdout")?, create("stderr")?);
+        let process = Process::start(command, |command| {
+            command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+        })?;
+        Ok(Self { process, folder })
+    }
+
+    /// Its standard output so far.
+    pub(crate) fn stdout(&self) -> String {
+        fs::read_to_string(self.folder.path().join("stdout")).unwrap_or_default()
+    }
+
+    /// Its standard error so far.
+    pub(crate) fn stderr(&self) -> String {
+        fs::read_to_string(self.folder.path().join("stderr")).unwrap_or_default()
+    }
+
+    /// Waits until a line of its standard output contains `text`, and returns the first such line.
+    pub(crate) async fn prints(&self, text: &str) -> Result<String> {
+        self.line_with(text, Self::stdout).await
+    }
+
+    /// The same for standard error.
+    pub(crate) async fn logs(&self, text: &str) -> Result<String> {
+        self.line_with(text, Self::stderr).await
+    }
+
+    async fn line_with(&self, text: &str, output: fn(&Self) -> String) -> Result<String> {
+        let found = until(format!("a line with {text:?}"), PATIENCE, || async {
+            let output = output(self);
+            let mut whole_lines = output.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+            Ok(whole_lines.find(|line| line.contains(text)).map(str::to_owned))
+        });
+        found.await.with_context(|| self.output())
+    }
+
+    pub(crate) async fn ended(&self) -> Result<Ended> {
+        let status = until("a process to end", PATIENCE, || async { self.process.exit_status() }).await;
+        let code = status.with_context(|| self.output())?.code();
+        Ok(Ended { code, stdout: self.stdout(), stderr: self.stderr() })
+    }
+
+    fn output(&self) -> String {
+        format!("stdout:\n{}\nstderr:\n{}", self.stdout(), self.stderr())
+    }
+}
+
+impl Deref for Running {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
+    }
+}
+
+/// Runs a command to its end.
+pub(crate) async fn finish(command: &Command) -> Result<Ended> {
+    Running::start(command)?.ended().await
+}
