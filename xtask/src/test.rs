@@ -9,7 +9,7 @@ use std::{
     ffi::OsStr,
     io::{self, BufRead, BufReader, Read},
     process::{Command, Stdio},
-    sync::Mutex,
+    sync::{Mutex, mpsc},
     thread,
     time::Duration,
 };
@@ -34,6 +34,9 @@ const LONG: Duration = Duration::from_secs(20);
 
 /// With more failures than this, none is repeated and the run fails.
 const FLAKY: usize = 10;
+
+/// Most tests wait for a session to expire, so several programs can share even two cores.
+const PROGRAMS_AT_ONCE: usize = 3;
 
 /// Runs the tests after making sure that they find what they need.
 pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
@@ -66,9 +69,11 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     }
     let has_library = programs.iter().any(Binary::is_library);
     steps.run("run the tests", || {
-        let run =
-            |program: Binary| run_program(&program, &arguments.filter, None).map(|tally| (program, tally));
-        let mut done = programs.into_iter().map(run).collect::<Result<Vec<_>>>()?;
+        let (alone, mut shared): (Vec<_>, Vec<_>) = programs.into_iter().partition(tiers::runs_alone);
+        // The longest go first, so that none of them is left to run by itself at the end.
+        shared.sort_by_key(|program| (program.package != "testkit", program.is_library()));
+        let mut done = run_programs(shared, &arguments.filter, PROGRAMS_AT_ONCE)?;
+        done.extend(run_programs(alone, &arguments.filter, 1)?);
         repeat_failures(&mut done)?;
         report(&done)
     });
@@ -79,6 +84,22 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     if let Some(seeds) = seeds {
         steps.run("wait for the simulation", || seeds.finish());
     }
+}
+
+/// Starts the programs in their order, `at_once` at a time.
+fn run_programs(programs: Vec<Binary>, filter: &[String], at_once: usize) -> Result<Vec<(Binary, Tally)>> {
+    let (queue, (results, done)) = (Mutex::new(programs.into_iter()), mpsc::channel());
+    let next = || queue.lock().ok()?.next();
+    thread::scope(|scope| {
+        for _ in 0..at_once {
+            scope.spawn(|| {
+                while let Some(program) = next() {
+                    results.send(run_program(&program, filter, None).map(|tally| (program, tally))).ok();
+                }
+            });
+        }
+    });
+    done.try_iter().collect()
 }
 
 /// Repeats the failed tests up to twice, one at a time and with doubled timeouts: a stall of the machine may have failed

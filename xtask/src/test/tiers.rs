@@ -1,8 +1,11 @@
-//! Which tests `cargo xtask test` runs, and which only with `--all`.
+//! Which tests `cargo xtask test` runs, which only with `--all`, and which need the machine to themselves.
 
 use anyhow::{Result, ensure};
 
-use crate::metadata::{self, Package};
+use crate::{
+    binaries::Binary,
+    metadata::{self, Package},
+};
 
 /// The tests that run only with `--all`: package, and test program or [`EVERY`]. All others always run.
 const ONLY_WITH_ALL: &[(&str, &str)] = &[
@@ -25,6 +28,20 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
 ];
 
 const EVERY: &str = "*";
+
+/// The test programs that keep all cores busy, and would make the tests of others miss their deadlines.
+const ALONE: &[(&str, &str)] = &[
+    ("election-raft", "failover"),
+    ("election-raft", "many_elections"),
+    ("election-raft", "flood"),
+    ("election-raft", "many_sessions"),
+    ("election-zookeeper", "load"),
+    ("models", "lib"),
+];
+
+pub(super) fn runs_alone(program: &Binary) -> bool {
+    ALONE.iter().any(|(package, target)| program.is(package, target))
+}
 
 /// What to test, as arguments for cargo.
 #[derive(Debug, Default)]
@@ -68,11 +85,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_exists_is_left_to_all() -> Result<()> {
+    fn every_listed_program_exists() -> Result<()> {
         let packages = metadata::packages()?;
-        for (package, test) in ONLY_WITH_ALL {
+        for (package, test) in ONLY_WITH_ALL.iter().chain(ALONE) {
             let exists = |it: &Package| {
-                it.name == *package && (*test == EVERY || it.tests.iter().any(|it| it == test))
+                it.name == *package && ([EVERY, "lib"].contains(test) || it.tests.iter().any(|it| it == test))
             };
             assert!(packages.iter().any(exists), "there is no test program {package} {test}");
         }
