@@ -27,6 +27,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "election-kubernetes",
         ],
     ),
+    ("elect", &["election"]),
     ("history", &["election-core"]),
     (
         "testkit",
@@ -71,6 +72,7 @@ const TREES: &[(&str, &[&str], &str, &[&str])] = &[
     ),
     // The default features need no protoc.
     ("election", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build", "kube"]),
+    ("elect", &[], "normal,build", &["etcd-client", "prost-build"]),
     ("examples", &[], "normal,build", &["etcd-client", "zookeeper-client", "prost-build", "kube"]),
     ("xtask", &[], "normal,build", &["election-core", "prost-build"]),
 ];
