@@ -21,6 +21,8 @@ pub enum Backend {
     Raft,
     /// A PostgreSQL primary with synchronous standbys
     Postgres,
+    /// Kubernetes API servers, each with a member of their etcd beside it
+    Kubernetes,
     /// In memory: needs no servers, and shows the overhead of the trait itself
     Memory,
 }
@@ -34,10 +36,10 @@ pub enum Tuning {
     /// pings meanwhile: the worst possible configuration.
     #[default]
     Harsh,
-    /// Default settings: sessions of 2 s (etcd, postgres), 4 s (zk) and 600 ms (raft)
+    /// Default settings: sessions of 2 s (etcd, postgres, kubernetes), 4 s (zk) and 600 ms (raft)
     Usual,
-    /// For fast failovers: sessions of 1 s (etcd), 200 ms (zk, postgres) and 100 ms (raft). On a busy machine leaders lose them
-    /// without any fault
+    /// For fast failovers: sessions of 1 s (etcd), 500 ms (kubernetes), 200 ms (zk, postgres) and 100 ms (raft). On a busy
+    /// machine leaders lose them without any fault
     Fast,
 }
 
@@ -57,6 +59,7 @@ impl Backend {
             Self::Zk => "zk",
             Self::Raft => "raft",
             Self::Postgres => "postgres",
+            Self::Kubernetes => "kubernetes",
             Self::Memory => "memory",
         }
     }
@@ -71,6 +74,7 @@ impl Backend {
             Self::Etcd => need::has(Tool::Etcd),
             Self::Zk => need::has(Tool::ZooKeeper),
             Self::Postgres => need::has(Tool::Postgres),
+            Self::Kubernetes => need::has(Tool::Kubernetes),
             Self::Raft | Self::Memory => true,
         }
     }
@@ -88,6 +92,8 @@ impl Backend {
             (Self::Etcd, Tuning::Fast) | (Self::Memory, _) => 1000,
             (Self::Zk | Self::Postgres, Tuning::Fast) => 200,
             (Self::Raft, Tuning::Fast) => 100,
+            (Self::Kubernetes, Tuning::Harsh | Tuning::Usual) => 2000,
+            (Self::Kubernetes, Tuning::Fast) => 500,
         })
     }
 
@@ -100,6 +106,8 @@ impl Backend {
             // extends every lease by one election timeout.
             (Self::Etcd, Tuning::Usual) => Duration::from_secs(5),
             (Self::Etcd, _) => ETCD_ELECTION * 5,
+            // Its etcd elects. A candidate that died in the queue may also hold up the others for a TTL.
+            (Self::Kubernetes, _) => Self::Etcd.failover(tuning) + self.ttl(tuning),
             // Five ticks of 2 s.
             (Self::Zk, Tuning::Usual) => Duration::from_secs(10),
             (Self::Zk, _) => ZK_TICK * ZK_SYNC_LIMIT,

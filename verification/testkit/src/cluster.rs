@@ -19,6 +19,7 @@ use election_core::ElectionName;
 use crate::{
     Backend, READY_WITHIN, Record, Tuning,
     etcd::Etcd,
+    kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
     need::{self, Tool},
     net::{Family, Host, Net},
     postgres::{Postgres, PostgresOptions},
@@ -346,6 +347,10 @@ async fn start(
         Backend::Postgres => {
             let servers = Postgres::start_with(PostgresOptions::default().on(hosts.to_vec())).await?;
             Box::new(PostgresService::over(servers, ttl))
+        }
+        Backend::Kubernetes => {
+            let options = KubernetesOptions::new().etcd(tuning.etcd()).on(hosts.to_vec());
+            Box::new(KubernetesService::over(Kubernetes::start(options).await?, ttl).await?)
         }
         Backend::Memory => bail!("the in-memory backend has no servers"),
     };

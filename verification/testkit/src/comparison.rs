@@ -26,9 +26,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Backend,
+    Backend, Node,
     chaos::Progress,
-    cluster::{Clock, Cluster, is_possible},
+    cluster::{Clock, Cluster, ROOT, is_possible},
     faults::{self, Exercise, Injected},
 };
 use leader_activity::LeaderActivity;
@@ -115,8 +115,11 @@ impl Row {
     }
 
     /// Embedded Raft has no separate servers. hashicorp/raft also has no records or sessions, and its Raft leader is
-    /// the election's leader.
+    /// the election's leader. On Kubernetes there is one API server, and client-go has no queue and no sessions.
     fn applies_to(&self, library: Library) -> bool {
+        if library.backend() == Backend::Kubernetes {
+            return ["kill-leader", "pause-leader", "cut-leader", "cut-one-way"].contains(&self.fault);
+        }
         match self.fault {
             "cut-leaders-server" => library.backend() != Backend::Raft,
             "pause-server-leader" | "delete-leader" | "end-session" | "end-waiter" => {
@@ -207,7 +210,7 @@ async fn try_library(
         let next = tallies.iter_mut().filter(missing).min_by_key(|tally| tally.done + tally.missed);
         let Some(Tally { row, done, missed }) = next else { break };
         let what = format!("{name:<14} {:<19}", row.fault);
-        match try_fault(&cluster, row, *done + *missed).await {
+        match try_fault(&cluster, library, row, *done + *missed).await {
             Ok((two_led, nobody_led)) => {
                 let two_led = two_led.map(|time| time.as_secs_f64());
                 let (library, fault) = (name.clone(), row.fault.to_owned());
@@ -252,7 +255,17 @@ impl fmt::Display for Trial {
 }
 
 /// Restarts the candidates, injects the fault and measures their activity. Fails if the fault did not take effect.
-async fn try_fault(cluster: &Cluster, row: &Row, number: usize) -> Result<(Option<Duration>, Duration)> {
+async fn try_fault(
+    cluster: &Cluster,
+    library: Library,
+    row: &Row,
+    number: usize,
+) -> Result<(Option<Duration>, Duration)> {
+    if library.backend() == Backend::Kubernetes {
+        // Without the Lease, the new processes need not wait for the long sessions of the old ones.
+        cluster.candidates().iter().try_for_each(|worker| worker.with_node(Node::kill))?;
+        cluster.service().remove(ROOT, cluster.election()).await?;
+    }
     // Some libraries do not recover from the previous fault by themselves.
     cluster.candidates().iter().try_for_each(|worker| worker.start(Clock::True))?;
     let mut acts = LeaderActivity::of(cluster)?;
@@ -265,7 +278,7 @@ async fn try_fault(cluster: &Cluster, row: &Row, number: usize) -> Result<(Optio
         );
         cluster.workers().try_for_each(|worker| worker.with_node(|node| node.expect_running()))?;
         acts.update()?;
-        let queued = cluster.records().await.is_ok_and(|records| records.len() == CANDIDATES);
+        let queued = cluster.records().await.is_ok_and(|records| records.len() == library.records());
         match acts.leaders_since(ago(ACTS_EVERY))[..] {
             [leader] if queued => break leader,
             _ => sleep(POLL_EVERY).await,

@@ -350,6 +350,35 @@ pub mod postgres {
     }
 }
 
+/// The laws on Kubernetes.
+#[cfg(feature = "kubernetes")]
+pub mod kubernetes {
+    use std::time::Duration;
+
+    use election_core::conformance::Needs;
+
+    use super::ServerFixture;
+    use crate::{
+        kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
+        need::{self, Tool},
+        service::{Shared, slowed},
+    };
+
+    /// A namespace on one API server; `None` if that is not installed.
+    ///
+    /// # Panics
+    /// When it does not start, and under CI when it is missing.
+    pub async fn server(needs: Needs, ttl: Duration) -> Option<ServerFixture<KubernetesService>> {
+        static SERVER: Shared<Kubernetes> = Shared::new();
+        if !need::has(Tool::Kubernetes) {
+            return None;
+        }
+        let start = async || Kubernetes::start(KubernetesOptions::new()).await;
+        let server = SERVER.get(needs, start).await.expect("an API server");
+        Some(ServerFixture::new(KubernetesService::new(server, slowed(ttl)).await.expect("a namespace")))
+    }
+}
+
 /// The laws on the embedded Raft, with TLS between all processes.
 #[cfg(feature = "raft")]
 pub mod raft {

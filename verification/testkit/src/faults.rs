@@ -127,8 +127,10 @@ pub struct Kind {
     proof: checker::Exercise,
     /// The only service that it makes sense on.
     only: Option<Backend>,
-    /// Whether it needs servers that replace their leader by themselves, which Postgres does not.
+    /// Whether it needs servers that replace their leader by themselves, which those of Postgres and Kubernetes do not.
     elects: bool,
+    /// A service that it makes no sense on.
+    except: Option<Backend>,
     make: fn(StdRng) -> Box<dyn Fault>,
 }
 
@@ -148,12 +150,17 @@ impl Kind {
             proof: checker::Exercise::Confirmed,
             only: None,
             elects: false,
+            except: None,
             make,
         }
     }
 
     const fn only(self, backend: Backend) -> Self {
         Self { only: Some(backend), ..self }
+    }
+
+    const fn except(self, backend: Backend) -> Self {
+        Self { except: Some(backend), ..self }
     }
 
     const fn elects(self) -> Self {
@@ -190,7 +197,10 @@ impl Kind {
     /// True if it makes sense on that service.
     #[must_use]
     pub fn applies_to(&self, backend: Backend) -> bool {
-        self.only.is_none_or(|only| only == backend) && !(self.elects && backend == Backend::Postgres)
+        let elects = !matches!(backend, Backend::Postgres | Backend::Kubernetes);
+        self.only.is_none_or(|only| only == backend)
+            && self.except != Some(backend)
+            && (elects || !self.elects)
     }
 
     /// Whether this machine has the tools for it.
@@ -262,7 +272,7 @@ pub static KINDS: &[Kind] = &[
     Kind::new("kill-minority", Servers, lasts(1.0, 2.0), "SIGKILL of as many servers as may fail, their leader among them",
         |rng| Processes::boxed(Act::Kill, Target::Minority, rng)).elects(),
     Kind::new("kill-majority", Servers, lasts(0.5, 2.5), "SIGKILL of a majority of the servers",
-        |rng| Processes::boxed(Act::Kill, Target::Majority, rng)),
+        |rng| Processes::boxed(Act::Kill, Target::Majority, rng)).except(Backend::Kubernetes),
     Kind::new("pause-leader", Workers, PAUSE, "SIGSTOP of the leading worker",
         |rng| Processes::boxed(Act::Pause, Target::Leader, rng)).deposes(),
     Kind::new("pause-waiter", Workers, WAIT, "SIGSTOP of a waiting worker",

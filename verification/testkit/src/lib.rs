@@ -25,17 +25,17 @@
 #![forbid(unsafe_code)]
 
 mod backend;
-#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
 pub mod chaos;
-#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
 pub mod cluster;
-#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
 pub mod comparison;
 pub mod config_strategies;
-#[cfg(any(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#[cfg(any(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
 pub mod conformance;
 pub mod etcd;
-#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
 pub mod faults;
 pub mod interop;
 #[cfg(feature = "kubernetes")]
@@ -49,7 +49,7 @@ pub mod process;
 pub mod proxy;
 pub mod raft;
 mod server;
-#[cfg(any(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#[cfg(any(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
 pub mod service;
 pub mod tls;
 mod work_dir;

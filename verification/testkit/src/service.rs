@@ -91,6 +91,11 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// A kubeconfig for other libraries, on Kubernetes.
+    fn kubeconfig(&self) -> Result<Option<PathBuf>> {
+        Ok(None)
+    }
+
     /// How many watches the servers keep.
     async fn watches(&self) -> Result<usize>;
 }

@@ -80,7 +80,10 @@ impl Args {
     /// # Errors
     /// When a name is unknown, or an option makes no sense on the service.
     pub fn kinds(&self) -> Result<Vec<&'static Kind>> {
-        ensure!(self.backend != Backend::Memory, "memory has no servers: give etcd, zk, raft or postgres");
+        ensure!(
+            self.backend != Backend::Memory,
+            "memory has no servers: give etcd, zk, raft, postgres or kubernetes"
+        );
         ensure!(
             !self.members || self.backend == Backend::Raft,
             "--members is for raft: the others have none"

@@ -18,7 +18,9 @@ use super::CANDIDATES;
 use crate::{
     Backend, Launch, Node, Record, Tuning,
     cluster::{Cluster, Programs, ROOT, Settings, Worker, last_act},
-    interop, need,
+    interop,
+    kubernetes::ClientGo,
+    need,
     net::{Host, Net},
     service::Service,
 };
@@ -52,6 +54,12 @@ pub(super) enum Library {
     HashicorpRaft,
     /// This project's embedded Raft
     OursRaft,
+    /// `leaderelection` of client-go, on Kubernetes
+    ClientGo,
+    /// The same with `ReleaseOnCancel`
+    ClientGoRelease,
+    /// This project on Kubernetes
+    OursKubernetes,
 }
 
 impl Library {
@@ -69,6 +77,9 @@ impl Library {
             Self::OursZk => "ZooKeeper: ours",
             Self::HashicorpRaft => "embedded: hashicorp/raft",
             Self::OursRaft => "embedded: ours",
+            Self::ClientGo => "Kubernetes: client-go",
+            Self::ClientGoRelease => "Kubernetes: client-go with `ReleaseOnCancel`",
+            Self::OursKubernetes => "Kubernetes: ours",
         }
     }
 
@@ -77,7 +88,13 @@ impl Library {
             Self::GoEtcd | Self::OursEtcd => Backend::Etcd,
             Self::Curator | Self::Kazoo | Self::OursZk => Backend::Zk,
             Self::HashicorpRaft | Self::OursRaft => Backend::Raft,
+            Self::ClientGo | Self::ClientGoRelease | Self::OursKubernetes => Backend::Kubernetes,
         }
+    }
+
+    /// How many records the election has when all candidates take part. Those of client-go wait without one.
+    pub(super) fn records(self) -> usize {
+        if matches!(self, Self::ClientGo | Self::ClientGoRelease) { 1 } else { CANDIDATES }
     }
 
     /// Compiles its program, if it has one of its own.
@@ -87,7 +104,10 @@ impl Library {
             Self::GoEtcd => go_build("etcd")?,
             Self::HashicorpRaft => go_build("hashicorp")?,
             Self::Curator => return interop::compile_latch(&java_class_path()?, peers("bin").as_ref()),
-            Self::Kazoo | Self::OursEtcd | Self::OursZk | Self::OursRaft => return Ok(()),
+            Self::ClientGo | Self::ClientGoRelease => return ClientGo::program().map(drop),
+            Self::Kazoo | Self::OursEtcd | Self::OursZk | Self::OursRaft | Self::OursKubernetes => {
+                return Ok(());
+            }
         };
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "the program for {} does not compile:\n{said}", self.name());
@@ -98,19 +118,30 @@ impl Library {
     pub(super) async fn start(self, folder: &Path) -> Result<Cluster> {
         let settings = Settings::new(self.backend(), Programs::beside_us()?, folder, 0);
         let settings = Settings { observers: 0, steadfast: true, ..settings.with_tuning(Tuning::Usual) };
-        let session = if self.backend() == Backend::Raft { settings.ttl } else { SESSION };
-        let settings = Settings { ttl: session, candidates: CANDIDATES, ..settings };
+        let settings = match self.backend() {
+            Backend::Raft => settings,
+            // client-go takes one address, so all get one API server.
+            Backend::Kubernetes => Settings { ttl: ClientGo::DEFAULT_LEASE, servers: 1, ..settings },
+            _ => Settings { ttl: SESSION, ..settings },
+        };
+        let settings = Settings { candidates: CANDIDATES, ..settings };
         match self {
-            Self::OursEtcd | Self::OursZk => Cluster::start(settings).await,
+            Self::OursEtcd | Self::OursZk | Self::OursKubernetes => Cluster::start(settings).await,
             Self::OursRaft => Cluster::start(Settings { candidates: 0, members: true, ..settings }).await,
             Self::HashicorpRaft => hashicorp(settings, folder),
-            Self::GoEtcd | Self::Curator | Self::Kazoo => {
+            Self::GoEtcd | Self::Curator | Self::Kazoo | Self::ClientGo | Self::ClientGoRelease => {
                 let mut cluster = Cluster::start(Settings { candidates: 0, ..settings }).await?;
-                let servers = cluster.service().endpoints().join(",");
-                let path = format!("/{ROOT}/{}", cluster.election());
+                let (servers, election) =
+                    (cluster.service().endpoints().join(","), cluster.election().to_string());
                 for (i, host) in cluster.net.hosts("candidate", CANDIDATES)?.into_iter().enumerate() {
-                    let session = SESSION.as_millis().to_string();
-                    let args = vec![servers.clone(), path.clone(), id(i), session];
+                    let args = match cluster.service().kubeconfig()? {
+                        Some(kubeconfig) => vec![kubeconfig.display().to_string(), election.clone(), id(i)],
+                        None => {
+                            let (path, session) =
+                                (format!("/{ROOT}/{election}"), SESSION.as_millis().to_string());
+                            vec![servers.clone(), path, id(i), session]
+                        }
+                    };
                     let node = Arc::new(Node::start(self.launch(i, &host, args, folder)?)?);
                     cluster.candidates.push(Worker::fixed(id(i), host, node, &cluster.settings));
                 }
@@ -128,7 +159,11 @@ impl Library {
                 vec!["-cp".into(), format!("{}:{}", peers("bin"), java_class_path()?), "Latch".into()],
             ),
             Self::Kazoo => ("python3".into(), vec![format!("{SOURCES}/kazoo_candidate.py")]),
-            Self::OursEtcd | Self::OursZk | Self::OursRaft => bail!("ours are workers of the cluster"),
+            Self::ClientGo => (ClientGo::program()?, vec!["-act".into()]),
+            Self::ClientGoRelease => (ClientGo::program()?, vec!["-act".into(), "-release".into()]),
+            Self::OursEtcd | Self::OursZk | Self::OursRaft | Self::OursKubernetes => {
+                bail!("ours are workers of the cluster")
+            }
         };
         args.extend(own);
         // Keep JVM startup cheap, so that it does not starve the other libraries.
@@ -159,7 +194,8 @@ impl Library {
             Self::Curator => versioned(curator_jars().first().context("Curator is missing")?)?,
             Self::HashicorpRaft => package("golang-github-hashicorp-raft-dev")?,
             Self::Kazoo => package("kazoo")?,
-            Self::OursEtcd | Self::OursZk | Self::OursRaft => {
+            Self::ClientGo | Self::ClientGoRelease => ClientGo::version()?,
+            Self::OursEtcd | Self::OursZk | Self::OursRaft | Self::OursKubernetes => {
                 concat!("this project ", env!("CARGO_PKG_VERSION")).into()
             }
         };
@@ -174,6 +210,11 @@ impl Library {
             Backend::Zk => {
                 let [_, jar] = need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
                 versioned(&jar)?
+            }
+            Backend::Kubernetes => {
+                let server =
+                    need::kubernetes(need::API_SERVER).context("no kube-apiserver: cargo xtask setup")?;
+                String::from_utf8(Command::new(server).arg("--version").output()?.stdout)?.trim().to_owned()
             }
             Backend::Raft | Backend::Postgres | Backend::Memory => return Ok(vec![library]),
         };

@@ -202,8 +202,21 @@ impl Access {
     /// # Errors
     /// When there is no such account, or we are not the administrator.
     pub async fn token_of(&self, account: &str) -> Result<Self> {
+        self.request_token(account, Value::Null).await
+    }
+
+    /// The same with the token that the kubelet gives a Pod: it names the Pod, and is valid only while that exists.
+    ///
+    /// # Errors
+    /// As [`token_of`](Self::token_of), and when there is no such Pod.
+    pub async fn token_of_pod(&self, account: &str, pod: &str) -> Result<Self> {
+        self.request_token(account, json!({ "apiVersion": "v1", "kind": "Pod", "name": pod })).await
+    }
+
+    async fn request_token(&self, account: &str, bound_to: Value) -> Result<Self> {
         let path = format!("/api/v1/namespaces/{}/serviceaccounts/{account}/token", self.namespace);
-        let answer = self.post(&path, &json!({ "spec": { "audiences": [] } })).await?;
+        let answer =
+            self.post(&path, &json!({ "spec": { "audiences": [], "boundObjectRef": bound_to } })).await?;
         Ok(self.with_token(answer["status"]["token"].as_str().context("an answer without a token")?))
     }
 

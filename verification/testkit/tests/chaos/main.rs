@@ -1,6 +1,12 @@
 //! Short chaos runs that inject the hardest faults for each service once.
 #![forbid(unsafe_code)]
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#![cfg(all(
+    feature = "etcd",
+    feature = "zk",
+    feature = "raft",
+    feature = "postgres",
+    feature = "kubernetes"
+))]
 
 mod history_mutations;
 #[path = "../support/mod.rs"]
@@ -89,6 +95,27 @@ async fn postgres_breaks_no_law() -> anyhow::Result<()> {
         "delete-leader",
     ];
     support::chaos(Backend::Postgres, &faults).await
+}
+
+/// A server here is an API server. One that is cut off from the others loses its etcd, and its cache goes stale.
+#[tokio::test(flavor = "multi_thread")]
+async fn kubernetes_breaks_no_law() -> anyhow::Result<()> {
+    let faults = [
+        "kill-leader",
+        "kill-waiter",
+        "pause-leader",
+        "kill-server",
+        "pause-server",
+        "cut-leader",
+        "cut-leaders-server",
+        "lost-replies",
+        "half-open",
+        "reorder",
+        "delete-leader",
+        "end-waiter",
+        "clock-step",
+    ];
+    support::chaos(Backend::Kubernetes, &faults).await
 }
 
 /// The members campaign too, so a fault of a server also hits a candidate.

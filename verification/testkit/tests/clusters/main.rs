@@ -1,8 +1,15 @@
-//! The conformance laws on three servers, on an embedded Raft member, and on a Raft group of five.
+//! The conformance laws on three servers, on an embedded Raft member, on a Raft group of five, and on Kubernetes.
 #![forbid(unsafe_code)]
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#![cfg(all(
+    feature = "etcd",
+    feature = "zk",
+    feature = "raft",
+    feature = "postgres",
+    feature = "kubernetes"
+))]
 
 mod etcd;
+mod kubernetes;
 mod library_comparison;
 mod raft_five;
 mod raft_members;

@@ -1,6 +1,12 @@
 //! The laws of `election_core::conformance` on one server each of etcd, ZooKeeper and PostgreSQL, and on one Raft group.
 #![forbid(unsafe_code)]
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#![cfg(all(
+    feature = "etcd",
+    feature = "zk",
+    feature = "raft",
+    feature = "postgres",
+    feature = "kubernetes"
+))]
 
 mod etcd;
 mod postgres;

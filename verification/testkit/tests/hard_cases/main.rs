@@ -8,7 +8,13 @@
 //! at least one service. A trial whose fault did not take effect is repeated; a test fails if more trials miss than
 //! were requested.
 #![forbid(unsafe_code)]
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#![cfg(all(
+    feature = "etcd",
+    feature = "zk",
+    feature = "raft",
+    feature = "postgres",
+    feature = "kubernetes"
+))]
 
 mod deposed_server;
 #[path = "../support/mod.rs"]
@@ -17,7 +23,7 @@ mod support;
 use std::env;
 
 use anyhow::{Context, Result};
-use testkit::{Backend, cluster::Settings};
+use testkit::{Backend, cluster::Settings, faults};
 
 /// The default number of trials.
 const TRIALS: usize = 1;
@@ -33,6 +39,10 @@ async fn a_raft_voter_restarted_within_the_vote_lease() -> Result<()> {
 }
 
 async fn hard(backend: Backend, faults: &[&str], adapt: fn(Settings) -> Settings) -> Result<()> {
+    if faults.iter().any(|name| faults::find(name).is_ok_and(|kind| !kind.applies_to(backend))) {
+        println!("{faults:?} makes no sense on {backend}");
+        return Ok(());
+    }
     support::run(backend, faults, trials()?, None, adapt).await.map(drop)
 }
 
@@ -68,6 +78,12 @@ macro_rules! cases {
             $(#[$long])?
             async fn raft() -> Result<()> {
                 hard(Backend::Raft, &$faults, $leaders).await
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            $(#[$long])?
+            async fn kubernetes() -> Result<()> {
+                hard(Backend::Kubernetes, &$faults, $leaders).await
             }
         }
     )*};

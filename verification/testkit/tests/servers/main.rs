@@ -1,9 +1,14 @@
 //! Tests of the testkit itself: its servers, networks and faked clocks. Also the SQL fence and recorded histories.
 #![forbid(unsafe_code)]
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
+#![cfg(all(
+    feature = "etcd",
+    feature = "zk",
+    feature = "raft",
+    feature = "postgres",
+    feature = "kubernetes"
+))]
 
 mod etcd;
-#[cfg(feature = "kubernetes")]
 mod kubernetes;
 mod net;
 mod postgres;

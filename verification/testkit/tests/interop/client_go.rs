@@ -1,0 +1,190 @@
+//! Elections shared with client-go's `leaderelection`, and what `kubectl` shows of them. client-go has no queue, so the
+//! laws of the other libraries do not apply.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Result;
+use election_core::{Coordinator, Elector, ElectorExt};
+use history::Stamp;
+use testkit::{
+    kubernetes::{Access, CANDIDATE_RIGHTS, ClientGo, Kubernetes},
+    need::{self, Tool},
+    proxy::Proxy,
+    service::slowed,
+    until,
+};
+use tokio::time::{sleep, timeout};
+
+use crate::helpers::{SOON, assert_waits, campaign, vacant, won, won_by};
+
+const LEASE: &str = "billing";
+
+fn ttl() -> Duration {
+    slowed(Duration::from_secs(3))
+}
+
+/// A namespace in which each library has the rights that it documents. We reach it through a link that can be cut.
+struct Mixed {
+    admin: Access,
+    theirs: Access,
+    elector: Arc<dyn Elector>,
+    _coordinator: Arc<dyn Coordinator>,
+    link: Proxy,
+}
+
+impl Mixed {
+    async fn start() -> Result<Option<Self>> {
+        if !need::has(Tool::ClientGo) {
+            return Ok(None);
+        }
+        let kubernetes = Kubernetes::shared().await?;
+        let admin = kubernetes.namespace().await?;
+        let rights = ("coordination.k8s.io", "leases", &["get", "create", "update"][..]);
+        let theirs = admin.service_account("theirs", &[rights]).await?;
+        // Its first start builds the program, and no session should have to outlast that.
+        ClientGo::join(&theirs, "another", "first", ttl()).await?.leads().await?;
+        let link = Proxy::to(&kubernetes.endpoints()[0]).await?;
+        let url = admin.service_account("ours", &[CANDIDATE_RIGHTS]).await?.at(&link.endpoint()).url()?;
+        let coordinator = election::connect(&format!("{url}&ttl={}s", ttl().as_secs())).await?;
+        Ok(Some(Self {
+            admin,
+            theirs,
+            elector: coordinator.elector(LEASE)?,
+            _coordinator: coordinator,
+            link,
+        }))
+    }
+
+    async fn theirs(&self) -> Result<ClientGo> {
+        ClientGo::join(&self.theirs, LEASE, "theirs", ttl()).await
+    }
+
+    /// A field of the Lease, as `kubectl` prints it.
+    async fn field(&self, path: &str) -> Result<String> {
+        self.admin.kubectl(&["get", "lease", LEASE, "--output", &format!("jsonpath={{{path}}}")]).await
+    }
+
+    /// Waits until one of ours is in the queue.
+    async fn queued(&self, id: &str) -> Result<()> {
+        let is_queued =
+            || async { Ok(self.field(".metadata.annotations").await?.contains(id).then_some(())) };
+        until(format!("{id} to wait"), SOON, is_queued).await
+    }
+}
+
+/// Each side outlasts the other's lease duration while the other waits, so each accepts the other's renewals.
+#[tokio::test(flavor = "multi_thread")]
+async fn we_take_turns() -> Result<()> {
+    let Some(mixed) = Mixed::start().await? else { return Ok(()) };
+    let mut events = mixed.elector.observe();
+    let first = won(campaign(&mixed.elector, "ours", "our value")).await?;
+    won_by(&mut events, "our value").await?;
+    let mut theirs = mixed.theirs().await?;
+    theirs.sees("ours").await?;
+    sleep(ttl() * 2).await;
+    let has_led = theirs.has_led();
+    first.check()?;
+    assert!(!has_led, "SAFETY BROKEN: they lead while we do");
+
+    let first_token = first.token();
+    first.resign().await?;
+    theirs.leads().await?;
+    let their_lead = won_by(&mut events, "").await?;
+    assert_eq!(their_lead.id, theirs.identity());
+    assert!(their_lead.token > first_token, "SAFETY BROKEN: tokens increase across the two libraries");
+
+    let mut second = campaign(&mixed.elector, "again", "our second value");
+    sleep(ttl() * 2).await;
+    assert_waits(&mut second).await;
+    theirs.resign().await?;
+    let second = won(second).await?;
+    assert!(second.token() > their_lead.token, "SAFETY BROKEN: tokens increase across the two libraries");
+    assert_eq!(won_by(&mut events, "our second value").await?.token, second.token());
+    second.resign().await?;
+    vacant(&mut events).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn we_lead_in_our_order_after_their_leader_has_crashed() -> Result<()> {
+    let Some(mixed) = Mixed::start().await? else { return Ok(()) };
+    let mut theirs = mixed.theirs().await?;
+    theirs.leads().await?;
+    let mut first = campaign(&mixed.elector, "first", "");
+    mixed.queued("first").await?;
+    let mut second = campaign(&mixed.elector, "second", "");
+    mixed.queued("second").await?;
+    // Their renewals must leave our queue alone.
+    let renewed = mixed.field(".spec.renewTime").await?;
+    until("their renewal", SOON, || async {
+        Ok((mixed.field(".spec.renewTime").await? != renewed).then_some(()))
+    })
+    .await?;
+    drop(theirs);
+    assert_waits(&mut first).await;
+    let first = won(first).await?;
+    assert_waits(&mut second).await;
+    first.resign().await?;
+    won(second).await?.check()?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn they_lead_only_after_our_leader_that_is_cut_off_has_stopped() -> Result<()> {
+    let Some(mixed) = Mixed::start().await? else { return Ok(()) };
+    let ours = won(campaign(&mixed.elector, "ours", "")).await?;
+    let mut theirs = mixed.theirs().await?;
+    theirs.sees("ours").await?;
+    let mut last_act = Stamp::now();
+    ours.check()?;
+    mixed.link.sever();
+    let acts = async {
+        while let (now, Ok(_)) = (Stamp::now(), ours.check()) {
+            last_act = now;
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(SOON, acts).await?;
+    assert!(theirs.leads().await? > last_act.mono_ns, "SAFETY BROKEN: they led while we did");
+
+    // Neither a late renewal nor the late resignation takes the Lease from them.
+    mixed.link.heal().await?;
+    let _ = ours.resign().await;
+    let leader =
+        until("our view of their leader", SOON, || async { Ok(mixed.elector.leader().await.ok().flatten()) });
+    assert_eq!(leader.await?.id, theirs.identity());
+    assert_eq!(mixed.field(".spec.holderIdentity").await?, theirs.identity());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubectl_shows_holder_duration_times_and_transitions() -> Result<()> {
+    let Some(mixed) = Mixed::start().await? else { return Ok(()) };
+    let mut theirs = mixed.theirs().await?;
+    theirs.leads().await?;
+    let their_time = mixed.field(".spec.acquireTime").await?;
+    let ours = campaign(&mixed.elector, "ours", "");
+    mixed.queued("ours").await?;
+    theirs.resign().await?;
+    let ours = won(ours).await?;
+
+    let table = mixed.admin.kubectl(&["get", "lease", LEASE]).await?;
+    let words: Vec<&str> = table.split_whitespace().collect();
+    assert!(words[..4] == ["NAME", "HOLDER", "AGE", LEASE] && words[4].starts_with("ours_"), "{table}");
+    assert_eq!(mixed.field(".spec.leaseDurationSeconds").await?, ttl().as_secs().to_string());
+    assert_eq!(mixed.field(".spec.leaseTransitions").await?, "1");
+    // The times are in UTC, with a fixed number of digits.
+    let (acquired, renewed) =
+        (mixed.field(".spec.acquireTime").await?, mixed.field(".spec.renewTime").await?);
+    assert!(their_time < acquired && acquired <= renewed, "{their_time}, {acquired}, {renewed}");
+    until("our renewal", SOON, || async {
+        Ok((mixed.field(".spec.renewTime").await? > renewed).then_some(()))
+    })
+    .await?;
+    assert_eq!(mixed.field(".spec.acquireTime").await?, acquired);
+
+    let mut theirs = mixed.theirs().await?;
+    ours.resign().await?;
+    theirs.leads().await?;
+    assert_eq!(mixed.field(".spec.leaseTransitions").await?, "2");
+    Ok(())
+}
