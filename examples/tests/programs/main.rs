@@ -1,6 +1,9 @@
 //! End-to-end tests of the example programs, other than the billing demo.
 #![cfg(feature = "raft")]
 
+#[cfg(feature = "kubernetes")]
+mod controller;
+
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
