@@ -24,6 +24,9 @@ fn burst(suite: &mut Suite) {
         let environment = suite.environment(setting, true);
         let cases = suite.cases_or_expensive(&[(1_000, false)], &[(10_000, false), (10_000, true)]);
         for (elections, outage) in cases {
+            if !setting.is_measured_with(elections as usize) {
+                continue;
+            }
             // The in-memory backend and an embedded Raft member have no client connection to cut.
             if outage && !matches!(setting.backend, Backend::Etcd | Backend::Zk | Backend::Postgres) {
                 continue;

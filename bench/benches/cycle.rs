@@ -24,9 +24,12 @@ fn cycle(suite: &mut Suite) {
     for setting in settings.into_iter().flat_map(|setting| [Some(setting), setting.diskless()]).flatten() {
         let environment = suite.environment(setting, true);
         for &candidates in suite.cases(&[1, 8, 64, 512]) {
+            if !setting.is_measured_with(candidates) {
+                continue;
+            }
             let case = if setting.diskless { " without a disk" } else { "" };
             let goal = match setting.backend {
-                Backend::Memory | Backend::Postgres => None,
+                Backend::Memory | Backend::Postgres | Backend::Kubernetes => None,
                 Backend::Etcd | Backend::Zk => Some(Goal::AtLeastOfRaw(0.9)),
                 Backend::Raft => Some(competitor_goal(setting, candidates)),
             };
@@ -37,7 +40,7 @@ fn cycle(suite: &mut Suite) {
                 async move || environment.get().await?.raw().await
             };
             match setting.backend {
-                Backend::Memory => {}
+                Backend::Memory | Backend::Kubernetes => {}
                 Backend::Raft => {
                     if has_competitor {
                         let name = HashicorpRaft::subject(setting);

@@ -35,6 +35,8 @@ fn failover(suite: &mut Suite) {
                 figure.samples = if setting.ttl() < Duration::from_secs(1) { 30 } else { 10 };
                 figure.time = setting.ttl() / 2 * u32::try_from(figure.samples).unwrap_or(10);
             }
+            #[cfg(feature = "kubernetes")]
+            bench::client_go::compare(suite, &environment, fault, Some(setting.ttl()));
             suite.measure_each(
                 &figure,
                 async || Candidates::start(environment.get().await?, fault).await,
@@ -83,6 +85,7 @@ fn goal(setting: Setting, fault: Fault) -> Option<Goal> {
         (Backend::Zk, Tuning::Fast) => Goal::Within(millis(300)),
         (Backend::Zk, _) => Goal::EachWithin(ttl.mul_f64(1.5) + millis(200)),
         (Backend::Postgres, _) => Goal::EachWithin(ttl.mul_f64(1.11) + millis(200)),
+        (Backend::Kubernetes, _) => Goal::EachWithin(ttl.mul_f64(1.01) + millis(200)),
         (_, Tuning::Fast) => Goal::EachWithin(millis(250)),
         _ => Goal::EachWithin(millis(1000)),
     })

@@ -17,9 +17,18 @@ fn handover(suite: &mut Suite) {
         // The 30 ms case checks that a handover to a candidate that has only just joined is not slower. On etcd it
         // would be if its watch started at a past revision: such watches are served only every 100 ms.
         for &millis in suite.cases(&[150, 30]) {
-            let mut figure = Figure::new(setting, format!("queued {millis} ms ago"), Goal::AtMostOfRaw(1.5));
+            let mut figure = Figure::new(
+                setting,
+                format!("queued {millis} ms ago"),
+                Goal::AtMostOfRaw(setting.handover_goal()),
+            );
             figure.samples = 20;
             let queued_for = Duration::from_millis(millis);
+            // client-go polls, so for it the two cases are the same.
+            #[cfg(feature = "kubernetes")]
+            if millis == 30 {
+                bench::client_go::compare(suite, &environment, bench::takeover::Fault::Exit, None);
+            }
             suite.compare_with_raw_pushes(&mut figure, &environment, queued_for);
             suite.measure_each(
                 &figure,

@@ -22,6 +22,9 @@ fn many(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
         let environment = suite.environment(setting, true);
         for elections in suite.cases_or_expensive(&[1, 1000], &[10_000]) {
+            if !setting.is_measured_with(elections) {
+                continue;
+            }
             let mut figure = Figure::new(setting, elections, None);
             figure.elements = elections as u64;
             let (held, is_smoke) = (suite.held(), suite.pace() == Pace::Smoke);

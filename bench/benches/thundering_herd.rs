@@ -24,7 +24,10 @@ fn herd(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
         let environment = suite.environment(setting, true);
         for queue in suite.cases_or_expensive(&[10, 100], &[1000]) {
-            let mut figure = Figure::new(setting, queue, Goal::AtMostOfRaw(1.5));
+            if !setting.is_measured_with(queue) {
+                continue;
+            }
+            let mut figure = Figure::new(setting, queue, Goal::AtMostOfRaw(setting.handover_goal()));
             figure.samples = 20;
             suite.compare_with_raw_pushes(&mut figure, &environment, REST);
             suite.measure_each(

@@ -3,6 +3,8 @@
 mod disk;
 #[cfg(feature = "etcd")]
 mod etcd;
+#[cfg(feature = "kubernetes")]
+mod kubernetes;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "zk")]
@@ -20,6 +22,8 @@ use async_trait::async_trait;
 
 use crate::clock;
 pub use disk::RawDisk;
+#[cfg(feature = "kubernetes")]
+pub(crate) use kubernetes::RawKubernetes;
 
 /// The request that creates a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

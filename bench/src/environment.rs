@@ -1,5 +1,7 @@
 //! [`Environment`]: the running servers of a bench, with coordinators, counters and the baseline for them.
 
+#[cfg(feature = "kubernetes")]
+mod api_servers;
 mod counters;
 mod raft_group;
 mod setting;
@@ -57,6 +59,8 @@ enum Running {
     Zk(Zk),
     Postgres(Postgres),
     Raft(Group),
+    #[cfg(feature = "kubernetes")]
+    Kubernetes(Box<api_servers::ApiServers>),
 }
 
 impl Environment {
@@ -74,12 +78,20 @@ impl Environment {
                 let options = options.setting("fsync = on").setting("max_connections = 500");
                 Running::Postgres(Postgres::start_with(options).await?)
             }
+            #[cfg(feature = "kubernetes")]
+            Backend::Kubernetes => {
+                Running::Kubernetes(Box::new(api_servers::ApiServers::start(setting).await?))
+            }
+            #[cfg(not(feature = "kubernetes"))]
+            Backend::Kubernetes => bail!("the feature \"kubernetes\" is off"),
             Backend::Raft => Running::Raft(Group::new(setting)?),
         };
         let leader = match &servers {
             Running::Etcd(etcd) => etcd.endpoints().swap_remove(etcd.leader().await?),
             Running::Zk(zk) => zk.endpoints().swap_remove(zk.leader().await?),
             Running::Postgres(postgres) => postgres.endpoints().swap_remove(postgres.primary()),
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => kubernetes.leader.clone(),
             Running::Memory(_) | Running::Raft(_) => String::new(),
         };
         Ok(Self {
@@ -185,7 +197,7 @@ impl Environment {
             Running::Memory(_) | Running::Raft(_) => {
                 Ok(Link { coordinator: self.local().await?, proxy: None })
             }
-            Running::Etcd(_) | Running::Zk(_) | Running::Postgres(_) => {
+            _ => {
                 let proxy = Proxy::to(&self.leader).await?;
                 Ok(Link { coordinator: self.connect(&proxy.endpoint()).await?, proxy: Some(proxy) })
             }
@@ -199,9 +211,20 @@ impl Environment {
             Running::Etcd(_) => format!("etcd://{server}?ttl={ttl}ms"),
             Running::Zk(_) => format!("zk://{server}?ttl={ttl}ms"),
             Running::Postgres(_) => format!("postgres://postgres@{server}/postgres?ttl={ttl}ms&create=yes"),
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => format!("{}&ttl={ttl}ms", kubernetes.access.at(server).url()?),
             Running::Raft(group) => group.url(self.ttl),
         };
         Ok(election::connect(&url).await?)
+    }
+
+    /// The namespace on the API servers, for a competitor.
+    #[cfg(feature = "kubernetes")]
+    pub(crate) fn kubernetes(&self) -> Result<&testkit::kubernetes::Access> {
+        match &self.servers {
+            Running::Kubernetes(kubernetes) => Ok(&kubernetes.access),
+            _ => bail!("{} is not on Kubernetes", self.setting),
+        }
     }
 
     /// The baseline on the same servers.
@@ -214,6 +237,10 @@ impl Environment {
             Running::Etcd(_) => baseline::etcd(&self.leader).await,
             Running::Zk(_) => baseline::zk(&self.leader).await,
             Running::Postgres(postgres) => baseline::postgres(&postgres.url()).await,
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => {
+                Ok(Box::new(baseline::RawKubernetes::new(kubernetes.access.client()?)))
+            }
             Running::Raft(group) => Ok(Box::new(group.raw()?)),
         }
     }
@@ -231,6 +258,8 @@ impl Environment {
                 let servers = (0..postgres.nodes()).filter_map(|i| postgres.node(i).id());
                 servers.flat_map(|server| children(server).into_iter().chain([server])).collect()
             }
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => kubernetes.pids(),
             Running::Raft(group) => group.pids().await,
         };
         let mut readings = self.readings.lock().await;
@@ -242,6 +271,8 @@ impl Environment {
                 packets = zk.nodes() as f64;
                 counters::of_zk(zk).await?
             }
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => kubernetes.counters().await?,
             Running::Raft(group) if self.local.initialized() => {
                 (Some(group.progress(self.ttl).await?.1 as f64), Some(group.flushes().await? as f64))
             }
@@ -276,6 +307,8 @@ impl Environment {
             Running::Postgres(postgres) => {
                 format!("PostgreSQL {}", postgres.sql(0, "SELECT split_part(version(), ' ', 2)").await?)
             }
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => format!("Kubernetes {}", kubernetes.servers.version(0).await?),
             Running::Raft(_) => format!("embedded Raft {}", env!("CARGO_PKG_VERSION")),
         };
         let (flags, settings) = (self.setting.flags(), self.setting.ours(self.ttl));
@@ -290,6 +323,8 @@ impl Environment {
             Running::Etcd(etcd) => etcd.endpoints(),
             Running::Zk(zk) => zk.endpoints(),
             Running::Postgres(postgres) => postgres.endpoints(),
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => kubernetes.servers.endpoints(),
             Running::Raft(group) => group.endpoints(),
         }
     }
@@ -330,6 +365,11 @@ impl Environment {
             Running::Memory(_) => {}
             Running::Etcd(_) | Running::Zk(_) | Running::Postgres(_) => {
                 args.extend(["--endpoints".into(), endpoints.join(",")])
+            }
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => {
+                let kubeconfig = kubernetes.kubeconfig().display().to_string();
+                args.extend(["--endpoints".into(), endpoints.join(","), "--kubeconfig".into(), kubeconfig]);
             }
             Running::Raft(group) => args.extend(group.member_args(i)),
         }

@@ -7,6 +7,8 @@
 #![forbid(unsafe_code)]
 
 pub mod baseline;
+#[cfg(feature = "kubernetes")]
+pub mod client_go;
 pub mod clock;
 pub mod competitor;
 pub mod driver;

@@ -147,6 +147,8 @@ verbs! { memory, Memory: cycle candidate observer herd idle }
 verbs! { etcd, Etcd: cycle candidate observer herd idle }
 #[cfg(feature = "zk")]
 verbs! { zk, Zk: cycle candidate observer herd idle }
+#[cfg(feature = "kubernetes")]
+verbs! { kubernetes, Kubernetes: candidate observer }
 #[cfg(feature = "raft")]
 verbs! { raft, Raft: candidate }
 

@@ -49,6 +49,9 @@ pub struct Args {
     /// client's `client.pem` and `client.key`. Without it the process uses plaintext.
     #[arg(long)]
     pub tls_dir: Option<PathBuf>,
+    /// The kubeconfig with the credentials and the namespace (kubernetes). Without it, the usual one is used.
+    #[arg(long)]
+    pub kubeconfig: Option<PathBuf>,
 }
 
 /// What a driver process does.

@@ -42,13 +42,15 @@ pub(super) async fn connect(args: &Args) -> Result<Arc<dyn Coordinator>> {
 fn url(args: &Args) -> Result<String> {
     let endpoints = args.endpoints.join(",");
     let ttl = args.ttl_ms.map_or_else(String::new, |ms| format!("?ttl={ms}ms"));
+    let query = if ttl.is_empty() { "?".to_owned() } else { format!("{ttl}&") };
     Ok(match args.backend {
         Backend::Etcd => format!("etcd://{endpoints}{ttl}"),
         Backend::Zk => format!("zk://{endpoints}{ttl}"),
-        Backend::Postgres => {
-            let query = if ttl.is_empty() { "?".to_owned() } else { ttl + "&" };
-            format!("postgres://postgres@{endpoints}/postgres{query}create=yes")
-        }
+        Backend::Postgres => format!("postgres://postgres@{endpoints}/postgres{query}create=yes"),
+        Backend::Kubernetes => match &args.kubeconfig {
+            Some(file) => format!("kubernetes://{endpoints}{query}kubeconfig={}", encoded(file)?),
+            None => format!("kubernetes://{endpoints}{ttl}"),
+        },
         Backend::Raft => raft_url(args)?,
         Backend::Memory => unreachable!("memory has no URL"),
     })
@@ -100,6 +102,7 @@ mod tests {
         for (line, expected) in [
             ("etcd cycle --endpoints a:1,b:2", "etcd://a:1,b:2"),
             ("etcd cycle --endpoints a:1 --ttl-ms 2000", "etcd://a:1?ttl=2000ms"),
+            ("kubernetes cycle --endpoints a:1 --kubeconfig k", "kubernetes://a:1?kubeconfig=k"),
             ("zk cycle --endpoints a:1,b:2 --ttl-ms 200", "zk://a:1,b:2?ttl=200ms"),
             (
                 "raft candidate --endpoints a:1,b:2 --id 1 --data-dir /x%y",

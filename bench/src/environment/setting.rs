@@ -63,6 +63,19 @@ impl Setting {
         self.backend.ttl(self.tuning)
     }
 
+    /// Whether that many elections or waiting candidates are measured. On Kubernetes each held election costs a write per
+    /// renewal and a whole queue is one object, so larger cases would take minutes.
+    #[must_use]
+    pub fn is_measured_with(self, count: usize) -> bool {
+        self.backend != Backend::Kubernetes || count <= 100
+    }
+
+    /// The goal for a handover, as a multiple of the baseline. On Kubernetes it takes two writes and an event.
+    #[must_use]
+    pub fn handover_goal(self) -> f64 {
+        if self.backend == Backend::Kubernetes { 3.5 } else { 1.5 }
+    }
+
     /// The flags that the servers are started with.
     pub(super) fn flags(self) -> &'static str {
         match (self.backend, self.tuning == Tuning::Fast) {
@@ -72,6 +85,7 @@ impl Setting {
             (Backend::Zk, false) => "tickTime=2000 initLimit=10 syncLimit=5 -Xmx1000m (the usual ones)",
             (Backend::Zk, true) => "tickTime=100 initLimit=100 syncLimit=2 -Xmx1000m",
             (Backend::Postgres, _) => "shared_buffers=32MB max_connections=500, all standbys synchronous",
+            (Backend::Kubernetes, _) => "RBAC, TLS, one etcd member with default flags for each API server",
             (Backend::Raft, false) => "profile=default",
             (Backend::Raft, true) => "profile=lan",
         }
@@ -82,7 +96,7 @@ impl Setting {
         let ttl = format!("ttl={}ms", ttl.as_millis());
         match self.backend {
             Backend::Memory => String::new(),
-            Backend::Etcd | Backend::Zk | Backend::Postgres => ttl,
+            Backend::Etcd | Backend::Zk | Backend::Postgres | Backend::Kubernetes => ttl,
             Backend::Raft if self.diskless => ttl + ", mutual TLS, data in memory (tmpfs)",
             Backend::Raft => ttl + ", mutual TLS",
         }
@@ -108,6 +122,7 @@ pub fn is_available(backend: Backend) -> bool {
         Backend::Etcd => cfg!(feature = "etcd"),
         Backend::Zk => cfg!(feature = "zk"),
         Backend::Postgres => cfg!(feature = "postgres"),
+        Backend::Kubernetes => cfg!(feature = "kubernetes"),
         Backend::Raft => cfg!(feature = "raft"),
     };
     is_built && backend.is_installed()
@@ -116,9 +131,10 @@ pub fn is_available(backend: Backend) -> bool {
 /// Every backend that can run here, on each of these numbers of servers.
 #[must_use]
 pub fn settings(servers: &[usize]) -> Vec<Setting> {
-    let backends = [Backend::Memory, Backend::Etcd, Backend::Zk, Backend::Raft, Backend::Postgres]
-        .into_iter()
-        .filter(|it| is_available(*it));
+    let backends =
+        [Backend::Memory, Backend::Etcd, Backend::Zk, Backend::Raft, Backend::Postgres, Backend::Kubernetes]
+            .into_iter()
+            .filter(|it| is_available(*it));
     let on = |backend| {
         // The in-memory backend has no servers, so it gets one setting.
         let counts = if backend == Backend::Memory { &[1] } else { servers };

@@ -6,8 +6,13 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
 /// The backends to choose from, and what a reader calls them.
-pub(super) const BACKENDS: [(&str, &str); 4] =
-    [("etcd", "etcd"), ("zk", "ZooKeeper"), ("raft", "Raft"), ("postgres", "PostgreSQL")];
+pub(super) const BACKENDS: [(&str, &str); 5] = [
+    ("etcd", "etcd"),
+    ("zk", "ZooKeeper"),
+    ("raft", "Raft"),
+    ("postgres", "PostgreSQL"),
+    ("kubernetes", "Kubernetes"),
+];
 
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Figure {
@@ -220,7 +225,7 @@ pub(super) fn read(folder: &Path) -> Result<Vec<Figure>> {
     find(folder, &mut figures)?;
     ensure!(
         !figures.is_empty(),
-        "{} has no figure: run cargo bench -p bench --features etcd,zk,raft,postgres",
+        "{} has no figure: run cargo bench -p bench --features etcd,zk,raft,postgres,kubernetes",
         folder.display()
     );
     let order = |figure: &Figure| {

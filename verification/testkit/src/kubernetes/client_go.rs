@@ -34,12 +34,19 @@ impl ClientGo {
     /// When the program cannot be built or started.
     pub async fn join(access: &Access, name: &str, id: &str, lease: Duration) -> Result<Self> {
         let mut command = Command::new(spawn_blocking(Self::program).await??);
-        for (flag, time) in [("lease", lease), ("renew", lease * 2 / 3), ("retry", lease * 2 / 15)] {
+        for (flag, time) in [("lease", lease), ("renew", lease * 2 / 3), ("retry", Self::retry_period(lease))]
+        {
             command.arg(format!("-{flag}={}ms", time.as_millis()));
         }
         command.arg("-release").arg(access.kubeconfig()?).args([name, id]).env("NO_PROXY", "*");
         let process = LineProcess::start(&command)?;
         Ok(Self { identity: format!("{id}_{}", process.id()), process })
+    }
+
+    /// The `RetryPeriod` that goes with a lease duration.
+    #[must_use]
+    pub fn retry_period(lease: Duration) -> Duration {
+        lease * 2 / 15
     }
 
     /// Its `holderIdentity`.

@@ -1,0 +1,50 @@
+//! [`ApiServers`]: Kubernetes as a bench runs it.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use testkit::kubernetes::{Access, Kubernetes, KubernetesOptions};
+
+use super::{counters, setting::Setting};
+
+/// API servers with one etcd member each, and a namespace on them.
+pub(super) struct ApiServers {
+    pub(super) servers: Kubernetes,
+    /// The administrator's, at the API server beside the etcd member that leads.
+    pub(super) access: Access,
+    /// The address of that server.
+    pub(super) leader: String,
+    kubeconfig: PathBuf,
+}
+
+impl ApiServers {
+    pub(super) async fn start(setting: Setting) -> Result<Self> {
+        let etcd = testkit::etcd::EtcdOptions::new().nodes(setting.servers);
+        let servers = Kubernetes::start(KubernetesOptions::new().nodes(setting.servers).etcd(etcd)).await?;
+        let leader = servers.endpoints().swap_remove(servers.etcd().leader().await?);
+        let access = servers.namespace().await?.at(&leader);
+        Ok(Self { kubeconfig: access.kubeconfig()?, servers, access, leader })
+    }
+
+    pub(super) fn kubeconfig(&self) -> &Path {
+        &self.kubeconfig
+    }
+
+    /// The processes of the API servers and of etcd.
+    pub(super) fn pids(&self) -> Vec<u32> {
+        let (servers, etcd) = (&self.servers, self.servers.etcd());
+        (0..servers.nodes()).flat_map(|i| [servers.node(i).id(), etcd.node(i).id()]).flatten().collect()
+    }
+
+    /// The requests for Leases that the API servers have answered, and etcd's fsyncs.
+    pub(super) async fn counters(&self) -> Result<(Option<f64>, Option<f64>)> {
+        let mut requests = 0.0;
+        for i in 0..self.servers.nodes() {
+            let metrics = self.servers.metrics(i).await?;
+            let series = metrics.lines().filter(|line| line.starts_with("apiserver_request_total{"));
+            let leases = series.filter(|line| line.contains(r#"resource="leases""#));
+            requests += leases.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>();
+        }
+        Ok((Some(requests), counters::of_etcd(self.servers.etcd()).await?.1))
+    }
+}
