@@ -43,7 +43,7 @@ async fn main() -> anyhow::Result<()> {
     let app = Router::new()
         .route("/", get(async move || format!("{name} leads\n")))
         // The label that the Service routes by follows the leadership a moment late, so check each request as well.
-        .layer(LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Reject))
+        .layer(LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Refuse))
         // Ready means able to take over, not leading: see the Deployment.
         .route("/readyz", get(async || "ok\n"));
     tokio::spawn(axum::serve(listener, app).into_future());

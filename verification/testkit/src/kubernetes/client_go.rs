@@ -113,7 +113,9 @@ impl ClientGo {
         let (source, built, root) =
             (folder.join("candidate.go"), folder.join("candidate.part"), folder.join("usr/lib/go-1.24"));
         fs::write(&source, SOURCE)?;
-        let mut go = Command::new(root.join("bin/go"));
+        // At low priority, so that the tests that run meanwhile keep their deadlines.
+        let mut go = Command::new("nice");
+        go.arg(root.join("bin/go"));
         go.env("GOROOT", &root)
             .env("GOPATH", folder.join("usr/share/gocode"))
             .env("GOCACHE", folder.join("cache"));
