@@ -1,4 +1,4 @@
-//! Leader election for Rust services: one trait, [`Elector`], over PostgreSQL, etcd, ZooKeeper, or an embedded Raft
+//! Leader election for Rust services: one trait, [`Elector`], over PostgreSQL, Kubernetes, etcd, ZooKeeper, or an embedded Raft
 //! group that needs no server.
 //!
 //! ```no_run
@@ -33,6 +33,7 @@
 //! | feature | enables |
 //! | --- | --- |
 //! | `postgres`, `etcd`, `zk`, `raft` | a backend, and its module (`postgres`, `etcd`, `zookeeper`, `raft`) for settings that a URL cannot express |
+//! | `kubernetes` | the same for Kubernetes (`kubernetes`). If your application selects a version feature of k8s-openapi other than `latest`, use `kubernetes-any-version` instead |
 //! | `axum` | `election::axum`: middleware that rejects, redirects or forwards requests on non-leaders |
 //! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders |
 //! | `tokio-util` | `LeadershipHandle::cancellation_token` |
@@ -53,6 +54,8 @@ pub use election_core::{
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
+#[cfg(feature = "kubernetes-any-version")]
+pub use election_kubernetes as kubernetes;
 #[cfg(feature = "postgres")]
 pub use election_postgres as postgres;
 #[cfg(feature = "raft")]
@@ -68,9 +71,10 @@ pub use election_zookeeper as zookeeper;
 /// | `etcd://`, `etcds://` | `etcd` | an etcd cluster, plain or over TLS |
 /// | `zk://` | `zk` | a ZooKeeper ensemble |
 /// | `postgres://`, `postgresql://` | `postgres` | a PostgreSQL primary and its standbys |
+/// | `kubernetes://` | `kubernetes` | the Leases of a Kubernetes cluster, from a pod or through a kubeconfig |
 ///
 /// The URL parameters are described in `election::raft::RaftConfig::from_url`, `election::etcd::connect`,
-/// `election::zookeeper::Config` and `election::postgres::Config`.
+/// `election::zookeeper::Config`, `election::postgres::Config` and `election::kubernetes::Config`.
 /// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
 /// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`.
 ///
@@ -95,6 +99,10 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         "zk" => Ok(election_zookeeper::connect(url).await?),
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => Ok(election_postgres::connect(url).await?),
+        #[cfg(feature = "kubernetes-any-version")]
+        "kubernetes" => Ok(election_kubernetes::connect(url).await?),
+        #[cfg(not(feature = "kubernetes-any-version"))]
+        "kubernetes" => Err(feature_off(scheme, "kubernetes")),
         #[cfg(not(feature = "postgres"))]
         "postgres" | "postgresql" => Err(feature_off(scheme, "postgres")),
         #[cfg(not(feature = "raft"))]
@@ -104,7 +112,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         #[cfg(not(feature = "zk"))]
         "zk" => Err(feature_off(scheme, "zk")),
         _ => Err(Error::invalid_config(format!(
-            "unknown scheme {scheme:?} in the URL: expected postgres://, rafts://, raft://, etcd://, etcds:// or zk://"
+            "unknown scheme {scheme:?} in the URL: expected kubernetes://, postgres://, rafts://, raft://, etcd://, etcds:// or zk://"
         ))),
     }
 }
@@ -131,7 +139,7 @@ pub async fn shutdown_signal() {
     tokio::signal::ctrl_c().await.expect("failed to install the Ctrl-C handler");
 }
 
-#[cfg(not(all(feature = "raft", feature = "etcd", feature = "zk", feature = "postgres")))]
+#[allow(dead_code, reason = "unused if every backend is enabled")]
 fn feature_off(scheme: &str, feature: &str) -> Error {
     Error::invalid_config(format!(
         "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: \

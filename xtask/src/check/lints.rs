@@ -21,7 +21,9 @@ pub(super) fn all(steps: &mut Steps, provided: &Provided) {
         // As a user builds it: other packages and tests would turn more features on.
         let alone = || Run::cargo().args(["clippy", "--package", FACADE, "--no-default-features"]);
         deny_warnings(provided, alone())?;
-        let mut backends = facade.features.iter().filter(|feature| *feature != "default");
+        // `kubernetes-any-version` builds only in an application that selects a version, as `kubernetes` does.
+        let skipped = ["default", "kubernetes-any-version"];
+        let mut backends = facade.features.iter().filter(|feature| !skipped.contains(&feature.as_str()));
         backends.try_for_each(|backend| deny_warnings(provided, alone().args(["--features", backend])))
     });
     steps.run("the mutants apply and compile", || mutants::check(provided));

@@ -1,0 +1,245 @@
+//! [`Api`]: requests to the API server, each bounded by a timeout and held back while the server asks for that.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use election_core::clock::rounded;
+use election_core::{Backoff, Kind, Result};
+use futures::stream::BoxStream;
+use futures::StreamExt;
+use http::header::RETRY_AFTER;
+use k8s_openapi::List;
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::api::{DeleteParams, ListParams, PostParams, WatchEvent, WatchParams};
+use kube::client::Body;
+use kube::core::request;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::connection::Connection;
+use crate::error::{error, from_client, from_status};
+
+/// A request as kube's builder returns it.
+pub(crate) type Request = Result<http::Request<Vec<u8>>, request::Error>;
+
+/// The Leases that a list or a watch covers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Selector<'a> {
+    Name(&'a str),
+    Labels(&'a str),
+}
+
+#[derive(Clone)]
+pub(crate) struct Api {
+    pub(crate) namespace: Arc<str>,
+    pub(crate) timeout: Duration,
+    connection: Arc<Connection>,
+    /// No request is sent before this instant, which `Retry-After` sets.
+    resumes: Arc<Mutex<Instant>>,
+    /// The limit of that wait, so that one rejected request cannot cost the leadership.
+    longest_pause: Duration,
+}
+
+impl Api {
+    pub(crate) fn new(
+        connection: Connection,
+        namespace: &str,
+        timeout: Duration,
+        longest_pause: Duration,
+    ) -> Self {
+        let (connection, resumes) = (Arc::new(connection), Arc::new(Mutex::new(Instant::now())));
+        Self { namespace: namespace.into(), timeout, connection, resumes, longest_pause }
+    }
+
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// A linearizable read. Returns the Leases, and the revision at which they were read.
+    ///
+    /// Single Leases are read this way too, because the response to a `get` does not say when a Lease was absent.
+    pub(crate) async fn list(&self, selector: Selector<'_>) -> Result<(Vec<Lease>, u64)> {
+        let (field_selector, label_selector) = selector.fields_and_labels();
+        let request =
+            self.leases().list(&ListParams { field_selector, label_selector, ..Default::default() });
+        let list: List<Lease> = self.send(&self.action("list"), request).await?;
+        Ok((list.items, revision(list.metadata.resource_version.as_deref())?))
+    }
+
+    pub(crate) async fn read(&self, name: &str) -> Result<Option<Lease>> {
+        Ok(self.list(Selector::Name(name)).await?.0.pop())
+    }
+
+    /// Returns `None` if the Lease already exists.
+    pub(crate) async fn create(&self, lease: &Lease) -> Result<Option<Lease>> {
+        let request = json(lease).and_then(|body| self.leases().create(&PostParams::default(), body));
+        self.send_unless(&[409], &self.action("create"), request).await
+    }
+
+    /// A compare-and-swap on the Lease's `resourceVersion` and `uid`. Returns `None` if either has changed.
+    ///
+    /// Without the `uid`, the server would create a deleted Lease anew and compare nothing.
+    pub(crate) async fn replace(&self, mut lease: Lease) -> Result<Option<Lease>> {
+        // The server keeps these if they are left out.
+        lease.metadata.managed_fields = None;
+        let name = lease.metadata.name.as_deref().unwrap_or_default();
+        let request = json(&lease).and_then(|body| self.leases().replace(name, &PostParams::default(), body));
+        self.send_unless(&[404, 409], &self.action("update"), request).await
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<()> {
+        let request = self.leases().delete(name, &DeleteParams::default());
+        self.send_unless::<IgnoredAny>(&[404], &self.action("delete"), request).await.map(drop)
+    }
+
+    /// Watches the changes after a revision. The stream ends with the watch, for whatever reason.
+    pub(crate) async fn watch(
+        &self,
+        selector: Selector<'_>,
+        after: u64,
+    ) -> Result<BoxStream<'static, WatchEvent<Lease>>> {
+        let (action, (field_selector, label_selector)) = (self.action("watch"), selector.fields_and_labels());
+        let parameters =
+            WatchParams { field_selector, label_selector, bookmarks: false, ..Default::default() };
+        let request = self.leases().watch(&parameters, &after.to_string());
+        let events = self.call(&action, |client| async move {
+            client.request_events::<Lease>(request.map_err(kube::Error::BuildRequest)?).await
+        });
+        let events = events.await?;
+        Ok(events.scan((), |(), event| std::future::ready(event.ok())).boxed())
+    }
+
+    /// Sends a request. `action` describes it in errors.
+    pub(crate) async fn send<T: DeserializeOwned>(&self, action: &str, request: Request) -> Result<T> {
+        let response = self.send_unless(&[], action, request).await?;
+        response.ok_or_else(|| error(Kind::Unexpected, format!("cannot {action}: no response")))
+    }
+
+    /// Like `send`, but returns `None` for these statuses.
+    pub(crate) async fn send_unless<T: DeserializeOwned>(
+        &self,
+        statuses: &[u16],
+        action: &str,
+        request: Request,
+    ) -> Result<Option<T>> {
+        let body = self.call(action, |client| async move {
+            let response = client.send(request.map_err(kube::Error::BuildRequest)?.map(Body::from)).await?;
+            let (head, body) = response.into_parts();
+            let (code, body) = (head.status.as_u16(), body.collect_bytes().await?);
+            if head.status.is_success() {
+                return serde_json::from_slice(&body).map(Some).map_err(kube::Error::SerdeError);
+            }
+            if statuses.contains(&code) {
+                return Ok(None);
+            }
+            if let Some(seconds) =
+                head.headers.get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.parse().ok())
+            {
+                let pause = Duration::from_secs(seconds).min(self.longest_pause);
+                *self.resumes.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + pause;
+            }
+            let status = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+            let message =
+                status["message"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
+            Err(kube::Error::Api(kube::core::Status::failure(&message, "").with_code(code).boxed()))
+        });
+        body.await
+    }
+
+    /// Checks that the server has started. Until then it has not loaded the Roles, and forbids everything.
+    pub(crate) async fn check_ready(&self) -> Result<()> {
+        let (generation, client) = self.connection.client().await?;
+        let mut request = http::Request::new(Body::empty());
+        *request.uri_mut() = http::Uri::from_static("/readyz");
+        match timeout(self.timeout, client.send(request)).await {
+            Ok(Ok(response)) if response.status().is_success() => Ok(()),
+            _ => {
+                self.connection.replace(generation);
+                Err(error(Kind::Unavailable, "the API server refuses the request, and /readyz is not ok"))
+            }
+        }
+    }
+
+    /// Runs one exchange with the server, and replaces the client if another one may do better.
+    async fn call<T, F>(&self, action: &str, exchange: impl FnOnce(kube::Client) -> F) -> Result<T>
+    where
+        F: Future<Output = kube::Result<T>>,
+    {
+        let resumes = *self.resumes.lock().unwrap_or_else(PoisonError::into_inner);
+        if resumes > Instant::now() {
+            sleep_until(resumes).await;
+        }
+        let (generation, client) = self.connection.client().await?;
+        let cause = match timeout(self.timeout, exchange(client)).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(cause)) => cause,
+            Err(_) => {
+                self.connection.replace(generation);
+                let why = format!("no response within {:?}", rounded(self.timeout));
+                return Err(error(Kind::Timeout, format!("cannot {action}: {why}: check the API server")));
+            }
+        };
+        match &cause {
+            kube::Error::Api(status) if status.code == 403 => {
+                let forbidden = from_status(action, 403, &status.message);
+                self.check_ready().await.map_err(|error| error.source(forbidden.reason()))?;
+            }
+            kube::Error::Api(status) if (402..500).contains(&status.code) => {}
+            _ => self.connection.replace(generation),
+        }
+        Err(from_client(action, &cause))
+    }
+
+    fn leases(&self) -> request::Request {
+        request::Request::new(format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace))
+    }
+
+    fn action(&self, verb: &str) -> String {
+        format!("{verb} leases in namespace {}", self.namespace)
+    }
+}
+
+impl Selector<'_> {
+    fn fields_and_labels(self) -> (Option<String>, Option<String>) {
+        match self {
+            Self::Name(name) => (Some(format!("metadata.name={name}")), None),
+            Self::Labels(labels) => (None, Some(labels.into())),
+        }
+    }
+}
+
+/// Repeats an attempt that fails, until `patience` has passed.
+///
+/// That includes rejected credentials: the token may just have been rotated, or the server may just have started.
+pub(crate) async fn retry<T, F>(patience: Duration, mut attempt: impl FnMut() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let (until, mut backoff) = (Instant::now() + patience, Backoff::default());
+    loop {
+        match attempt().await {
+            Err(error)
+                if matches!(error.kind(), Kind::Unavailable | Kind::Timeout | Kind::PermissionDenied)
+                    && Instant::now() < until =>
+            {
+                sleep(backoff.next_delay().min(patience / 8)).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Parses a `resourceVersion`. It is a revision of the cluster's etcd, so it grows with every write.
+pub(crate) fn revision(version: Option<&str>) -> Result<u64> {
+    version.and_then(|version| version.parse().ok()).ok_or_else(|| {
+        error(
+            Kind::Unexpected,
+            format!("the resourceVersion {version:?} is not a number, so it cannot be a token"),
+        )
+    })
+}
+
+pub(crate) fn json(object: &impl serde::Serialize) -> Result<Vec<u8>, request::Error> {
+    serde_json::to_vec(object).map_err(request::Error::SerializeBody)
+}

@@ -1,0 +1,238 @@
+//! A campaign: join the queue, claim the Lease when it is our turn, and remove the record at the end.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use election_core::backend::{Candidacy, CandidateRecord, RequestLimiter, log_waiting};
+use election_core::clock::Instant;
+use election_core::{
+    Candidate, ElectionName, Error, FencingToken, Kind, Leadership, LeadershipHandle, Loss, Operation, Result,
+};
+use tokio::sync::oneshot;
+
+use crate::api::retry;
+use crate::clock::sleep_until;
+use crate::election::{Election, View, Written};
+use crate::error::error;
+use crate::lease::{ElectionLease, Holder, Place, Record};
+use crate::session::Session;
+use crate::shared::{Shared, run_on_task};
+use crate::{session_leases, waiters};
+
+pub(crate) async fn campaign(
+    shared: Arc<Shared>,
+    name: ElectionName,
+    candidate: Candidate,
+) -> Result<Leadership> {
+    shared.sessions.check_open(Operation::Campaign)?;
+    let election = shared.elections.get(name.as_str());
+    if let Some(label) = &shared.label {
+        label.check_name(&election.name)?;
+    }
+    shared.rights.require_all(&shared.api).await?;
+    let session = shared.sessions.current(Operation::Campaign).await?;
+    let (record, value) = (session.add(&election, &candidate), candidate.value().clone());
+    let (alive, ended) = oneshot::channel();
+    let own = Arc::new(Own { shared, session, election, record, value });
+    let guard = Guard { own: own.clone(), removed: false.into(), _alive: alive };
+    let candidacy = Candidacy::new(own.session.state.clone(), own.shared.api.timeout, guard);
+    let token = own.session.state.campaign(own.join_and_wait(&name)).await?;
+    let leadership = candidacy.win(name, candidate, token)?;
+    own.session.elected(own.record.serial, leadership.handle());
+    tokio::spawn(own.lead(leadership.handle(), ended));
+    Ok(leadership)
+}
+
+/// One candidacy of this process.
+struct Own {
+    /// Keeps the coordinator alive as long as the leadership.
+    shared: Arc<Shared>,
+    session: Arc<Session>,
+    election: Arc<Election>,
+    record: Record,
+    value: Bytes,
+}
+
+/// What a write that claims the Lease does.
+struct Claim {
+    token: FencingToken,
+    /// The session of the holder whose TTL has passed, if it is replaced.
+    expired: Option<String>,
+}
+
+impl Own {
+    async fn join_and_wait(&self, name: &ElectionName) -> Result<FencingToken> {
+        let mut claimed = self.join().await?;
+        loop {
+            // Being named is not enough, because the event may be old. Only a write of our own starts the TTL.
+            if let Some((Claim { token, expired }, sent)) = claimed {
+                if let Some(session) = expired {
+                    session_leases::delete_expired(&self.shared.api, &session);
+                }
+                if self.session.hold(self.record.serial, sent) {
+                    return Ok(token);
+                }
+            }
+            self.wait_for_turn(name).await?;
+            claimed =
+                retry(self.record.ttl(), || self.update(|lease, view| Ok(self.claim(lease, view)))).await?;
+        }
+    }
+
+    /// Puts the record into the Lease. If it is free and nobody waits, the same write claims it.
+    async fn join(&self) -> Result<Written<Claim>> {
+        let (timeout, mut may_wait) = (self.shared.api.timeout, self.record.value.is_some());
+        loop {
+            sleep_until(self.election.view().not_before).await;
+            let join = move |lease: &mut ElectionLease, view: &View| {
+                if lease.place(&self.record).is_none() {
+                    let must_wait = !lease.queue.is_empty() || !view.is_free();
+                    if Instant::now() < view.not_before || must_wait && !may_wait {
+                        return Ok(None);
+                    }
+                    lease.enqueue(self.record.clone())?;
+                }
+                Ok(Some(self.claim(lease, view)))
+            };
+            if let Some((claim, sent)) = retry(timeout, || self.update(join)).await? {
+                return Ok(claim.map(|claim| (claim, sent)));
+            }
+            if !may_wait {
+                retry(timeout, || self.session.store_value(&self.record, &self.value)).await?;
+                may_wait = true;
+            }
+        }
+    }
+
+    /// Changes the Lease so that we lead, if it is our turn.
+    fn claim(&self, lease: &mut ElectionLease, view: &View) -> Option<Claim> {
+        let mut expired = None;
+        match lease.place(&self.record)? {
+            Place::Holder => lease.renew(),
+            Place::Waiting(0) if view.is_free() => {
+                expired = lease.holder_record().map(|holder| holder.session.clone());
+                lease.name_next();
+            }
+            Place::Waiting(_) => return None,
+        }
+        lease.set_value(&self.value);
+        Some(Claim { token: lease.grant()?, expired })
+    }
+
+    /// Waits until the record is named, or is first in the queue of a Lease that is free.
+    async fn wait_for_turn(&self, name: &ElectionName) -> Result<()> {
+        let mut views = self.election.views();
+        let turn = async {
+            loop {
+                let view = views.borrow_and_update().clone();
+                let is_next = match view.lease.place(&self.record) {
+                    None => return Err(Loss::Deposed.during(Operation::Campaign)),
+                    Some(Place::Holder) => return Ok(()),
+                    Some(Place::Waiting(0)) if view.is_free() => return Ok(()),
+                    Some(Place::Waiting(index)) => index == 0,
+                };
+                tokio::select! {
+                    _ = views.changed() => {}
+                    () = sleep_until(view.expires), if is_next => {}
+                }
+            }
+        };
+        let lease = self.election.view().lease;
+        let (ahead, token) = match &lease.holder {
+            Some(Holder::Ours(holder)) if !holder.is(&self.record) => (holder.id.as_str(), holder.token),
+            Some(Holder::Foreign(identity)) => (identity.as_str(), None),
+            Some(Holder::Ours(_)) | None => ("", None),
+        };
+        let token = token.unwrap_or(FencingToken::new(lease.version));
+        let turn = async {
+            if ahead.is_empty() { turn.await } else { log_waiting(name.as_str(), ahead, token, turn).await }
+        };
+        tokio::select! {
+            biased;
+            turn = turn => turn,
+            error = self.shared.elections.refused() => Err(error),
+            never = waiters::remove_dead(&self.shared, &self.election, &self.record) => match never {},
+        }
+    }
+
+    /// Does a leader's duties other than renewals, until `ended` tells that its record has been dropped.
+    async fn lead(self: Arc<Self>, leadership: LeadershipHandle, ended: oneshot::Receiver<()>) {
+        if let Some(label) = &self.shared.label {
+            tokio::spawn(label.clone().keep(self.election.name.clone(), leadership));
+        }
+        let mut views = self.election.views();
+        let deposed = async { drop(views.wait_for(|view| !self.holds(&view.lease)).await) };
+        tokio::select! {
+            biased;
+            _ = ended => {}
+            _ = self.session.state.ended() => {}
+            () = deposed => self.session.depose(self.record.serial),
+            never = waiters::remove_dead(&self.shared, &self.election, &self.record) => match never {},
+        }
+    }
+
+    fn holds(&self, lease: &ElectionLease) -> bool {
+        lease.place(&self.record) == Some(Place::Holder)
+    }
+
+    /// Changes the Lease, when the limiter allows it.
+    async fn update<T>(
+        &self,
+        change: impl FnMut(&mut ElectionLease, &View) -> Result<Option<T>>,
+    ) -> Result<Written<T>> {
+        let permit = self.shared.limiter.acquire(self.shared.api.timeout).await?;
+        self.election.update(change).await.inspect(|_| permit.answered())
+    }
+}
+
+/// The record of a candidacy, as core removes it.
+struct Guard {
+    own: Arc<Own>,
+    /// Whether an attempt has found the record, and so may have removed it.
+    removed: AtomicBool,
+    /// Ends `Own::lead` when dropped.
+    _alive: oneshot::Sender<()>,
+}
+
+impl CandidateRecord for Guard {
+    async fn set_value(&self, value: Bytes) -> Result<()> {
+        let own = self.own.clone();
+        run_on_task(Operation::SetValue, async move {
+            let set = own.update(|lease, _| Ok(own.holds(lease).then(|| lease.set_value(&value)))).await?;
+            set.map(drop).ok_or_else(|| Error::new(Kind::NotLeader, Operation::SetValue))
+        })
+        .await
+    }
+
+    async fn remove(&self) -> ControlFlow<Result<()>, Error> {
+        let Own { shared, session, election, record, .. } = &*self.own;
+        session.release(record.serial);
+        let removal = election.update(|lease, _| {
+            let found = lease.remove(|one| one.is(record));
+            self.removed.fetch_or(found, Ordering::SeqCst);
+            Ok(found.then_some(()))
+        });
+        if let Err(error) = removal.await {
+            let error = error.during(Operation::Resign);
+            if error.is_retryable() || error.kind() == Kind::PermissionDenied {
+                return ControlFlow::Continue(error);
+            }
+            // The record is no longer renewed, so it expires.
+            session.forget(record.serial);
+            return ControlFlow::Break(Err(error));
+        }
+        session.forget(record.serial);
+        if record.value.is_none() {
+            // If this fails, the value is deleted with the session.
+            let _ = session_leases::delete_value(&shared.api, record).await;
+        }
+        let gone = || error(Kind::NotLeader, "the record was already gone").during(Operation::Resign);
+        ControlFlow::Break(if self.removed.load(Ordering::SeqCst) { Ok(()) } else { Err(gone()) })
+    }
+
+    fn limiter(&self) -> Option<&RequestLimiter> {
+        Some(&self.own.shared.limiter)
+    }
+}

@@ -1,0 +1,221 @@
+//! [`Election`]: what this process knows of one election's Lease, and the compare-and-swap that changes it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use election_core::clock::Instant;
+use election_core::{Backoff, Result, Timing};
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::api::ObjectMeta;
+use tokio::sync::{Mutex, watch};
+use tokio::time::sleep;
+
+use crate::api::{Api, Selector};
+use crate::clock::sleep_until;
+use crate::lease::{ElectionLease, Holder};
+
+/// The newest known state of a Lease, and the timers that follow from its history. All are on our own clock.
+#[derive(Debug, Clone)]
+pub(crate) struct View {
+    pub(crate) lease: Arc<ElectionLease>,
+    /// When the holder's claim has certainly ended, unless it renews.
+    ///
+    /// This counts from the *receipt* of the message that first showed its last renewal. The holder counts from before
+    /// it sent that renewal, which is earlier.
+    pub(crate) expires: Instant,
+    /// When the claim of the holder of a deleted Lease has certainly ended. We do not join a new Lease before that.
+    pub(crate) not_before: Instant,
+    /// The version in which we first saw this holder.
+    pub(crate) holder_since: u64,
+    /// The revision of the cluster at which `lease` was current, or 0 before the first message.
+    revision: u64,
+    received: Instant,
+}
+
+impl View {
+    /// Returns whether the first in the queue may become the holder, by a write that replaces this version.
+    pub(crate) fn is_free(&self) -> bool {
+        self.lease.holder.is_none() || Instant::now() >= self.expires
+    }
+}
+
+/// A write that has committed: what its change returned, and an instant before it was sent.
+pub(crate) type Written<T> = Option<(T, Instant)>;
+
+pub(crate) struct Election {
+    /// The name of the Lease.
+    pub(crate) name: String,
+    api: Api,
+    timing: Timing,
+    view: watch::Sender<View>,
+    /// Lets this process's writes take turns, so that they do not make each other fail.
+    turn: Mutex<()>,
+    /// Held during a renewal, which does not wait for its turn. No other write starts meanwhile.
+    renewing: Mutex<()>,
+    /// The version that the last request tried to replace. While it is current, that request may still take effect.
+    attempted: AtomicU64,
+}
+
+impl Election {
+    pub(crate) fn new(name: String, api: Api, timing: Timing) -> Arc<Self> {
+        let never = Instant::from_nanos(0);
+        let view = View {
+            lease: Arc::default(),
+            expires: never,
+            not_before: never,
+            holder_since: 0,
+            revision: 0,
+            received: never,
+        };
+        let (turn, renewing, attempted) = Default::default();
+        Arc::new(Self { name, api, timing, view: watch::Sender::new(view), turn, renewing, attempted })
+    }
+
+    pub(crate) fn view(&self) -> View {
+        self.view.borrow().clone()
+    }
+
+    /// Returns a receiver that is notified of each new version.
+    pub(crate) fn views(&self) -> watch::Receiver<View> {
+        self.view.subscribe()
+    }
+
+    /// Takes in the state of the Lease at a revision, unless a later one is known.
+    ///
+    /// `read_sent` is given for a linearizable read. If that was sent after the last message arrived, it is newer
+    /// whatever its revision: revisions go back when a cluster is restored from a backup.
+    pub(crate) fn learn(
+        self: &Arc<Self>,
+        object: Option<Lease>,
+        revision: u64,
+        read_sent: Option<Instant>,
+    ) -> Result<()> {
+        let (lease, now) =
+            (object.map(ElectionLease::parse).transpose()?.unwrap_or_default(), Instant::now());
+        self.view.send_if_modified(|view| {
+            if revision <= view.revision && read_sent.is_none_or(|sent| sent <= view.received) {
+                return false;
+            }
+            (view.revision, view.received) = (revision, now);
+            let old = &view.lease;
+            if (old.uid(), old.version) == (lease.uid(), lease.version) {
+                return false;
+            }
+            if old.uid() != lease.uid() && old.holder.is_some() {
+                // Its holder may have renewed until the deletion, and may not have heard of it.
+                view.not_before = view.not_before.max(now + self.outlast(old));
+                self.keep_until(view.not_before);
+            }
+            if !old.has_same_renewal(&lease) {
+                view.expires = now + self.outlast(&lease);
+            }
+            if !matches!(lease.holder, Some(Holder::Foreign(_))) || old.holder != lease.holder {
+                view.holder_since = lease.version;
+            }
+            view.lease = Arc::new(lease);
+            true
+        });
+        Ok(())
+    }
+
+    /// Brings the view up to date with a linearizable read.
+    pub(crate) async fn read(self: &Arc<Self>) -> Result<()> {
+        self.read_through(&self.api).await
+    }
+
+    /// Applies `change` to the Lease and writes it, unless it returns `None`. After a conflict, `change` is applied to
+    /// the newer version, so it must expect that an earlier attempt has taken effect.
+    ///
+    /// On success, no earlier write of this process can still take effect.
+    pub(crate) async fn update<T>(
+        self: &Arc<Self>,
+        mut change: impl FnMut(&mut ElectionLease, &View) -> Result<Option<T>>,
+    ) -> Result<Written<T>> {
+        let _turn = self.turn.lock().await;
+        let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(250));
+        for conflicts in 0.. {
+            // Many processes that retry at once would starve the holder's renewals.
+            if conflicts > 2 {
+                sleep(backoff.next_delay()).await;
+            }
+            drop(self.renewing.lock().await);
+            if let Some(written) = self.attempt(&self.api, &mut change).await? {
+                return Ok(written);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Renews the Lease if `is_ours` holds for it. Returns an instant before the renewal that committed was sent.
+    pub(crate) async fn renew(
+        self: &Arc<Self>,
+        is_ours: impl Fn(&ElectionLease) -> bool,
+    ) -> Result<Option<Instant>> {
+        let _renewing = self.renewing.lock().await;
+        let api = self.api.with_timeout(self.timing.attempt_timeout);
+        let mut renew = |lease: &mut ElectionLease, _: &View| Ok(is_ours(lease).then(|| lease.renew()));
+        loop {
+            if let Some(written) = self.attempt(&api, &mut renew).await? {
+                return Ok(written.map(|((), sent)| sent));
+            }
+        }
+    }
+
+    /// Tries to replace the version in the view. Returns `None` if the view has changed, and it is worth trying again.
+    async fn attempt<T>(
+        self: &Arc<Self>,
+        api: &Api,
+        change: &mut impl FnMut(&mut ElectionLease, &View) -> Result<Option<T>>,
+    ) -> Result<Option<Written<T>>> {
+        if self.view().revision == 0 {
+            self.read_through(api).await?;
+        }
+        let view = self.view();
+        let (mut lease, version) = (ElectionLease::clone(&view.lease), view.lease.version);
+        let (changed, exists) = (change(&mut lease, &view)?, view.lease.uid().is_some());
+        // A request without a response may still arrive. Replacing the version first makes it fail.
+        let is_in_doubt = exists && self.attempted.load(Ordering::SeqCst) == version;
+        if changed.is_none() && !is_in_doubt {
+            return Ok(Some(None));
+        }
+        let sent = Instant::now();
+        let stored = if exists {
+            self.attempted.store(version, Ordering::SeqCst);
+            api.replace(lease.into_object()).await?
+        } else {
+            // Created empty, because a create compares nothing and has no version that could be the token.
+            let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
+            api.create(&Lease { metadata, spec: None }).await?
+        };
+        let Some(stored) = stored else {
+            if self.view().lease.version == version {
+                self.read_through(api).await?;
+            }
+            return Ok(None);
+        };
+        let revision = crate::api::revision(stored.metadata.resource_version.as_deref())?;
+        self.learn(Some(stored), revision, None)?;
+        Ok(exists.then(|| changed.map(|changed| (changed, sent))))
+    }
+
+    async fn read_through(self: &Arc<Self>, api: &Api) -> Result<()> {
+        let sent = Instant::now();
+        let (mut leases, revision) = api.list(Selector::Name(&self.name)).await?;
+        self.learn(leases.pop(), revision, Some(sent))
+    }
+
+    /// Returns how long to wait for a holder: its TTL, and an allowance for a clock that is slower than ours.
+    fn outlast(&self, lease: &ElectionLease) -> Duration {
+        lease.ttl().unwrap_or(self.timing.ttl).mul_f64(1.0 + self.timing.drift)
+    }
+
+    /// Keeps the view alive, for campaigns that start after those which saw the deletion have failed.
+    fn keep_until(self: &Arc<Self>, instant: Instant) {
+        let election = self.clone();
+        tokio::spawn(async move {
+            sleep_until(instant).await;
+            drop(election);
+        });
+    }
+}

@@ -1,0 +1,64 @@
+//! Translates the API server's statuses and kube's errors. Callers set the operation.
+
+use std::error::Error as StdError;
+use std::iter::successors;
+
+use election_core::{Error, Kind, Operation};
+
+pub(crate) const BACKEND: &str = "kubernetes";
+
+pub(crate) fn error(kind: Kind, message: impl Into<String>) -> Error {
+    Error::new(kind, Operation::Connect).backend(BACKEND).message(message)
+}
+
+pub(crate) fn invalid(message: impl Into<String>) -> Error {
+    Error::invalid_config(message).backend(BACKEND)
+}
+
+/// Translates a response with an error status. `action` is what the request tried, as in "update leases".
+pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
+    let (kind, advice) = match code {
+        401 => (Kind::PermissionDenied, "the credentials were rejected: check the token or the kubeconfig"),
+        403 => (Kind::PermissionDenied, "forbidden: grant this verb in a Role, and bind it to this user"),
+        404 => (Kind::InvalidConfig, "not found: check that the namespace exists"),
+        400 | 413 | 422 => (Kind::InvalidConfig, "the API server or an admission policy rejected the object"),
+        408 | 504 => (Kind::Timeout, "the API server timed out: check its etcd"),
+        429 => {
+            (Kind::Unavailable, "the API server is overloaded: give these requests a higher priority level")
+        }
+        409 | 410 | 500.. => {
+            (Kind::Unavailable, "the API server failed: check that it and its etcd are healthy")
+        }
+        _ => (Kind::Unexpected, "unexpected status: check that the address is that of an API server"),
+    };
+    let message: String = message.trim().chars().take(500).collect();
+    error(kind, format!("cannot {action}: {advice}")).source(format!("{code}: {message}"))
+}
+
+/// Translates the error of a request that got no response, or whose response kube has already read.
+pub(crate) fn from_client(action: &str, cause: &kube::Error) -> Error {
+    let causes = with_causes(cause);
+    let (kind, advice) = match cause {
+        kube::Error::Api(status) => return from_status(action, status.code, &status.message),
+        kube::Error::SerdeError(_) | kube::Error::BuildRequest(_) => {
+            (Kind::Unexpected, "a malformed message")
+        }
+        _ if causes.contains("invalid peer certificate") => {
+            (Kind::PermissionDenied, "the API server's certificate is not trusted: check the kubeconfig")
+        }
+        _ => (Kind::Unavailable, "the API server is unreachable: check that it is running"),
+    };
+    error(kind, format!("cannot {action}: {advice}")).source(causes)
+}
+
+/// Formats an error with its causes: hyper's own message is only "client error (Connect)".
+pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
+    let mut text = String::new();
+    for cause in successors(Some(error), |&error| error.source()).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text += if text.is_empty() { "" } else { ": " };
+            text += &cause;
+        }
+    }
+    text
+}

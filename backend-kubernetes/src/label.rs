@@ -1,0 +1,98 @@
+//! [`LeaderLabel`]: a label on the leader's pod, so that a Service can route to it. Safety does not depend on it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use election_core::backend::log_due;
+use election_core::{Kind, LeadershipHandle, Result};
+use kube::api::{ListParams, ObjectList, PartialObjectMeta, Patch, PatchParams};
+use kube::core::request::Request;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::api::{Api, retry};
+use crate::error::{error, invalid};
+
+pub(crate) struct LeaderLabel {
+    api: Api,
+    /// The pod's namespace, which need not be that of the Leases.
+    pub(crate) namespace: String,
+    pod: String,
+    /// How often the leader corrects the labels.
+    period: Duration,
+    /// The leaderships that may want a label. Locked during each change, so that a leadership's last change cannot undo
+    /// the first of its successor in this process.
+    leaderships: Mutex<Vec<LeadershipHandle>>,
+}
+
+impl LeaderLabel {
+    pub(crate) fn new(api: Api, namespace: String, pod: String, period: Duration) -> Arc<Self> {
+        Arc::new(Self { api, namespace, pod, period, leaderships: Mutex::default() })
+    }
+
+    /// Checks that the name of a Lease fits into the key of a label.
+    pub(crate) fn check_name(&self, lease: &str) -> Result<()> {
+        if lease.len() > 63 {
+            let why = format!("the election's name has {} bytes, and a label allows 63", lease.len());
+            return Err(invalid(format!("cannot label the pod {}: {why}: shorten it", self.pod)));
+        }
+        Ok(())
+    }
+
+    /// Keeps the label on this pod, and off all others, until the leadership ends.
+    ///
+    /// A leader that crashes or is cut off cannot remove its label, so its successor does. It does so repeatedly,
+    /// because a request of the former leader may arrive late.
+    pub(crate) async fn keep(self: Arc<Self>, lease: String, leadership: LeadershipHandle) {
+        self.leaderships.lock().await.push(leadership.clone());
+        let key = format!("leader.election/{lease}");
+        loop {
+            let is_last = leadership.check().is_err();
+            if let Err(error) = retry(self.period, || self.correct(&key, &leadership)).await
+                && log_due(&error.reason())
+            {
+                tracing::warn!(%error, label = key, "cannot update the label of the leader's pod");
+            }
+            if is_last {
+                return;
+            }
+            let _ = timeout(self.period, leadership.lost()).await;
+        }
+    }
+
+    async fn correct(&self, key: &str, of: &LeadershipHandle) -> Result<()> {
+        let mut leaderships = self.leaderships.lock().await;
+        leaderships.retain(|leadership| leadership.check().is_ok());
+        if !leaderships.iter().any(|leadership| leadership.election() == of.election()) {
+            return self.set(&self.pod, key, None).await.map(drop);
+        }
+        let request = self.pods().list_metadata(&ListParams::default().labels(key));
+        let labelled: ObjectList<PartialObjectMeta> = self.api.send(&self.action("list"), request).await?;
+        let labelled: Vec<_> = labelled.into_iter().filter_map(|pod| pod.metadata.name).collect();
+        for other in labelled.iter().filter(|pod| **pod != self.pod) {
+            self.set(other, key, None).await?;
+        }
+        if !labelled.contains(&self.pod) && !self.set(&self.pod, key, Some("true")).await? {
+            let why = format!("there is no pod {} in namespace {}: correct pod=", self.pod, self.namespace);
+            return Err(error(Kind::InvalidConfig, why));
+        }
+        Ok(())
+    }
+
+    /// Sets or removes a label. Returns whether the pod exists.
+    async fn set(&self, pod: &str, key: &str, value: Option<&str>) -> Result<bool> {
+        let patch = Patch::Merge(json!({ "metadata": { "labels": { key: value } } }));
+        let request = self.pods().patch_metadata(pod, &PatchParams::default(), &patch);
+        Ok(self.api.send_unless::<IgnoredAny>(&[404], &self.action("patch"), request).await?.is_some())
+    }
+
+    fn pods(&self) -> Request {
+        Request::new(format!("/api/v1/namespaces/{}/pods", self.namespace))
+    }
+
+    fn action(&self, verb: &str) -> String {
+        format!("{verb} pods in namespace {}", self.namespace)
+    }
+}

@@ -1,0 +1,260 @@
+//! [`ElectionLease`]: what an election's Lease says, and the changes that candidates make to it. No I/O.
+
+use std::time::Duration;
+
+use election_core::{FencingToken, Kind, Result};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
+use kube::ResourceExt;
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+use crate::api::revision;
+use crate::clock::{renew_time, whole_seconds};
+use crate::error::error;
+
+/// The annotation with the holder's record. It counts only while `holderIdentity` is that record's.
+const HOLDER: &str = "election/holder";
+/// The annotation with the records of the waiting candidates, oldest first.
+const QUEUE: &str = "election/queue";
+/// The annotation with the `resourceVersion` that our last write replaced. It makes each write differ from what is
+/// stored: the server confirms an update that changes nothing without committing it.
+const REPLACES: &str = "election/replaces";
+
+/// An object's annotations may have 256 KiB. This leaves room for the largest value of a holder.
+const MAX_QUEUE_BYTES: usize = 160 * 1024;
+
+/// Returns the name of an election's Lease.
+///
+/// That is the election's own name if Kubernetes accepts it: parts of `a-z`, `0-9` and `-`, joined by dots, each of
+/// which starts and ends with a letter or a digit. Any other name is simplified, and a hash keeps it distinct.
+///
+/// ```
+/// use election_kubernetes::lease_name;
+///
+/// assert_eq!(lease_name("billing.example.com"), "billing.example.com");
+/// assert!(lease_name("Billing_EU").starts_with("billing-eu-"));
+/// ```
+#[must_use]
+pub fn lease_name(election: &str) -> String {
+    if is_object_name(election) {
+        return election.into();
+    }
+    let simplified = election.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let hash = digest(&SHA256, election.as_bytes());
+    let hash = hash.as_ref()[..8].iter().fold(0, |hash, byte| hash << 8 | u64::from(*byte));
+    // At most 63 bytes, so that the name also fits into a label.
+    format!("{simplified:.46}-{hash:016x}").trim_start_matches('-').into()
+}
+
+/// Returns whether a name is a DNS subdomain, as the names of most objects must be.
+pub(crate) fn is_object_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_part = |part: &str| {
+        !part.is_empty() && part.bytes().all(is_allowed) && !part.starts_with('-') && !part.ends_with('-')
+    };
+    name.len() <= 253 && name.split('.').all(is_part)
+}
+
+/// A candidacy, as it is stored in an annotation.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Record {
+    pub(crate) id: String,
+    pub(crate) session: String,
+    /// Tells the candidacies of a session apart.
+    pub(crate) serial: u64,
+    pub(crate) ttl_ms: u32,
+    /// `None` while a large value is in a Lease of its own. A leader's value is always here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) value: Option<ByteString>,
+    /// Set by the write that grants the leadership. A holder without it has only been named, and has never led.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<FencingToken>,
+    /// The fields of later versions.
+    #[serde(flatten)]
+    pub(crate) unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Record {
+    /// Returns the `holderIdentity`. It is unique to the candidacy: a restarted pod of the same name is not the holder.
+    pub(crate) fn identity(&self) -> String {
+        format!("{}_{}-{}", self.id, self.session, self.serial)
+    }
+
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        self.serial == other.serial && self.session == other.session
+    }
+
+    pub(crate) fn ttl(&self) -> Duration {
+        Duration::from_millis(self.ttl_ms.into())
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Holder {
+    Ours(Record),
+    /// A candidate of another client, such as client-go, with its `holderIdentity`.
+    Foreign(String),
+}
+
+/// Where a record is in a Lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place {
+    Holder,
+    /// Its index in the queue.
+    Waiting(usize),
+}
+
+/// An election's Lease, with its annotations parsed. The default stands for one that does not exist.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ElectionLease {
+    /// The `resourceVersion`.
+    pub(crate) version: u64,
+    pub(crate) holder: Option<Holder>,
+    pub(crate) queue: Vec<Record>,
+    object: Lease,
+}
+
+impl ElectionLease {
+    /// An annotation that cannot be parsed is ignored. That is safe: its holder then counts as foreign, and its waiting
+    /// candidates join again.
+    pub(crate) fn parse(mut object: Lease) -> Result<Self> {
+        let version = revision(object.metadata.resource_version.as_deref())?;
+        let mut take = |key| object.annotations_mut().remove(key).unwrap_or_default();
+        let record = serde_json::from_str::<Record>(&take(HOLDER)).ok();
+        let queue = serde_json::from_str(&take(QUEUE)).unwrap_or_default();
+        let identity = object.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
+        let holder = identity.filter(|identity| !identity.is_empty()).map(|identity| {
+            record
+                .filter(|record| record.identity() == identity)
+                .map_or(Holder::Foreign(identity), Holder::Ours)
+        });
+        Ok(Self { version, holder, queue, object })
+    }
+
+    /// Returns the object that replaces this version. If there is no holder, it names the first in the queue.
+    pub(crate) fn into_object(mut self) -> Lease {
+        if self.holder.is_none() {
+            self.name_next();
+        }
+        let annotations = self.object.annotations_mut();
+        annotations.insert(REPLACES.into(), self.version.to_string());
+        if let Some(Holder::Ours(record)) = &self.holder {
+            annotations.insert(HOLDER.into(), to_json(record));
+        }
+        if !self.queue.is_empty() {
+            annotations.insert(QUEUE.into(), to_json(&self.queue));
+        }
+        self.object
+    }
+
+    /// Returns `None` if the Lease does not exist.
+    pub(crate) fn uid(&self) -> Option<&str> {
+        self.object.metadata.uid.as_deref()
+    }
+
+    /// Returns whether neither the holder nor its last renewal has changed. Candidates that join or leave change
+    /// neither, so they cannot keep a dead leader in place.
+    pub(crate) fn has_same_renewal(&self, other: &Self) -> bool {
+        self.uid() == other.uid() && self.object.spec == other.object.spec
+    }
+
+    /// Returns the TTL of the holder, if it has stated one.
+    pub(crate) fn ttl(&self) -> Option<Duration> {
+        if let Some(Holder::Ours(record)) = &self.holder {
+            return Some(record.ttl());
+        }
+        let seconds = self.object.spec.as_ref()?.lease_duration_seconds?;
+        Some(Duration::from_secs(seconds.try_into().ok()?))
+    }
+
+    /// Returns the holder's record, if it is a candidate of this library.
+    pub(crate) fn holder_record(&self) -> Option<&Record> {
+        match &self.holder {
+            Some(Holder::Ours(record)) => Some(record),
+            Some(Holder::Foreign(_)) | None => None,
+        }
+    }
+
+    /// Returns all records in order: the holder's, then the queue.
+    pub(crate) fn records(&self) -> impl DoubleEndedIterator<Item = &Record> {
+        self.holder_record().into_iter().chain(&self.queue)
+    }
+
+    pub(crate) fn place(&self, record: &Record) -> Option<Place> {
+        if self.holder_record().is_some_and(|holder| holder.is(record)) {
+            return Some(Place::Holder);
+        }
+        self.queue.iter().position(|waiting| waiting.is(record)).map(Place::Waiting)
+    }
+
+    pub(crate) fn enqueue(&mut self, record: Record) -> Result<()> {
+        self.queue.push(record);
+        if to_json(&self.queue).len() > MAX_QUEUE_BYTES {
+            let waiting = self.queue.len() - 1;
+            return Err(error(
+                Kind::Unavailable,
+                format!(
+                    "the queue is full: {waiting} candidates take up its {MAX_QUEUE_BYTES} bytes. Run fewer"
+                ),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Removes the matching records. Returns whether there were any.
+    pub(crate) fn remove(&mut self, matches: impl Fn(&Record) -> bool) -> bool {
+        let before = self.records().count();
+        self.queue.retain(|record| !matches(record));
+        if self.holder_record().is_some_and(matches) {
+            self.holder = None;
+            self.spec().holder_identity = Some(String::new());
+        }
+        self.records().count() < before
+    }
+
+    /// Makes the first in the queue the holder, without a token.
+    pub(crate) fn name_next(&mut self) {
+        if self.queue.is_empty() {
+            return;
+        }
+        let (record, now) = (self.queue.remove(0), renew_time(None));
+        let spec = self.spec();
+        let before = spec.lease_transitions.filter(|_| spec.acquire_time.is_some());
+        spec.lease_transitions = Some(before.map_or(0, |before| before.saturating_add(1)));
+        spec.holder_identity = Some(record.identity());
+        spec.lease_duration_seconds = Some(whole_seconds(record.ttl()));
+        (spec.acquire_time, spec.renew_time) = (Some(now.clone()), Some(now));
+        self.holder = Some(Holder::Ours(record));
+    }
+
+    /// Gives our holder its token, unless it has one, and returns it.
+    ///
+    /// The token is the version that this write replaces. Only one write can replace a version, and the next grant
+    /// replaces a later one, even if the Lease is deleted in between.
+    pub(crate) fn grant(&mut self) -> Option<FencingToken> {
+        let Some(Holder::Ours(record)) = &mut self.holder else { return None };
+        Some(*record.token.get_or_insert(FencingToken::new(self.version)))
+    }
+
+    pub(crate) fn set_value(&mut self, value: &[u8]) {
+        if let Some(Holder::Ours(record)) = &mut self.holder {
+            record.value = Some(ByteString(value.into()));
+        }
+    }
+
+    /// Restarts the timers of all rivals.
+    pub(crate) fn renew(&mut self) {
+        let spec = self.spec();
+        spec.renew_time = Some(renew_time(spec.renew_time.as_ref()));
+    }
+
+    fn spec(&mut self) -> &mut LeaseSpec {
+        self.object.spec.get_or_insert_default()
+    }
+}
+
+fn to_json(records: &impl Serialize) -> String {
+    serde_json::to_string(records).expect("a record has only strings as keys")
+}

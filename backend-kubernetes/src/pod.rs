@@ -1,0 +1,41 @@
+//! [`Pod`]: the pod that this process runs in.
+
+use std::fs::read_to_string;
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use serde_json::Value;
+
+const TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Pod {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    uid: String,
+}
+
+impl Pod {
+    /// Reads the claims of the service account's token. That needs no rights and no environment variables, and unlike
+    /// the host name it is right in every pod.
+    pub(crate) fn current() -> Option<Self> {
+        let token = read_to_string(TOKEN).ok()?;
+        let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+        let claims = &serde_json::from_slice::<Value>(&claims).ok()?["kubernetes.io"];
+        let text = |claim: &Value| claim.as_str().map(str::to_owned);
+        let (name, uid) = (text(&claims["pod"]["name"])?, text(&claims["pod"]["uid"])?);
+        Some(Self { namespace: text(&claims["namespace"])?, name, uid })
+    }
+
+    /// Returns the pod as the owner of objects in a namespace. An owner in another one would count as deleted.
+    pub(crate) fn owner_in(&self, namespace: &str) -> Option<OwnerReference> {
+        (self.namespace == namespace).then(|| OwnerReference {
+            api_version: "v1".into(),
+            kind: "Pod".into(),
+            name: self.name.clone(),
+            uid: self.uid.clone(),
+            ..OwnerReference::default()
+        })
+    }
+}

@@ -1,0 +1,110 @@
+//! [`Rights`]: asks the API server which verbs are missing, so that one error names them all before any is needed.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use election_core::{Kind, Result};
+use kube::api::PostParams;
+use kube::core::request::Request;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+
+use crate::api::{Api, json, retry};
+use crate::error::error;
+
+/// What observers need.
+const TO_READ: [&str; 2] = ["list", "watch"];
+/// What candidates need in addition.
+const TO_WRITE: [&str; 3] = ["create", "update", "delete"];
+/// What the leader's label needs, on pods.
+const TO_LABEL: [&str; 2] = ["list", "patch"];
+
+pub(crate) struct Rights {
+    /// The namespace of the pod to label, if any.
+    pods: Option<String>,
+    /// Whether all rights have been found. They are not checked again: a request that is refused names its verb.
+    complete: AtomicBool,
+    /// Lets concurrent campaigns share one check.
+    checking: Mutex<()>,
+}
+
+/// The verbs that are missing on one resource.
+struct Missing {
+    verbs: Vec<&'static str>,
+    rule: String,
+}
+
+impl Rights {
+    pub(crate) fn new(pods: Option<String>) -> Self {
+        Self { pods, complete: false.into(), checking: Mutex::new(()) }
+    }
+
+    /// Checks that this process may observe. If it may not, the error names what a candidate lacks.
+    pub(crate) async fn require_reading(&self, api: &Api) -> Result<()> {
+        let missing = self.missing(api).await?;
+        if missing[0].verbs.iter().any(|verb| TO_READ.contains(verb)) { refuse(&missing) } else { Ok(()) }
+    }
+
+    /// Checks that this process may campaign.
+    pub(crate) async fn require_all(&self, api: &Api) -> Result<()> {
+        if self.complete.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        // Bounded, because a campaign must fail in bounded time however many others wait here.
+        let _checking = tokio::time::timeout(api.timeout, self.checking.lock()).await;
+        if self.complete.load(Ordering::Relaxed) { Ok(()) } else { refuse(&self.missing(api).await?) }
+    }
+
+    /// Returns what is missing on Leases, then on pods.
+    async fn missing(&self, api: &Api) -> Result<Vec<Missing>> {
+        let review_all = || async {
+            let verbs = [TO_READ.as_slice(), &TO_WRITE].concat();
+            let mut missing =
+                vec![review(api, ("coordination.k8s.io", "leases"), &api.namespace, &verbs).await?];
+            if let Some(namespace) = &self.pods {
+                missing.push(review(api, ("", "pods"), namespace, &TO_LABEL).await?);
+            }
+            Ok(missing)
+        };
+        let missing = retry(api.timeout, review_all).await?;
+        self.complete.fetch_or(refuse(&missing).is_ok(), Ordering::Relaxed);
+        Ok(missing)
+    }
+}
+
+async fn review(
+    api: &Api,
+    (group, resource): (&str, &str),
+    namespace: &str,
+    needed: &[&'static str],
+) -> Result<Missing> {
+    let mut verbs = Vec::new();
+    for &verb in needed {
+        let attributes =
+            json!({ "group": group, "resource": resource, "namespace": namespace, "verb": verb });
+        let body = json(&json!({ "spec": { "resourceAttributes": attributes } }));
+        let reviews = Request::new("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews");
+        let request = body.and_then(|body| reviews.create(&PostParams::default(), body));
+        // Every user may ask, unless an administrator has changed that. Then the requests themselves will tell.
+        let review: Option<Value> = api.send_unless(&[403, 404], "check the rights", request).await?;
+        if review.is_some_and(|review| review["status"]["allowed"] != true) {
+            verbs.push(verb);
+        }
+    }
+    if !verbs.is_empty() {
+        api.check_ready().await?;
+    }
+    let rule = format!(
+        "{{apiGroups: [{group:?}], resources: [{resource}], verbs: [{}]}} in namespace {namespace}",
+        verbs.join(", ")
+    );
+    Ok(Missing { verbs, rule })
+}
+
+fn refuse(missing: &[Missing]) -> Result<()> {
+    let rules: Vec<_> = missing.iter().filter(|one| !one.verbs.is_empty()).map(|one| &*one.rule).collect();
+    if rules.is_empty() {
+        return Ok(());
+    }
+    let rules = rules.join(" and ");
+    Err(error(Kind::PermissionDenied, format!("rights are missing: bind this user to a Role with {rules}")))
+}

@@ -1,0 +1,244 @@
+//! [`Session`]: the records of a process, their renewal, and its proof.
+//!
+//! The API server knows no sessions. A rival replaces a holder by a compare-and-swap on a version whose holder and
+//! `renewTime` it has known for the holder's TTL. So a committed write that changes `renewTime` proves a renewal of
+//! *that Lease*: it makes every swap on an older version fail, and a rival starts its timer only when it sees the write,
+//! which is after it was sent. A write to any other object proves nothing.
+//!
+//! The leaderships of a session share one deadline, so it follows the *oldest* such write among the Leases that the
+//! session holds. `Session::prove` and `Session::hold` keep it so, under one lock.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use election_core::backend::{SessionService, SessionState};
+use election_core::clock::{BootClock, Instant};
+use election_core::{Candidate, LeadershipHandle, Loss, Operation, Result, Timing};
+use futures::future::join;
+use futures::{StreamExt, stream};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+
+use crate::api::{Api, retry};
+use crate::election::Election;
+use crate::error::BACKEND;
+use crate::lease::{ElectionLease, Record};
+use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES};
+
+/// How many Leases are renewed or released at a time. Each request in flight takes a connection.
+const IN_FLIGHT: usize = 16;
+
+/// Opens, renews and closes sessions.
+#[derive(Clone)]
+pub(crate) struct KubernetesSessions {
+    pub(crate) api: Api,
+    pub(crate) timing: Timing,
+    /// The pod that owns the sessions' own Leases, so that Kubernetes deletes them with it.
+    pub(crate) owner: Option<OwnerReference>,
+}
+
+pub(crate) struct Session {
+    pub(crate) id: String,
+    pub(crate) state: Arc<SessionState>,
+    service: KubernetesSessions,
+    serials: AtomicU64,
+    /// The records that are, or may be, in a Lease, by serial.
+    records: Mutex<HashMap<u64, Entry>>,
+    /// The session's own Lease, as last written.
+    own: Mutex<Option<Lease>>,
+    /// Whether a Lease that belongs to the session may exist.
+    has_leases: AtomicBool,
+}
+
+struct Entry {
+    election: Arc<Election>,
+    /// While the record leads: an instant before its last committed renewal was sent.
+    renewed: Option<Instant>,
+    leadership: Option<LeadershipHandle>,
+}
+
+impl Session {
+    /// Creates the record of a new candidacy. From now on, closing the session removes it.
+    pub(crate) fn add(&self, election: &Arc<Election>, candidate: &Candidate) -> Record {
+        let (serial, value) = (self.serials.fetch_add(1, Ordering::Relaxed) + 1, candidate.value());
+        self.records().insert(serial, Entry { election: election.clone(), renewed: None, leadership: None });
+        Record {
+            id: candidate.id().to_string(),
+            session: self.id.clone(),
+            serial,
+            // Rounded up, because rivals must wait for at least our TTL.
+            ttl_ms: self.state.timing().ttl.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u32::MAX),
+            value: (value.len() <= MAX_QUEUED_VALUE_BYTES).then(|| ByteString(value.to_vec())),
+            token: None,
+            unknown: serde_json::Map::new(),
+        }
+    }
+
+    /// Stores a value that is too large for the queue.
+    pub(crate) async fn store_value(&self, record: &Record, value: &[u8]) -> Result<()> {
+        self.has_leases.store(true, Ordering::SeqCst);
+        session_leases::store_value(&self.service.api, record, value, self.service.owner.as_ref()).await
+    }
+
+    /// Lets a record lead, after a write that was sent at `sent` has granted or renewed its Lease.
+    ///
+    /// Returns `false` if the deadline has meanwhile moved beyond what that write proves. Write again in that case.
+    pub(crate) fn hold(&self, serial: u64, sent: Instant) -> bool {
+        let mut records = self.records();
+        let is_covered =
+            self.state.valid().is_ok_and(|deadline| deadline <= sent + self.state.timing().validity());
+        let entry = records.get_mut(&serial).filter(|_| is_covered);
+        entry.map(|entry| entry.renewed = Some(sent)).is_some()
+    }
+
+    /// Registers the leadership of a record that is held.
+    pub(crate) fn elected(&self, serial: u64, leadership: LeadershipHandle) {
+        if let Some(entry) = self.records().get_mut(&serial) {
+            entry.leadership = Some(leadership);
+        }
+    }
+
+    /// Ends the leadership of a record that is no longer the holder.
+    pub(crate) fn depose(&self, serial: u64) {
+        let mut records = self.records();
+        // Without a leadership to end, the entry must go on holding the deadline back.
+        if let Some(leadership) = records.get(&serial).and_then(|entry| entry.leadership.as_ref()) {
+            leadership.end(Loss::Deposed);
+            records.remove(&serial);
+        }
+    }
+
+    /// Stops renewing a record whose leadership has ended.
+    pub(crate) fn release(&self, serial: u64) {
+        if let Some(entry) = self.records().get_mut(&serial) {
+            (entry.renewed, entry.leadership) = (None, None);
+        }
+    }
+
+    /// Forgets a record that has been removed.
+    pub(crate) fn forget(&self, serial: u64) {
+        self.records().remove(&serial);
+    }
+
+    /// Renews each Lease that the session holds.
+    async fn renew_held(&self) -> Result<()> {
+        let held: Vec<_> = {
+            let records = self.records();
+            let held = records.iter().filter(|(_, entry)| entry.renewed.is_some());
+            held.map(|(serial, entry)| (*serial, entry.election.clone())).collect()
+        };
+        all(held, |(serial, election)| async move {
+            let is_ours = |lease: &ElectionLease| {
+                lease
+                    .holder_record()
+                    .is_some_and(|holder| holder.session == self.id && holder.serial == serial)
+            };
+            match election.renew(is_ours).await? {
+                Some(sent) => {
+                    if let Some(Entry { renewed: Some(renewed), .. }) = self.records().get_mut(&serial) {
+                        *renewed = sent;
+                    }
+                }
+                None => self.depose(serial),
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Renews the session's own Lease, if a record needs it to keep its place in a queue.
+    async fn renew_own(&self) -> Result<()> {
+        if self.records().values().all(|entry| entry.renewed.is_some()) {
+            return Ok(());
+        }
+        self.has_leases.store(true, Ordering::SeqCst);
+        let KubernetesSessions { api, timing, owner } = &self.service;
+        let own = || self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let (api, last) = (api.with_timeout(timing.attempt_timeout), own().clone());
+        let stored = session_leases::renew(&api, (&self.id, timing.ttl), owner.as_ref(), last).await?;
+        *own() = Some(stored);
+        Ok(())
+    }
+
+    /// Moves the deadline as far as `sent`, and the last renewal of every Lease that is held, allow.
+    fn prove(&self, sent: Instant) {
+        let records = self.records();
+        let oldest = records.values().filter_map(|entry| entry.renewed).fold(sent, Instant::min);
+        // Fails only if the session has already ended.
+        let _ = self.state.prove(oldest);
+    }
+
+    fn records(&self) -> MutexGuard<'_, HashMap<u64, Entry>> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl AsRef<Arc<SessionState>> for Session {
+    fn as_ref(&self) -> &Arc<SessionState> {
+        &self.state
+    }
+}
+
+impl KubernetesSessions {
+    /// Removes all records of a session from these elections, each in one write that also names the next holder.
+    async fn remove_records(&self, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
+        // All elections share one period of patience, so that a thousand of them fail as soon as one.
+        retry(self.api.timeout, || {
+            all(elections.clone(), |election| async move {
+                let removed =
+                    election.update(|lease, _| Ok(lease.remove(|one| one.session == session).then_some(())));
+                removed.await.map(drop)
+            })
+        })
+        .await
+    }
+}
+
+impl SessionService for KubernetesSessions {
+    const BACKEND: &'static str = BACKEND;
+    const ENDS_UNUSED: bool = true;
+
+    type Session = Session;
+
+    /// Sends nothing: a session without records has nothing to prove.
+    async fn open(&self) -> Result<Session> {
+        Ok(Session {
+            id: format!("{:016x}", rand::random::<u64>()),
+            state: SessionState::new(Arc::new(BootClock), self.timing, Instant::now()),
+            service: self.clone(),
+            serials: 0.into(),
+            records: Mutex::default(),
+            own: Mutex::default(),
+            has_leases: false.into(),
+        })
+    }
+
+    async fn renew(&self, session: &Session) -> Result<()> {
+        let sent = Instant::now();
+        let (own, held) = join(session.renew_own(), session.renew_held()).await;
+        own.and(held).map_err(|error| error.during(Operation::Renew))?;
+        session.prove(sent);
+        Ok(())
+    }
+
+    async fn close(&self, session: Arc<Session>) -> Result<()> {
+        let elections = session.records().drain().map(|(_, entry)| entry.election).collect();
+        self.remove_records(&session.id, elections).await?;
+        if session.has_leases.load(Ordering::SeqCst) {
+            retry(self.api.timeout, || session_leases::delete(&self.api, &session.id)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Runs a request for each item, a few at a time, until one fails.
+async fn all<T, F: Future<Output = Result<()>>>(items: Vec<T>, request: impl FnMut(T) -> F) -> Result<()> {
+    let requests: Vec<F> = items.into_iter().map(request).collect();
+    let mut outcomes = stream::iter(requests).buffer_unordered(IN_FLIGHT);
+    while let Some(outcome) = outcomes.next().await {
+        outcome?;
+    }
+    Ok(())
+}

@@ -1,0 +1,82 @@
+//! Removes waiting candidates whose process has died, so that each does not cost a TTL when its turn comes.
+//!
+//! Every waiting candidate checks the one ahead of it, and the leader checks the last. A mistake here is not unsafe: a
+//! candidate leads only through a write of its own, which fails once its record is gone.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use election_core::Result;
+use election_core::backend::log_due;
+use election_core::clock::Instant;
+use tokio::time::sleep;
+
+use crate::election::Election;
+use crate::lease::{ElectionLease, Place, Record};
+use crate::session_leases;
+use crate::shared::Shared;
+
+/// The version of each checked session's Lease, and when we first saw it.
+type Seen = HashMap<String, (Option<String>, Instant)>;
+
+/// Checks the candidates that `own` is responsible for, twice in each TTL.
+pub(crate) async fn remove_dead(shared: &Shared, election: &Arc<Election>, own: &Record) -> Infallible {
+    let mut seen = Seen::new();
+    loop {
+        sleep(own.ttl() / 2).await;
+        if let Err(error) = check(shared, election, own, &mut seen).await
+            && log_due(&error.reason())
+        {
+            tracing::warn!(%error, "cannot check the waiting candidates");
+        }
+    }
+}
+
+async fn check(shared: &Shared, election: &Arc<Election>, own: &Record, seen: &mut Seen) -> Result<()> {
+    let lease = election.view().lease;
+    let mut checked = Seen::new();
+    // Normally one read. Once a session has missed a renewal, check all: processes often die together.
+    let mut is_suspicious = false;
+    for record in responsible_for(&lease, own) {
+        if !is_suspicious && (!checked.is_empty() || record.session == own.session) {
+            break;
+        }
+        if record.session == own.session || checked.contains_key(&record.identity()) {
+            continue;
+        }
+        let permit = shared.limiter.acquire(shared.api.timeout).await?;
+        let sent = Instant::now();
+        let version = session_leases::version(&shared.api, &record.session).await?;
+        permit.answered();
+        // By record, because a session renews its Lease only while it waits.
+        let unchanged = seen.get(&record.identity()).filter(|(before, _)| *before == version);
+        let since = unchanged.map_or_else(Instant::now, |(_, since)| *since);
+        is_suspicious |= sent >= since + record.ttl() / 2;
+        if sent >= since + record.ttl() {
+            // Never a holder with a token: only its Lease tells when its claim ends.
+            let is_dead = |one: &Record| one.session == record.session && one.token.is_none();
+            if election.update(|lease, _| Ok(lease.remove(is_dead).then_some(()))).await?.is_some() {
+                tracing::info!(
+                    lease = election.name,
+                    id = record.id,
+                    "removed a candidate that stopped renewing"
+                );
+                session_leases::delete_expired(&shared.api, &record.session);
+            }
+        }
+        checked.insert(record.identity(), (version, since));
+    }
+    *seen = checked;
+    Ok(())
+}
+
+/// Returns the records without a token that are ahead of `own`, nearest first. For the holder: the queue from its end.
+fn responsible_for<'a>(lease: &'a ElectionLease, own: &Record) -> Vec<&'a Record> {
+    let named = lease.holder_record().filter(|holder| holder.token.is_none());
+    match lease.place(own) {
+        Some(Place::Holder) => lease.queue.iter().rev().collect(),
+        Some(Place::Waiting(index)) => lease.queue[..index].iter().rev().chain(named).collect(),
+        None => Vec::new(),
+    }
+}
