@@ -49,7 +49,7 @@ pub use election_core::{
     Backoff, Candidate, CandidateId, CandidateStatus, Coordinator, ElectionName, Elector, ElectorExt, Error,
     FencingToken, Kind, LeadUntil, Leader, LeaderEvent, LeaderEvents, LeaderStatus, Leadership,
     LeadershipGuard, LeadershipHandle, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, Timing,
-    clock, fencing, memory,
+    clock, fencing, memory, session_file,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
@@ -72,7 +72,8 @@ pub use election_zookeeper as zookeeper;
 /// The URL parameters are described in `election::raft::RaftConfig::from_url`, `election::etcd::connect`,
 /// `election::zookeeper::Config` and `election::postgres::Config`.
 /// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
-/// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`.
+/// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`. They also accept
+/// [`session_file`](mod@session_file), with which a takeover after a crash does not wait for the TTL.
 ///
 /// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
 /// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which [`lead`](ElectorExt::lead)
@@ -106,6 +107,33 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         _ => Err(Error::invalid_config(format!(
             "unknown scheme {scheme:?} in the URL: expected postgres://, rafts://, raft://, etcd://, etcds:// or zk://"
         ))),
+    }
+}
+
+/// Ends the session that a [session file](session_file) names, unless it has already ended.
+///
+/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+///
+/// # Errors
+/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
+/// then expires with its TTL.
+///
+/// # Cancel safety
+/// Cancel safe: the session ends now or with its TTL.
+pub async fn end_session(url: &str, handle: &str) -> Result<()> {
+    match url.split_once("://").map_or("", |(scheme, _)| scheme) {
+        #[cfg(feature = "raft")]
+        "raft" | "rafts" => election_raft::end_session(url, handle).await,
+        #[cfg(feature = "etcd")]
+        "etcd" | "etcds" => election_etcd::end_session(url, handle).await,
+        #[cfg(feature = "zk")]
+        "zk" => election_zookeeper::end_session(url, handle).await,
+        #[cfg(feature = "postgres")]
+        "postgres" | "postgresql" => election_postgres::end_session(url, handle).await,
+        scheme => {
+            let _ = handle;
+            Err(Error::invalid_config(format!("no backend of this build has the scheme {scheme:?}")))
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use election_core::backend::url;
+use election_core::session_file::SessionFile;
 use election_core::{Error, Result, Timing};
 use secrecy::SecretString;
 
@@ -30,6 +31,9 @@ pub struct Config {
     /// endpoints, before it fails with `Unavailable` or `Timeout`; the default is 3 s. Time spent queued behind other
     /// requests of this process does not count.
     pub timeout: Duration,
+    /// Where the session is kept, so that a supervisor can end it when this process has died: see
+    /// [`session_file`](election_core::session_file).
+    pub session_file: Option<SessionFile>,
 }
 
 impl Default for Config {
@@ -40,6 +44,7 @@ impl Default for Config {
             drift: 0.01,
             margin: None,
             timeout: Duration::from_secs(3),
+            session_file: None,
         }
     }
 }
@@ -88,7 +93,7 @@ impl Config {
 const DEFAULT_PORT: &str = "2379";
 
 /// The valid parameter names, for the error about an unknown one.
-const KNOWN: &str = "root, ttl, drift, margin, timeout, ca, cert, key, domain";
+const KNOWN: &str = "root, ttl, drift, margin, timeout, ca, cert, key, domain, session_file";
 
 /// A parsed URL: `etcd://user:pass@host:2379,host2:2379?ttl=5s&root=/election`, or `etcds://` for TLS.
 ///
@@ -152,7 +157,10 @@ impl ParsedUrl {
         let mut parameters = Parameters::default();
         for parameter in url::parameters(query) {
             let (name, value) = parameter?;
-            parameters.set(name, value)?;
+            match name {
+                "session_file" => parameters.config.session_file = Some(SessionFile::new(value, text)?),
+                _ => parameters.set(name, value)?,
+            }
         }
         let tls = parameters.tls(secure)?;
         parameters.config.validate()?;

@@ -87,6 +87,7 @@ pub use etcd_client;
 /// | `drift` | `0.01` | [`Config::drift`] |
 /// | `margin` | a hundredth of the TTL | [`Config::margin`] |
 /// | `timeout` | `3s` | [`Config::timeout`] |
+/// | `session_file` | none | [`Config::session_file`] |
 /// | `ca` | needed with `etcds://` | PEM file of the authority that signed the servers' certificates |
 /// | `cert`, `key` | none | PEM files of the client's certificate and key |
 /// | `domain` | the host | the name that the servers' certificates must have |
@@ -107,6 +108,22 @@ pub async fn connect(url: &str) -> Result<Arc<EtcdCoordinator>> {
     let address = config::ParsedUrl::parse(url)?;
     let servers = servers::Servers::from_url(&address).await?;
     EtcdCoordinator::start(servers, address.config).await
+}
+
+/// Ends the session that a [session file](election_core::session_file) names, unless it has already ended.
+///
+/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+///
+/// # Errors
+/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
+/// then expires with its TTL.
+///
+/// # Cancel safety
+/// Cancel safe: the session ends now or with its TTL.
+pub async fn end_session(url: &str, handle: &str) -> Result<()> {
+    let address = config::ParsedUrl::parse(url)?;
+    let servers = servers::Servers::from_url(&address).await?;
+    Box::pin(session::end(Arc::new(servers), address.config.timeout, handle)).await
 }
 
 #[async_trait]

@@ -20,8 +20,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::{SessionService, SessionState, log_due};
+use election_core::backend::{SessionService, SessionState, log_due, malformed_handle};
 use election_core::clock::{Clock, Instant};
+use election_core::session_file::SessionFile;
 use election_core::{Backoff, Kind, Loss, Operation, Result, Timing};
 use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 use futures::StreamExt;
@@ -96,7 +97,10 @@ impl SessionService for EtcdSessions {
         }
         self.servers.compared(self.config.timeout / 3).await?;
         let state = SessionState::new(self.clock.clone(), self.config.timing(granted.ttl), granted.sent);
-        Ok(Session::new(state, granted.lease, granted.cluster))
+        Ok(Session {
+            file: self.config.session_file.clone(),
+            ..Session::new(state, granted.lease, granted.cluster)
+        })
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
@@ -137,6 +141,14 @@ impl SessionService for EtcdSessions {
         let timeouts = Timeouts { attempt: timing.attempt_timeout.min(total / 3), total };
         revoke(self.servers.clone(), timeouts, session.close()).await
     }
+
+    fn session_file(&self) -> Option<&SessionFile> {
+        self.config.session_file.as_ref()
+    }
+
+    fn handle(session: &Session) -> String {
+        session.handle(None)
+    }
 }
 
 /// Clears a flag when dropped.
@@ -158,6 +170,7 @@ pub(crate) struct Session {
     pub(crate) state: Arc<SessionState>,
     /// The cluster that granted its first lease.
     cluster: u64,
+    file: Option<SessionFile>,
     inner: Mutex<Inner>,
 }
 
@@ -181,7 +194,7 @@ impl Session {
     pub(crate) fn new(state: Arc<SessionState>, lease: i64, cluster: u64) -> Self {
         let lease = Arc::new(Lease(lease));
         let inner = Inner { closed: false, lease, retired: Vec::new(), records: BTreeMap::new() };
-        Self { state, cluster, inner: Mutex::new(inner) }
+        Self { state, cluster, file: None, inner: Mutex::new(inner) }
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -191,6 +204,13 @@ impl Session {
     /// The current lease.
     pub(crate) fn lease(&self) -> Arc<Lease> {
         self.inner().lease.clone()
+    }
+
+    /// The handle for a session file: all leases that may carry records, and `next`, to which they are about to move.
+    fn handle(&self, next: Option<i64>) -> String {
+        let inner = self.inner();
+        let leases = inner.retired.iter().chain([&inner.lease]).map(|lease| lease.0).chain(next);
+        leases.map(|lease| lease.to_string()).collect::<Vec<_>>().join(" ")
     }
 
     /// Registers a record for renewal, if it is on the current lease. Otherwise returns `false`, and the caller must
@@ -293,6 +313,10 @@ async fn grant(
 async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i64) -> Result<()> {
     let (state, attempt) = (&session.state, session.attempt());
     let granted = grant(servers, Operation::Renew, attempt, ttl_seconds, &**state.clock()).await?;
+    // Before any record is on the new lease: the process may die at any time.
+    if let Some(file) = &session.file {
+        file.store(session.handle(Some(granted.lease)), state.timing()).await;
+    }
     session.switch_lease(granted.lease);
     loop {
         let unmoved = session.unmoved();
@@ -409,6 +433,13 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
         }
     }
     Ok(())
+}
+
+/// Revokes the leases in the handle of another process's session.
+pub(crate) async fn end(servers: Arc<Servers>, total: Duration, handle: &str) -> Result<()> {
+    let leases = handle.split(' ').map(|lease| lease.parse().map_err(|_| malformed_handle(BACKEND)));
+    let leases = leases.collect::<Result<_>>()?;
+    revoke(servers, Timeouts { attempt: total / 3, total }, leases).await
 }
 
 /// Revokes leases. If that fails, they expire with their TTL.

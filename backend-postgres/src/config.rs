@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::url;
+use election_core::session_file::SessionFile;
 use election_core::{Result, Timing};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto::ring};
@@ -26,6 +27,7 @@ use crate::error::{BACKEND, ClientError, invalid};
 /// | `?listen=no` | [`listen`](Self::listen) | `yes` |
 /// | `?drift=0.01` | [`drift`](Self::drift) | 0.01 |
 /// | `?margin=50ms` | [`margin`](Self::margin) | a hundredth of the TTL |
+/// | `?session_file=/run/app/session` | [`session_file`](Self::session_file) | none |
 ///
 /// With `sslrootcert`, TLS is required and the server's certificate and name are verified, as with libpq's
 /// `sslmode=verify-full`. There is no mode that encrypts without verifying.
@@ -60,6 +62,9 @@ pub struct Config {
     pub drift: f64,
     /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
     pub margin: Option<Duration>,
+    /// Where the session is kept, so that a supervisor can end it when this process has died: see
+    /// [`session_file`](election_core::session_file).
+    pub session_file: Option<SessionFile>,
 }
 
 impl Default for Config {
@@ -77,6 +82,7 @@ impl Default for Config {
             listen: true,
             drift: 0.01,
             margin: None,
+            session_file: None,
         }
     }
 }
@@ -185,6 +191,7 @@ fn parse_url(text: &str) -> Result<Config> {
             "poll" => config.poll = Some(url::duration(name, &value)?),
             "margin" => config.margin = Some(url::duration(name, &value)?),
             "drift" => config.drift = url::fraction(name, &value)?,
+            "session_file" => config.session_file = Some(SessionFile::new(value, text)?),
             "sslmode" => mode = Some(value),
             "sslrootcert" => authority = Some(value),
             "sslcert" => certificate = Some(value),

@@ -93,3 +93,18 @@ pub use tokio_rustls::rustls;
 pub async fn connect(url: &str) -> election_core::Result<Arc<PostgresCoordinator>> {
     PostgresCoordinator::connect(Config::parse(url)?).await
 }
+
+/// Ends the session that a [session file](election_core::session_file) names, unless it has already ended.
+///
+/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+///
+/// # Errors
+/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
+/// then expires with its TTL.
+///
+/// # Cancel safety
+/// Cancel safe: the session ends now or with its TTL.
+pub async fn end_session(url: &str, handle: &str) -> election_core::Result<()> {
+    let database = database::Database::new(Config { listen: false, ..Config::parse(url)? }, None)?;
+    Box::pin(session_service::end(&database, handle)).await
+}

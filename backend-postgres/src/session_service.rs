@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use election_core::backend::{SessionService, SessionState};
+use election_core::backend::{SessionService, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant};
+use election_core::session_file::SessionFile;
 use election_core::{Error, Kind, Operation, Result};
 use rand::Rng;
 
@@ -110,4 +111,20 @@ impl SessionService for PostgresSessions {
     async fn close(&self, session: Arc<Session>) -> Result<()> {
         session.call(Operation::Close, "close_session", "").await.map(drop)
     }
+
+    fn session_file(&self) -> Option<&SessionFile> {
+        self.database.config.session_file.as_ref()
+    }
+
+    fn handle(session: &Session) -> String {
+        format!("{} {}", session.id, session.epoch)
+    }
+}
+
+/// Closes another process's session, as that process would.
+pub(crate) async fn end(database: &Database, handle: &str) -> Result<()> {
+    let parse = |(id, epoch): (&str, &str)| id.parse::<i64>().ok().zip(epoch.parse::<i64>().ok());
+    let (id, epoch) = handle.split_once(' ').and_then(parse).ok_or_else(|| malformed_handle(BACKEND))?;
+    let closed = database.call(Operation::Close, &format!("close_session({id}, {epoch})")).await;
+    closed.map(drop).map_err(|error| error.backend(BACKEND))
 }

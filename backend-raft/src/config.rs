@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::session_file::SessionFile;
 use election_core::{Error, Kind, Operation, Result, Timing};
 
 use crate::network::{Credentials, Security, TlsFiles};
@@ -44,6 +45,9 @@ pub struct RaftConfig {
     pub timeout: Duration,
     /// Whether connections are encrypted, and how.
     pub transport: Transport,
+    /// Where the session is kept, so that a supervisor can end it when this process has died: see
+    /// [`session_file`](election_core::session_file).
+    pub session_file: Option<SessionFile>,
 }
 
 /// The member that a process embeds.
@@ -181,6 +185,7 @@ impl RaftConfig {
             session: session_timing(Profile::Default.ttl()),
             timeout: Duration::from_secs(5),
             transport: Transport::default(),
+            session_file: None,
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use election_core::{CandidateStatus, Coordinator, Elector, Error, Result};
 use election_embedded::Backend;
-use election_embedded::elector::{EmbeddedCoordinator, Timeouts};
+use election_embedded::elector::{self, EmbeddedCoordinator, Timeouts};
 use tokio::sync::watch;
 
 use crate::config::{BACKEND, RaftConfig};
@@ -71,7 +71,8 @@ impl RaftCoordinator {
                 member.shutdown().await;
             }
         };
-        let client = EmbeddedCoordinator::start(group, timeouts, Box::pin(shutdown));
+        let client =
+            EmbeddedCoordinator::start(group, timeouts, config.session_file.clone(), Box::pin(shutdown));
         if config.node.is_none() {
             client.connected().await?;
         }
@@ -106,6 +107,14 @@ impl RaftCoordinator {
     pub fn config(&self) -> &RaftConfig {
         &self.config
     }
+}
+
+/// Ends another process's session, as a client even if that process was a member.
+pub(crate) async fn end_session(config: RaftConfig, handle: &str) -> Result<()> {
+    let config = RaftConfig { node: None, ..config };
+    let attempt = config.session.attempt_timeout.max(config.raft.election_max * 2);
+    let group = ClusterClient::new(&config.cluster, &config.by_id(), None, attempt, &config.security()?);
+    elector::end_session::<Raft>(&group, handle, config.timeout).await
 }
 
 #[async_trait]

@@ -63,6 +63,22 @@ pub async fn connect(url: &str) -> election_core::Result<std::sync::Arc<RaftCoor
     Ok(std::sync::Arc::new(RaftCoordinator::connect(RaftConfig::from_url(url)?).await?))
 }
 
+/// Ends the session that a [session file](election_core::session_file) names, unless it has already ended.
+///
+/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+///
+/// It starts no member, even if `url` names one. The other members must have a quorum.
+///
+/// # Errors
+/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
+/// then expires with its TTL.
+///
+/// # Cancel safety
+/// Cancel safe: the session ends now or with its TTL.
+pub async fn end_session(url: &str, handle: &str) -> election_core::Result<()> {
+    Box::pin(coordinator::end_session(RaftConfig::from_url(url)?, handle)).await
+}
+
 /// The README's Rust blocks are doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use election_core::backend::url;
+use election_core::session_file::SessionFile;
 use election_core::{Result, Timing};
 use secrecy::SecretString;
 
@@ -19,6 +20,7 @@ use crate::error::{BACKEND, invalid};
 /// | `?timeout=4s` | [`timeout`](Self::timeout) | 4 s |
 /// | `?drift=0.01` | [`drift`](Self::drift) | 0.01 |
 /// | `?margin=60ms` | [`margin`](Self::margin) | a hundredth of the session timeout |
+/// | `?session_file=/run/app/session` | [`session_file`](Self::session_file) | none |
 ///
 /// Durations are written with their unit: `200ms`, `6s`, `1m`.
 ///
@@ -53,6 +55,9 @@ pub struct Config {
     /// [`Vacant`](election_core::LeaderEvent::Vacant) or an error even while there is a leader, so give all processes
     /// of an election the same credentials.
     pub credentials: Option<Credentials>,
+    /// Where the session is kept, so that a supervisor can end it when this process has died: see
+    /// [`session_file`](election_core::session_file).
+    pub session_file: Option<SessionFile>,
 }
 
 /// A user name and a password.
@@ -74,6 +79,7 @@ impl Default for Config {
             drift: 0.01,
             margin: None,
             credentials: None,
+            session_file: None,
         }
     }
 }
@@ -185,7 +191,10 @@ fn parse_url(text: &str) -> Result<Config> {
     };
     for parameter in url::parameters(query) {
         let (name, value) = parameter?;
-        set(&mut config, name, value)?;
+        match name {
+            "session_file" => config.session_file = Some(SessionFile::new(value, text)?),
+            _ => set(&mut config, name, value)?,
+        }
     }
     Ok(config)
 }
@@ -199,7 +208,7 @@ fn set(config: &mut Config, name: &str, value: String) -> Result<()> {
         "drift" => config.drift = url::fraction(name, &value)?,
         _ => {
             return Err(invalid(format!(
-                "unknown parameter {name:?} in the URL: valid parameters are ttl, root, timeout, drift, margin"
+                "unknown parameter {name:?} in the URL: valid parameters are ttl, root, timeout, drift, margin, session_file"
             )));
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use election_core::backend::{SessionService, log_due};
 use election_core::clock::{Clock, rounded};
+use election_core::session_file::SessionFile;
 use election_core::{Backoff, Error, Kind, Loss, Operation, Result};
 use futures::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -49,11 +50,13 @@ pub(crate) struct ZkSessions {
     attempted: AtomicBool,
     /// Whether opening a session will keep failing until the servers or the credentials are fixed.
     outage_is_permanent: Arc<AtomicBool>,
+    session_file: Option<SessionFile>,
 }
 
 impl ZkSessions {
     pub(crate) fn new(factory: SessionFactory, first: Option<Session>) -> Self {
         Self {
+            session_file: factory.config.session_file.clone(),
             factory: tokio::sync::Mutex::new(factory),
             first: Mutex::new(first),
             attempted: AtomicBool::new(false),
@@ -155,6 +158,14 @@ impl SessionService for ZkSessions {
         Err(Error::new(Kind::Unavailable, Operation::Close).message(
             "no server has confirmed the end of the session: its records expire one timeout after the servers are back",
         ))
+    }
+
+    fn session_file(&self) -> Option<&SessionFile> {
+        self.session_file.as_ref()
+    }
+
+    fn handle(session: &Session) -> String {
+        session.client.session_id().0.to_string()
     }
 }
 

@@ -76,6 +76,7 @@ mod campaign;
 mod config;
 mod connect;
 mod coordinator;
+mod end_session;
 mod ensemble_check;
 mod error;
 mod fence;
@@ -107,6 +108,23 @@ pub use zookeeper_client;
 /// Cancel safe: a session that was being opened expires with its timeout.
 pub async fn connect(url: &str) -> Result<Arc<ZkCoordinator>> {
     ZkCoordinator::connect(Config::parse(url)?).await
+}
+
+/// Ends the session that a [session file](election_core::session_file) names, unless it has already ended.
+///
+/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+///
+/// Only its own client can close a ZooKeeper session, so this deletes the session's records instead. Finding them takes
+/// one read for each election and each candidate under the root.
+///
+/// # Errors
+/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
+/// then expires with its TTL.
+///
+/// # Cancel safety
+/// Cancel safe: the session ends now or with its TTL.
+pub async fn end_session(url: &str, handle: &str) -> Result<()> {
+    Box::pin(end_session::delete_records(&Config::parse(url)?, handle)).await
 }
 
 /// Creates a coordinator on a client that you have configured: see [`ZkCoordinator::from_client`].

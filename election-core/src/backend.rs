@@ -14,6 +14,7 @@
 //! - [`log_due`] and [`log_waiting`]: rate-limited logging.
 //! - [`record_id`] and [`check_record_format`]: versioning of record names, for rolling upgrades.
 //! - [`url`]: parsing of connection URLs.
+//! - [`malformed_handle`]: the error of a backend's `end_session`.
 
 mod candidacy;
 mod limiter;
@@ -31,4 +32,4 @@ pub use candidacy::{Candidacy, CandidateRecord};
 pub use limiter::{RequestLimiter, RequestPermit};
 pub use observe::{LeaderFeed, Observe, Observers, ReadTicket, observe};
 pub use record_name::{check_record_format, record_id};
-pub use session::{SessionService, Sessions};
+pub use session::{SessionService, Sessions, malformed_handle};

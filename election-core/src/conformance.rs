@@ -54,6 +54,7 @@ pub mod outage;
 pub mod partition;
 pub mod resign;
 pub mod session;
+pub mod session_file;
 mod suite;
 pub mod takeover;
 #[cfg(test)]

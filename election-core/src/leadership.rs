@@ -21,6 +21,7 @@ use crate::clock::Instant;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
+use crate::timing::Timing;
 
 /// A type-erased [`Candidacy`](crate::backend::Candidacy): the leader's record in the coordination service.
 pub(crate) trait LeaderRecord: Send + Sync {
@@ -160,6 +161,12 @@ impl LeadershipHandle {
     /// The reason the leadership ended.
     pub fn valid_until(&self) -> Result<Instant, Loss> {
         self.0.may_act()
+    }
+
+    /// Returns the timing of the leadership's session, with the TTL that the service granted.
+    #[must_use]
+    pub fn timing(&self) -> &Timing {
+        self.0.session.timing()
     }
 
     /// Waits until the leadership ends, and returns the reason. Returns immediately if it has already ended.

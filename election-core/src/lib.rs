@@ -31,6 +31,7 @@ mod leadership;
 mod logging;
 pub mod memory;
 mod runtime;
+pub mod session_file;
 #[cfg(test)]
 mod tests;
 mod timing;

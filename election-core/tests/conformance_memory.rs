@@ -1,12 +1,14 @@
 //! The conformance suite on the in-memory backend, in real time. Also an example of a fixture.
 #![allow(missing_docs)]
 
+use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use election_core::conformance::{Fixture, Needs, Process, conformance_tests};
 use election_core::memory::{MemoryCoordinator, Service};
+use election_core::session_file::SessionFile;
 use election_core::{Coordinator, ElectionName, FencingToken};
 
 /// Long enough that two busy cores miss no renewal. Multiplied by `TESTKIT_SLOW`.
@@ -27,6 +29,15 @@ impl Fixture for Memory {
     async fn process(&self) -> Box<dyn Process> {
         let coordinator = self.0.connect();
         Box::new(MemoryProcess { shared: coordinator.clone(), coordinator })
+    }
+
+    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
+        let coordinator = self.0.connect_with_session_file(SessionFile::new(path, "").expect("a valid path"));
+        Some(Box::new(MemoryProcess { shared: coordinator.clone(), coordinator }))
+    }
+
+    async fn end_session(&self, handle: &str) {
+        self.0.end_session(handle).expect("a handle of this backend");
     }
 
     fn ttl(&self) -> Duration {

@@ -19,7 +19,7 @@ proptest! {
         ttl in duration(), timeout in duration(), margin in prop::option::of(duration()), root in "[ -~]{0,20}",
         drift in prop_oneof![0.0..0.4, any::<f64>()],
     ) {
-        let config = Config { root, ttl, drift, margin, timeout };
+        let config = Config { root, ttl, drift, margin, timeout, session_file: None };
         match config.validate() {
             Ok(()) => {
                 let granted = config.ttl_seconds();

@@ -203,3 +203,17 @@ fn a_retired_lease_is_revocable_only_when_no_request_uses_it() {
     assert_eq!(session.take_revocable(), [1]);
     assert!(session.take_revocable().is_empty());
 }
+
+/// Only core stores the handle after a renewal, and it does not run here: this is what a crash in between leaves.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
+    let Some(mut fixture) = Fixture::new(1).await else { return };
+    let folder = testkit::WorkDir::new("session-file-").unwrap();
+    let (path, old) = (folder.path().join("session"), fixture.session.lease().0);
+    fixture.session.file = Some(SessionFile::new(&path, "").unwrap());
+    replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
+    let stored = election_core::session_file::Contents::read(&path).unwrap().session;
+    assert_eq!(stored, format!("{old} {}", fixture.leases_of_records().await[0]));
+    end(fixture.servers.clone(), TTL, &stored).await.unwrap();
+    assert!(fixture.leases_of_records().await.is_empty());
+}

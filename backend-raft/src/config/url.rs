@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use election_core::Result;
 use election_core::backend::url;
+use election_core::session_file::SessionFile;
 
 use super::{BACKEND, Join, NodeConfig, Profile, RaftConfig, Transport, invalid};
 use crate::network::TlsFiles;
 
 /// The parameters, for the message about an unknown one.
 const KNOWN: &str = "node, data, listen, join, replaces, epoch, cluster, profile, ttl, drift, margin, timeout, snapshot_every, \
-                     keep_entries, ca, cert, key, plaintext";
+                     keep_entries, ca, cert, key, plaintext, session_file";
 
 impl RaftConfig {
     /// Reads `rafts://HOST:PORT,…` (TLS) or `raft://HOST:PORT,…` (not encrypted) with these parameters:
@@ -29,6 +30,7 @@ impl RaftConfig {
     /// | `drift` | how much slower our clock may run than the members', as a fraction | `0.01` |
     /// | `margin` | also taken off a session's validity, to leave time to act after a check | a hundredth of the TTL |
     /// | `timeout` | how long connecting waits for the group before it continues in the background | `5s` |
+    /// | `session_file` | see [`RaftConfig::session_file`] | none |
     /// | `snapshot_every`, `keep_entries` | see [`NodeConfig`] | 10000, 1000 |
     /// | `ca`, `cert`, `key` | files in PEM form, see [`TlsFiles`] | required with `rafts://` |
     /// | `plaintext` | `yes`: `raft://` beyond loopback, see [`Transport::Plaintext`] | `no` |
@@ -67,6 +69,7 @@ impl RaftConfig {
                 "drift" => config.session = config.session.with_drift(url::fraction(key, &value)?),
                 "margin" => margin = Some(url::duration(key, &value)?),
                 "timeout" => config.timeout = url::duration(key, &value)?,
+                "session_file" => config.session_file = Some(SessionFile::new(value, text)?),
                 other => return invalid(format!("{text:?} has the parameter {other:?}: known are {KNOWN}")),
             }
         }

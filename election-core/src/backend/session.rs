@@ -15,6 +15,7 @@ use crate::clock::rounded;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::logging::log_due;
+use crate::session_file::SessionFile;
 
 /// The requests that open, renew and close a backend's sessions. [`Sessions`] decides when to send them.
 pub trait SessionService: Send + Sync + 'static {
@@ -55,6 +56,28 @@ pub trait SessionService: Send + Sync + 'static {
     /// # Errors
     /// If the service does not confirm it within a bounded time. The session then expires with its TTL.
     fn close(&self, session: Arc<Self::Session>) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns the coordinator's session file, if it has one. [`Sessions`] keeps the [`handle`](Self::handle) in it.
+    fn session_file(&self) -> Option<&SessionFile> {
+        None
+    }
+
+    /// Returns what another process needs, besides the URL, to end this session with the backend's `end_session`. It
+    /// must never come to mean another session, and must grant no more than this process may do.
+    fn handle(session: &Self::Session) -> String {
+        let _ = session;
+        String::new()
+    }
+}
+
+/// Returns the error for a [handle](SessionService::handle) that `backend` cannot parse. It may contain a secret, so it
+/// is not quoted.
+#[must_use]
+pub fn malformed_handle(backend: &'static str) -> Error {
+    Error::invalid_config(
+        "the session is not one of this backend: give the URL of the process that wrote the file",
+    )
+    .backend(backend)
 }
 
 /// The state of a coordinator's session.
@@ -262,8 +285,12 @@ struct SessionTask<S: SessionService> {
 
 impl<S: SessionService> SessionTask<S> {
     async fn run(mut self) {
+        let mut stored = None;
         while let Some(session) = self.open().await {
             let state = state::<S>(&session).clone();
+            // Before any campaign can use the session.
+            self.store(&session).await;
+            stored = Some(*state.timing());
             self.phase.send_replace(Phase::Open(session.clone()));
             let ended = self.maintain(&session).await;
             let loss = state.valid().err();
@@ -285,7 +312,17 @@ impl<S: SessionService> SessionTask<S> {
         self.phase.send_replace(Phase::Closed(None));
         // Wait longer than the close requests' own timeouts, so that their more specific errors are reported.
         let outcome = self.cleanup.finish(self.timeout * 2).await;
+        if let (Ok(()), Some(file), Some(timing)) = (&outcome, self.service.session_file(), stored) {
+            file.remove(&timing).await;
+        }
         self.phase.send_replace(Phase::Closed(Some(outcome)));
+    }
+
+    /// Writes the session to the session file, if there is one.
+    async fn store(&self, session: &Arc<S::Session>) {
+        if let Some(file) = self.service.session_file() {
+            file.store(S::handle(session), state::<S>(session).timing()).await;
+        }
     }
 
     fn is_closing(&self) -> bool {
@@ -370,6 +407,8 @@ impl<S: SessionService> SessionTask<S> {
                 Ok(()) => {
                     sent = begun;
                     backoff.reset();
+                    // Also repairs a file that could not be written, or that was removed or replaced.
+                    self.store(session).await;
                 }
                 Err(error) => {
                     if log_due(&error.reason())

@@ -39,6 +39,15 @@ pub fn parameters(query: &str) -> impl Iterator<Item = Result<(&str, String)>> {
     })
 }
 
+/// Returns the URL without the parameter `name`.
+#[must_use]
+pub fn without(url: &str, name: &str) -> String {
+    let (start, query) = url.split_once('?').unwrap_or((url, ""));
+    let is_kept = |pair: &&str| !pair.is_empty() && pair.split('=').next() != Some(name);
+    let kept: Vec<&str> = query.split('&').filter(is_kept).collect();
+    if kept.is_empty() { start.to_owned() } else { format!("{start}?{}", kept.join("&")) }
+}
+
 /// Decodes the percent-encoded value of the parameter `name`.
 ///
 /// # Errors

@@ -1,5 +1,6 @@
 //! [`Fixture`] and [`Process`]: the traits that connect a backend to the conformance suite.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,19 @@ pub enum Needs {
 pub trait Fixture: Send + Sync {
     /// Starts a simulated process: an independent coordinator with its own network link.
     async fn process(&self) -> Box<dyn Process>;
+
+    /// Starts a process with a [session file](crate::session_file). `None` means that the backend has none, and skips
+    /// the laws that need it.
+    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
+        let _ = path;
+        None
+    }
+
+    /// Calls the backend's `end_session` with the handle from a session file, as a supervisor would.
+    async fn end_session(&self, handle: &str) {
+        let _ = handle;
+        unreachable!("a fixture with session files implements this");
+    }
 
     /// Maps a law's short election name to the real one. Override this for a service without roots, to add a prefix of
     /// at most 64 bytes that is unique to this fixture.

@@ -73,6 +73,11 @@ macro_rules! conformance_tests {
                 repeated_expiries_leave_nothing
                 a_thousand_elections_share_one_session
             }
+            session_file Shared {
+                ending_a_stored_session_elects_the_successor_at_once
+                ending_a_stored_session_removes_all_its_records
+                close_removes_the_file
+            }
             tokens Shared {
                 tokens_increase_from_leadership_to_leadership
                 tokens_increase_over_a_loss

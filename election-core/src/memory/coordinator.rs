@@ -16,7 +16,7 @@ use super::service::{Inner, Service};
 use super::state::{SessionId, State, Status, Ticket};
 use crate::backend::{
     Candidacy, CandidateRecord, LeaderFeed, Observe, Observers, SessionService, SessionState, Sessions,
-    observe,
+    malformed_handle, observe,
 };
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
@@ -25,6 +25,7 @@ use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::{Leadership, LeadershipHandle};
+use crate::session_file::SessionFile;
 
 const BACKEND: &str = "memory";
 
@@ -51,14 +52,38 @@ impl Service {
         self.inner.start_reaper();
         MemoryCoordinator::new(self.inner.clone())
     }
+
+    /// Like [`connect`](Self::connect), for a process that keeps its session in `file`.
+    ///
+    /// # Panics
+    /// If called outside a tokio runtime.
+    #[must_use]
+    pub fn connect_with_session_file(&self, file: SessionFile) -> Arc<MemoryCoordinator> {
+        self.inner.start_reaper();
+        MemoryCoordinator::with_session_file(self.inner.clone(), Some(file))
+    }
+
+    /// Ends the session that a [session file](crate::session_file) names, unless it has already ended.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](Kind::InvalidConfig) if `handle` is not one of this backend.
+    pub fn end_session(&self, handle: &str) -> Result<()> {
+        let id = handle.parse().map_err(|_| malformed_handle(BACKEND))?;
+        self.inner.with_state(|state| state.close(id));
+        Ok(())
+    }
 }
 
 impl MemoryCoordinator {
     pub(super) fn new(service: Arc<Inner>) -> Arc<Self> {
+        Self::with_session_file(service, None)
+    }
+
+    fn with_session_file(service: Arc<Inner>, file: Option<SessionFile>) -> Arc<Self> {
         let timeout = service.timing().attempt_timeout;
         let connection = Arc::new(Connection::new(service, timeout));
         Arc::new_cyclic(|this| Self {
-            sessions: Sessions::start(SessionClient(connection.clone()), timeout),
+            sessions: Sessions::start(SessionClient(connection.clone(), file), timeout),
             connection,
             observers: Observers::new(),
             tickets: AtomicU64::new(0),
@@ -130,7 +155,7 @@ impl AsRef<Arc<SessionState>> for Session {
     }
 }
 
-struct SessionClient(Arc<Connection>);
+struct SessionClient(Arc<Connection>, Option<SessionFile>);
 
 impl SessionService for SessionClient {
     const BACKEND: &'static str = BACKEND;
@@ -158,6 +183,14 @@ impl SessionService for SessionClient {
     async fn close(&self, session: Arc<Session>) -> Result<()> {
         let id = session.id;
         self.0.call(Operation::Close, |state, _| state.close(id)).await.map(drop)
+    }
+
+    fn session_file(&self) -> Option<&SessionFile> {
+        self.1.as_ref()
+    }
+
+    fn handle(session: &Session) -> String {
+        session.id.to_string()
     }
 }
 

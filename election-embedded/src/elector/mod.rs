@@ -24,6 +24,7 @@ use async_trait::async_trait;
 use election_core::backend::{
     BusyWarning, Candidacy, LeaderFeed, Observe, Observers, Sessions, log_waiting, observe,
 };
+use election_core::session_file::SessionFile;
 use election_core::{
     Candidate, CandidateStatus, Coordinator, ElectionName, Elector, FencingToken, LeaderEvents, Leadership,
     Operation, Result, Timing,
@@ -36,6 +37,7 @@ use self::campaign::Record;
 use self::observe::LeaderWatch;
 pub use self::queue::read_queue;
 use self::session::SessionClient;
+pub use self::session::end_session;
 use crate::Backend;
 use crate::host::host;
 use crate::network::ClusterClient;
@@ -86,6 +88,7 @@ impl<B: Backend> EmbeddedCoordinator<B> {
     pub fn start(
         group: impl FnOnce() -> ClusterClient,
         timeouts: Timeouts,
+        session_file: Option<SessionFile>,
         shutdown: BoxFuture<'static, ()>,
     ) -> Self {
         let busy = BusyWarning::start();
@@ -96,7 +99,7 @@ impl<B: Backend> EmbeddedCoordinator<B> {
             tokio::join!(following.verify_single_cluster(), following.follow_members());
         });
         let sessions = SessionClient::new(group.clone(), timeouts.session, timeouts.request);
-        let sessions = Sessions::start(sessions, timeouts.request);
+        let sessions = Sessions::start(sessions.with_session_file(session_file), timeouts.request);
         let (stopping, stopped) = watch::channel(false);
         let closed = sessions.finished();
         crate::spawn(async move {

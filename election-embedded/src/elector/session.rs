@@ -4,8 +4,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{SessionService, SessionState};
+use election_core::backend::{SessionService, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant};
+use election_core::session_file::SessionFile;
 use election_core::{Loss, Operation, Result, Timing};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -57,12 +58,17 @@ pub(super) struct SessionClient<B> {
     group: Arc<ClusterClient>,
     timing: Timing,
     timeout: Duration,
+    session_file: Option<SessionFile>,
     backend: PhantomData<B>,
 }
 
 impl<B> SessionClient<B> {
     pub(super) fn new(group: Arc<ClusterClient>, timing: Timing, timeout: Duration) -> Self {
-        Self { group, timing, timeout, backend: PhantomData }
+        Self { group, timing, timeout, session_file: None, backend: PhantomData }
+    }
+
+    pub(super) fn with_session_file(self, session_file: Option<SessionFile>) -> Self {
+        Self { session_file, ..self }
     }
 }
 
@@ -187,11 +193,35 @@ impl<B: Backend> SessionService for SessionClient<B> {
         if session.state.valid() != Err(Loss::Closed) {
             metrics::count(metrics::LOST);
         }
-        let command = Command::CloseSession { session: session.id };
-        let request = Request::Write { key: session.key, command };
-        match self.group.call(request, self.timing.ttl.max(Duration::from_millis(500))).await {
-            Err(error) if !error.is_session_rejected() => Err(error::group(&error, Operation::Close)),
-            _ => Ok(()),
-        }
+        close(&self.group, session.id, session.key, self.timing.ttl.max(Duration::from_millis(500))).await
+    }
+
+    fn session_file(&self) -> Option<&SessionFile> {
+        self.session_file.as_ref()
+    }
+
+    fn handle(session: &Session) -> String {
+        format!("{} {:032x}", session.id, u128::from_be_bytes(session.key.to_bytes()))
+    }
+}
+
+/// Ends the session that a session file names. With TLS, `group` needs a certificate of the same name as its owner's.
+///
+/// # Errors
+/// If `handle` is malformed, or the group did not confirm the end within `timeout`.
+///
+/// # Cancel safety
+/// Cancel safe: the session ends now or with its TTL.
+pub async fn end_session<B: Backend>(group: &ClusterClient, handle: &str, timeout: Duration) -> Result<()> {
+    let parse = |(id, key): (&str, &str)| id.parse().ok().zip(u128::from_str_radix(key, 16).ok());
+    let (id, key) = handle.split_once(' ').and_then(parse).ok_or_else(|| malformed_handle(B::NAME))?;
+    let closed = close(group, id, SessionKey::from_bytes(key.to_be_bytes()), timeout).await;
+    closed.map_err(|error| error.backend(B::NAME))
+}
+
+async fn close(group: &ClusterClient, session: SessionId, key: SessionKey, timeout: Duration) -> Result<()> {
+    match group.call(Request::Write { key, command: Command::CloseSession { session } }, timeout).await {
+        Err(error) if !error.is_session_rejected() => Err(error::group(&error, Operation::Close)),
+        _ => Ok(()),
     }
 }

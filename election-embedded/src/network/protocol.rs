@@ -182,6 +182,11 @@ impl SessionKey {
         Self(bits)
     }
 
+    /// The key with these bytes.
+    pub fn from_bytes(bytes: [u8; 16]) -> Self {
+        Self(u128::from_be_bytes(bytes))
+    }
+
     /// The key's bytes.
     pub fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()

@@ -6,6 +6,7 @@
 //! code with the backend.
 
 use std::{
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -52,6 +53,25 @@ impl<S: Service> ServerFixture<S> {
         Self { service: Arc::new(service), root }
     }
 
+    /// `parameters` are appended to the URL.
+    async fn start_process(&self, parameters: &str) -> Box<dyn Process> {
+        let mut links = Vec::new();
+        for server in self.service.endpoints() {
+            let mut link = Proxy::to(&server).await;
+            for _ in 1..TRIES {
+                if link.is_err() {
+                    link = Proxy::to(&server).await;
+                }
+            }
+            links.push(link.expect("a proxy"));
+        }
+        let authority = links.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",");
+        let connected = election::connect(&(self.service.url(&authority, &self.root) + parameters)).await;
+        let coordinator = connected.context("connecting a process").expect("a service that runs");
+        let (service, root) = (self.service.clone(), self.root.clone());
+        Box::new(ServerProcess { service, root, coordinator, links, crashed: AtomicBool::new(false) })
+    }
+
     async fn try_delete(&self, election: &ElectionName, record: &Record) {
         let gone = until("the deletion of a record", RETRY_FOR, || async {
             let deleted = self.service.delete(election, record).await.unwrap_or(false);
@@ -74,21 +94,16 @@ async fn records(service: &dyn Service, root: &str, election: &ElectionName) -> 
 #[async_trait]
 impl<S: Service> Fixture for ServerFixture<S> {
     async fn process(&self) -> Box<dyn Process> {
-        let mut links = Vec::new();
-        for server in self.service.endpoints() {
-            let mut link = Proxy::to(&server).await;
-            for _ in 1..TRIES {
-                if link.is_err() {
-                    link = Proxy::to(&server).await;
-                }
-            }
-            links.push(link.expect("a proxy"));
-        }
-        let authority = links.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",");
-        let connected = election::connect(&self.service.url(&authority, &self.root)).await;
-        let coordinator = connected.context("connecting a process").expect("a service that runs");
-        let (service, root) = (self.service.clone(), self.root.clone());
-        Box::new(ServerProcess { service, root, coordinator, links, crashed: AtomicBool::new(false) })
+        self.start_process("").await
+    }
+
+    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
+        Some(self.start_process(&format!("&session_file={}", path.display())).await)
+    }
+
+    async fn end_session(&self, handle: &str) {
+        let url = self.service.url(&self.service.endpoints().join(","), &self.root);
+        election::end_session(&url, handle).await.expect("the end of a session");
     }
 
     fn election(&self, name: &str) -> ElectionName {

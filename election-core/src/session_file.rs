@@ -1,0 +1,234 @@
+//! Session files, with which a supervisor ends the session of a dead process instead of waiting for its TTL.
+//!
+//! With `session_file=PATH` in its URL, a process keeps its current session in that file: the [`Contents`]. Once the
+//! process and all that it started are dead, `elect revoke PATH` ends the session, and the next candidate leads.
+//!
+//! The file only speeds up a takeover. If it is missing, stale or cannot be written, the session expires with its TTL.
+//! It is replaced atomically, so a session never appears beside another process than its [`Owner`].
+
+mod owner;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::{self, Write as _};
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read, Write as _};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::backend::url;
+use crate::error::{Error, Result};
+use crate::logging::log_due;
+use crate::timing::Timing;
+pub use owner::{Owner, ProcessId};
+
+/// The first line of a file. Later versions may add lines, which are ignored.
+const HEADER: &str = "election session file, format 1";
+
+/// The most that is read of a file, in bytes.
+const MAX_BYTES: u64 = 64 * 1024;
+
+/// The setting `session_file`: where a coordinator keeps its session. Give each coordinator a file of its own.
+#[derive(Clone)]
+pub struct SessionFile {
+    path: PathBuf,
+    url: String,
+    /// The working directory in which `url` was given.
+    directory: PathBuf,
+    /// Held during a write, so that writes keep their order and a hung disk blocks only one thread.
+    writing: Arc<Mutex<()>>,
+}
+
+impl SessionFile {
+    /// Creates the setting. The supervisor connects to `url`, which is stored in the file, with its password if it has
+    /// one. Only the process's user may read the file.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if `path` is not a regular file's in an existing directory, or if
+    /// the system has no Linux `/proc`.
+    pub fn new(path: impl AsRef<Path>, url: &str) -> Result<Self> {
+        let given = path.as_ref();
+        let invalid = |why: &str| Error::invalid_config(format!("session_file is {given:?}: {why}"));
+        let path = std::path::absolute(given).map_err(|_| invalid("give the path of a file"))?;
+        if !path.parent().is_some_and(Path::is_dir) {
+            return Err(invalid(
+                "its directory does not exist: create it, as systemd's RuntimeDirectory= does",
+            ));
+        }
+        if fs::symlink_metadata(&path).is_ok_and(|found| !found.is_file()) {
+            return Err(invalid("it exists and is not a regular file: give another path"));
+        }
+        Owner::current().map_err(|error| invalid("it needs Linux, with /proc mounted").source(error))?;
+        let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        Ok(Self { path, url: url::without(url, "session_file"), directory, writing: Arc::default() })
+    }
+
+    /// Returns the absolute path of the file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// For backends: stores `session`, unless the file already has it. [`Sessions`](crate::backend::Sessions) does so
+    /// after it has opened or renewed a session; call this only if the handle changes at another time.
+    ///
+    /// It logs a failure, and waits for a slow disk no longer than an eighth of the attempt timeout.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a write that has begun completes in the background.
+    pub async fn store(&self, session: String, timing: &Timing) {
+        self.access(timing, |file| file.write(session)).await;
+    }
+
+    /// Removes the file, unless another process has replaced it.
+    pub(crate) async fn remove(&self, timing: &Timing) {
+        self.access(timing, |file| match Contents::read(&file.path) {
+            Ok(found) if found.owner.is_same_process(&Owner::current()?) => fs::remove_file(&file.path),
+            _ => Ok(()),
+        })
+        .await;
+    }
+
+    async fn access(&self, timing: &Timing, work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static) {
+        let file = self.clone();
+        let done = async {
+            let writing = file.writing.clone().lock_owned().await;
+            let blocking = spawn_blocking(move || {
+                let _writing = writing;
+                if let Err(error) = work(&file)
+                    && log_due("the session file cannot be written")
+                {
+                    tracing::warn!(path = ?file.path, %error, "cannot write the session file: a crash costs the TTL");
+                }
+            });
+            drop(blocking.await);
+        };
+        if timeout(timing.attempt_timeout / 8, done).await.is_err() {
+            tracing::debug!(path = ?self.path, "writing the session file is slow: continuing without it");
+        }
+    }
+
+    /// No `fsync`: the file is of no use after a reboot.
+    fn write(&self, session: String) -> io::Result<()> {
+        let (url, directory) = (self.url.clone(), self.directory.clone());
+        let contents = Contents { url, directory, session, owner: Owner::current()? };
+        if Contents::read(&self.path).is_ok_and(|found| found == contents) {
+            return Ok(());
+        }
+        // A name of its own, or two processes could mix their contents.
+        let mut temporary = self.path.clone().into_os_string();
+        temporary.push(format!(".{:016x}", rand::random::<u64>()));
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        let written = file.write_all(contents.encode().as_bytes());
+        written
+            .and_then(|()| fs::rename(&temporary, &self.path))
+            .inspect_err(|_| drop(fs::remove_file(&temporary)))
+    }
+}
+
+impl PartialEq for SessionFile {
+    fn eq(&self, other: &Self) -> bool {
+        self.path == other.path && self.url == other.url
+    }
+}
+
+impl Eq for SessionFile {}
+
+/// Omits the URL, which may contain a password.
+impl fmt::Debug for SessionFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SessionFile").field(&self.path).finish()
+    }
+}
+
+/// What a session file contains.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Contents {
+    /// The URL of the service.
+    pub url: String,
+    /// The directory that relative paths in the URL start from.
+    pub directory: PathBuf,
+    /// The session's [handle](crate::backend::SessionService::handle), for the backend's `end_session`.
+    pub session: String,
+    /// The process that holds the session.
+    pub owner: Owner,
+}
+
+impl Contents {
+    /// Reads a session file. This blocks.
+    ///
+    /// # Errors
+    /// The file system's, or [`io::ErrorKind::InvalidData`] if it is not a session file.
+    pub fn read(path: &Path) -> io::Result<Self> {
+        Self::read_from(fs::File::open(path)?)
+    }
+
+    /// Reads a session file that is already open. This blocks.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub fn read_from(file: impl Read) -> io::Result<Self> {
+        let mut text = String::new();
+        file.take(MAX_BYTES).read_to_string(&mut text)?;
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "not a session file of format 1");
+        Self::decode(&text).ok_or_else(malformed)
+    }
+
+    /// Returns the text of the file: the header, then a name and a value on each line.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        let Owner { boot, pid_namespace, process, ancestors, cgroup_namespace, cgroup } = &self.owner;
+        let ancestors = ancestors.iter().map(ProcessId::to_string).collect::<Vec<_>>().join(" ");
+        let mut text = format!("{HEADER}\n");
+        for (name, value) in [
+            ("url", self.url.as_str()),
+            ("directory", &self.directory.to_string_lossy()),
+            ("session", &self.session),
+            ("boot", boot),
+            ("pid_namespace", pid_namespace),
+            ("process", &process.to_string()),
+            ("ancestors", &ancestors),
+            ("cgroup_namespace", cgroup_namespace),
+            ("cgroup", cgroup),
+        ] {
+            // Writing to a string cannot fail.
+            let _ = writeln!(text, "{name} {}", value.replace('%', "%25").replace('\n', "%0A"));
+        }
+        text
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        // Without the last newline the file is truncated.
+        let lines = text.strip_prefix(HEADER)?.strip_prefix('\n')?.strip_suffix('\n')?;
+        let field = |name: &str| {
+            let value = lines.split('\n').find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
+            url::decode(name, value).ok()
+        };
+        let owner = Owner {
+            boot: field("boot")?,
+            pid_namespace: field("pid_namespace")?,
+            process: ProcessId::parse(&field("process")?)?,
+            ancestors: field("ancestors")?.split_whitespace().map(ProcessId::parse).collect::<Option<_>>()?,
+            cgroup_namespace: field("cgroup_namespace")?,
+            cgroup: field("cgroup")?,
+        };
+        Some(Self {
+            url: field("url")?,
+            directory: field("directory")?.into(),
+            session: field("session")?,
+            owner,
+        })
+    }
+}
+
+/// Omits the URL and the session, which may contain secrets.
+impl fmt::Debug for Contents {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Contents").field("owner", &self.owner).finish_non_exhaustive()
+    }
+}
