@@ -24,7 +24,7 @@ impl Replica {
     /// Starts the program with the Pod's arguments and its service account, and waits until its readiness probe passes.
     async fn start(admin: &Access, name: &str) -> Result<Self> {
         let deployment = Api::<Deployment>::default_namespaced(admin.client()?).get("controller").await?;
-        let template = deployment.spec.context("no spec")?.template;
+        let template = deployment.spec.template;
         let metadata = ObjectMeta { name: Some(name.to_owned()), ..template.metadata.unwrap_or_default() };
         let spec = template.spec.context("no Pod")?;
         let pod = Pod { metadata, spec: Some(spec.clone()), status: None };
