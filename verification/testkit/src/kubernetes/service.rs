@@ -230,8 +230,8 @@ impl Service for KubernetesService {
     }
 
     async fn watches(&self) -> Result<usize> {
-        // The servers' own watches are on all namespaces.
-        let labels = [r#"resource="leases""#, r#"scope="namespace""#, r#"verb="WATCH""#];
+        // This includes the servers' own watches, whose number is constant.
+        let labels = [r#"resource="leases""#, r#"verb="WATCH""#];
         let mut watches = 0;
         for i in 0..self.servers.nodes() {
             let metrics = self.servers.metrics(i).await?;
