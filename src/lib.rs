@@ -138,6 +138,8 @@ pub async fn end_session(url: &str, handle: &str) -> Result<()> {
         "zk" => election_zookeeper::end_session(url, handle).await,
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => election_postgres::end_session(url, handle).await,
+        #[cfg(feature = "kubernetes-any-version")]
+        "kubernetes" => election_kubernetes::end_session(url, handle).await,
         scheme => {
             let _ = handle;
             Err(Error::invalid_config(format!("no backend of this build has the scheme {scheme:?}")))

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use election_core::clock::rounded;
 use election_core::{Backoff, Kind, Result};
-use futures::stream::BoxStream;
 use futures::StreamExt;
+use futures::stream::BoxStream;
 use http::header::RETRY_AFTER;
 use k8s_openapi::List;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -17,6 +17,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::config::Config;
 use crate::connection::Connection;
 use crate::error::{error, from_client, from_status};
 
@@ -42,14 +43,20 @@ pub(crate) struct Api {
 }
 
 impl Api {
-    pub(crate) fn new(
-        connection: Connection,
-        namespace: &str,
-        timeout: Duration,
-        longest_pause: Duration,
-    ) -> Self {
-        let (connection, resumes) = (Arc::new(connection), Arc::new(Mutex::new(Instant::now())));
-        Self { namespace: namespace.into(), timeout, connection, resumes, longest_pause }
+    /// Uses the application's client, or else builds one. This sends no request.
+    pub(crate) async fn new(config: &Config, client: Option<kube::Client>) -> Result<Self> {
+        let connection = match client {
+            Some(client) => Connection::of(client),
+            None => Connection::load(config).await?,
+        };
+        let (_, client) = connection.client().await?;
+        Ok(Self {
+            namespace: config.namespace.as_deref().unwrap_or(client.default_namespace().trim()).into(),
+            timeout: config.timeout,
+            connection: Arc::new(connection),
+            resumes: Arc::new(Mutex::new(Instant::now())),
+            longest_pause: config.timing().attempt_timeout,
+        })
     }
 
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use election_core::backend::url;
+use election_core::session_file::SessionFile;
 use election_core::{Result, Timing};
 use http::uri::Authority;
 
@@ -26,7 +27,8 @@ use crate::lease::is_object_name;
 /// | `h1:6443,h2:6443` | [`servers`](Self::servers) | the server of the kubeconfig or the pod |
 /// | `?drift=0.01` | [`drift`](Self::drift) | 0.01 |
 /// | `?margin=150ms` | [`margin`](Self::margin) | a hundredth of the TTL |
-#[derive(Debug, Clone, PartialEq)]
+/// | `?session_file=/run/app/session` | [`session_file`](Self::session_file) | none |
+#[derive(Debug, Clone)]
 pub struct Config {
     /// The namespace of the Leases. All candidates of an election must use the same.
     pub namespace: Option<String>,
@@ -50,6 +52,9 @@ pub struct Config {
     pub drift: f64,
     /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
     pub margin: Option<Duration>,
+    /// Where the session is kept, so that a supervisor can end it when this process has died: see
+    /// [`session_file`](election_core::session_file).
+    pub session_file: Option<SessionFile>,
 }
 
 impl Default for Config {
@@ -65,6 +70,7 @@ impl Default for Config {
             servers: Vec::new(),
             drift: 0.01,
             margin: None,
+            session_file: None,
         }
     }
 }
@@ -138,12 +144,13 @@ fn parse_url(text: &str) -> Result<Config> {
             "pod" => config.pod = Some(value),
             "kubeconfig" => config.kubeconfig = Some(value.into()),
             "context" => config.context = Some(value),
+            "session_file" => config.session_file = Some(SessionFile::new(value, text)?),
             "drift" => config.drift = url::fraction(name, &value)?,
             "margin" => config.margin = Some(url::duration(name, &value)?),
             _ => {
                 return Err(invalid(format!(
                     "unknown parameter {name:?}: expected namespace, ttl, timeout, label, pod, kubeconfig, context, \
-                     drift or margin"
+                     drift, margin or session_file"
                 )));
             }
         }

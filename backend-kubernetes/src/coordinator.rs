@@ -13,7 +13,6 @@ use election_core::{
 use crate::api::Api;
 use crate::campaign::campaign;
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::error::{BACKEND, invalid};
 use crate::label::LeaderLabel;
 use crate::observe::candidates;
@@ -73,13 +72,7 @@ impl KubernetesCoordinator {
         config.validate()?;
         let (busy, pod, timing) = (BusyWarning::start(), Pod::current(), config.timing());
         run_on_task(Operation::Connect, async move {
-            let connection = match client {
-                Some(client) => Connection::of(client),
-                None => Connection::load(&config).await?,
-            };
-            let (_, client) = connection.client().await?;
-            let namespace = config.namespace.as_deref().unwrap_or(client.default_namespace().trim());
-            let api = Api::new(connection, namespace, config.timeout, timing.attempt_timeout);
+            let api = Api::new(&config, client).await?;
             let label = config.label.then(|| label(&api, &config, pod.as_ref())).transpose()?;
             let rights = Rights::new(label.as_ref().map(|label| label.namespace.clone()));
             match rights.require_reading(&api).await {
@@ -89,9 +82,9 @@ impl KubernetesCoordinator {
                 checked => checked?,
             }
 
-            let owner = pod.and_then(|pod| pod.owner_in(namespace));
-            let sessions =
-                Sessions::start(KubernetesSessions { api: api.clone(), timing, owner }, config.timeout);
+            let owner = pod.and_then(|pod| pod.owner_in(&api.namespace));
+            let service = KubernetesSessions { api: api.clone(), timing, owner, file: config.session_file };
+            let sessions = Sessions::start(service, config.timeout);
             let elections = Arc::new(Elections::new(api.clone(), timing));
             let (watched, closed) = (elections.clone(), sessions.closed());
             tokio::spawn(async move {

@@ -36,3 +36,24 @@ pub use lease::lease_name;
 pub async fn connect(url: &str) -> election_core::Result<Arc<KubernetesCoordinator>> {
     KubernetesCoordinator::connect(Config::parse(url)?).await
 }
+
+/// Ends the session that a [session file](election_core::session_file) names, unless it has already ended.
+///
+/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+///
+/// # Errors
+/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
+/// then expires with its TTL.
+///
+/// # Cancel safety
+/// Cancel safe: the session ends now or with its TTL.
+pub async fn end_session(url: &str, handle: &str) -> election_core::Result<()> {
+    let config = Config::parse(url)?;
+    let ended = async {
+        let api = api::Api::new(&config, None).await?;
+        session::KubernetesSessions { api, timing: config.timing(), owner: None, file: None }
+            .end(handle)
+            .await
+    };
+    Box::pin(ended).await.map_err(|error| error.during(election_core::Operation::Close))
+}

@@ -12,20 +12,22 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use election_core::backend::{SessionService, SessionState};
+use election_core::backend::{SessionService, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant};
+use election_core::session_file::SessionFile;
 use election_core::{Candidate, LeadershipHandle, Loss, Operation, Result, Timing};
 use futures::future::join;
 use futures::{StreamExt, stream};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::ResourceExt;
 
-use crate::api::{Api, retry};
+use crate::api::{Api, Selector, retry};
 use crate::election::Election;
 use crate::error::BACKEND;
 use crate::lease::{ElectionLease, Record};
-use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES};
+use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES, NOT_OF_A_SESSION};
 
 /// How many Leases are renewed or released at a time. Each request in flight takes a connection.
 const IN_FLIGHT: usize = 16;
@@ -37,6 +39,7 @@ pub(crate) struct KubernetesSessions {
     pub(crate) timing: Timing,
     /// The pod that owns the sessions' own Leases, so that Kubernetes deletes them with it.
     pub(crate) owner: Option<OwnerReference>,
+    pub(crate) file: Option<SessionFile>,
 }
 
 pub(crate) struct Session {
@@ -154,7 +157,7 @@ impl Session {
             return Ok(());
         }
         self.has_leases.store(true, Ordering::SeqCst);
-        let KubernetesSessions { api, timing, owner } = &self.service;
+        let KubernetesSessions { api, timing, owner, .. } = &self.service;
         let own = || self.own.lock().unwrap_or_else(PoisonError::into_inner);
         let (api, last) = (api.with_timeout(timing.attempt_timeout), own().clone());
         let stored = session_leases::renew(&api, (&self.id, timing.ttl), owner.as_ref(), last).await?;
@@ -182,6 +185,23 @@ impl AsRef<Arc<SessionState>> for Session {
 }
 
 impl KubernetesSessions {
+    /// Closes another process's session, as that process would.
+    pub(crate) async fn end(&self, session: &str) -> Result<()> {
+        if session.len() != 16 || !session.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(malformed_handle(BACKEND));
+        }
+        let (leases, revision) =
+            retry(self.api.timeout, || self.api.list(Selector::Labels(NOT_OF_A_SESSION))).await?;
+        let mut elections = Vec::new();
+        for lease in leases {
+            let election = Election::new(lease.name_any(), self.api.clone(), self.timing);
+            election.learn(Some(lease), revision, None)?;
+            elections.push(election);
+        }
+        self.remove_records(session, elections).await?;
+        retry(self.api.timeout, || session_leases::delete(&self.api, session)).await
+    }
+
     /// Removes all records of a session from these elections, each in one write that also names the next holder.
     async fn remove_records(&self, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
         // All elections share one period of patience, so that a thousand of them fail as soon as one.
@@ -230,6 +250,14 @@ impl SessionService for KubernetesSessions {
             retry(self.api.timeout, || session_leases::delete(&self.api, &session.id)).await?;
         }
         Ok(())
+    }
+
+    fn session_file(&self) -> Option<&SessionFile> {
+        self.file.as_ref()
+    }
+
+    fn handle(session: &Session) -> String {
+        session.id.clone()
     }
 }
 
