@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use election_core::backend::{Candidacy, CandidateRecord, RequestLimiter};
+use election_core::backend::{Candidacy, CandidateRecord, RequestLimiter, run_on_task};
 use election_core::{
     Candidate, ElectionName, Error, FencingToken, Kind, Leadership, Loss, Operation, Result,
 };
 
 use crate::database::{Row, bytea};
 use crate::session::Session;
-use crate::shared::{Shared, run_on_task};
+use crate::shared::Shared;
 use crate::watches::{Status, WatchGuard};
 
 pub(crate) async fn campaign(

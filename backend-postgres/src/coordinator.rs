@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use election_core::backend::{BusyWarning, Observers, RequestLimiter, Sessions, observe};
+use election_core::backend::{BusyWarning, Observers, RequestLimiter, Sessions, observe, run_on_task};
 use election_core::{
     Candidate, CandidateStatus, Coordinator, ElectionName, Elector, LeaderEvents, Leadership, Operation,
     Result,
@@ -18,7 +18,7 @@ use crate::fence::RowFence;
 use crate::observe::candidates;
 use crate::pool::Pool;
 use crate::session_service::PostgresSessions;
-use crate::shared::{Shared, run_on_task};
+use crate::shared::Shared;
 
 /// How many requests are in flight at most: on our own connection, and on a pool, where each takes a connection.
 const IN_FLIGHT: usize = 16;

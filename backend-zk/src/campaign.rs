@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use election_core::backend::{Candidacy, CandidateRecord, RequestLimiter, log_waiting, observe, runtime};
+use election_core::backend::{
+    Candidacy, CandidateRecord, RequestLimiter, log_waiting, observe, run_on_task, runtime,
+};
 use election_core::{
     Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, Leadership, LeadershipHandle,
     Loss, Operation, Result,
@@ -19,7 +21,7 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use zookeeper_client as zk;
 
-use crate::coordinator::{Shared, run_on_task};
+use crate::coordinator::Shared;
 use crate::error::{BACKEND, ClientError, is_transient, kind};
 use crate::own_records::Registration;
 use crate::record::{self, Position};

@@ -10,7 +10,6 @@ use election_core::clock::{BootClock, Clock, rounded};
 use election_core::{ElectionName, Error, Kind, Operation, Result};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::oneshot;
 use zookeeper_client as zk;
 
 use crate::config::Config;
@@ -181,22 +180,4 @@ impl fmt::Debug for ZkCoordinator {
             .field("granted_timeout", &self.granted_timeout())
             .finish()
     }
-}
-
-/// Runs a future on its own task, which is cancelled when the returned future is dropped. `future` holds a reference to
-/// the session: if the caller ran it directly and stopped polling, the session would stay open after `close`.
-pub(crate) async fn run_on_task<T: Send + 'static>(
-    operation: Operation,
-    future: impl Future<Output = Result<T>> + Send + 'static,
-) -> Result<T> {
-    let (mut sender, receiver) = oneshot::channel();
-    runtime().spawn(async move {
-        tokio::select! {
-            biased;
-            () = sender.closed() => {}
-            output = future => drop(sender.send(output)),
-        };
-    });
-    // The task has panicked.
-    receiver.await.unwrap_or_else(|_| Err(Error::new(Kind::Closed, operation)))
 }

@@ -89,6 +89,7 @@ mod watch_budget;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use election_core::backend::run_on_task;
 use election_core::{CandidateStatus, Coordinator, ElectionName, Elector, Operation, Result};
 
 use crate::error::BACKEND;
@@ -152,10 +153,8 @@ impl Coordinator for ZkCoordinator {
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
         let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
         let (shared, listed) = (self.shared().clone(), election.clone());
-        let listed = coordinator::run_on_task(Operation::Observe, async move {
-            observe::candidates(&shared, &listed).await
-        })
-        .await;
+        let listed =
+            run_on_task(Operation::Observe, async move { observe::candidates(&shared, &listed).await }).await;
         listed.map_err(|error| error.backend(BACKEND).election(&election))
     }
 

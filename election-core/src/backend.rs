@@ -9,7 +9,8 @@
 //! Also here:
 //!
 //! - [`SessionState`]: the deadline shared by all leaderships of a session.
-//! - [`runtime`]: the runtime for connections and sessions, isolated from the application's tasks.
+//! - [`runtime`]: the runtime for connections and sessions, isolated from the application's tasks. [`run_on_task`]
+//!   runs a request there.
 //! - [`RequestLimiter`]: bounds the requests in flight, so that campaigns cannot starve renewals.
 //! - [`log_due`] and [`log_waiting`]: rate-limited logging.
 //! - [`record_id`] and [`check_record_format`]: versioning of record names, for rolling upgrades.
@@ -27,7 +28,7 @@ pub mod url;
 
 pub use crate::deadline::SessionState;
 pub use crate::logging::{log_due, log_waiting};
-pub use crate::runtime::{BusyWarning, runtime};
+pub use crate::runtime::{BusyWarning, run_on_task, runtime};
 pub use candidacy::{Candidacy, CandidateRecord};
 pub use limiter::{RequestLimiter, RequestPermit};
 pub use observe::{LeaderFeed, Observe, Observers, ReadTicket, observe};

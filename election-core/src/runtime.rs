@@ -4,10 +4,12 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::rounded;
+use crate::error::{Error, Kind, Operation, Result};
 use crate::logging::log_due;
 
 /// Returns the runtime for the connections and sessions of all backends in this process. It has one thread, named
@@ -32,6 +34,31 @@ pub fn runtime() -> Handle {
             .expect("failed to start the election runtime")
     });
     RUNTIME.handle().clone()
+}
+
+/// Runs `future` on a task of [`runtime`], and returns its output.
+///
+/// Use it for work that must go on if the caller stops polling without dropping its future. Run directly, such a future
+/// could keep a session open after `close`, or leave a response unread that blocks all later ones on its connection.
+///
+/// # Errors
+/// The error of `future`, or [`Kind::Unexpected`] during `operation` if it panics.
+///
+/// # Cancel safety
+/// Dropping the returned future drops `future`, soon afterwards.
+pub async fn run_on_task<T: Send + 'static>(
+    operation: Operation,
+    future: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    let (mut sender, receiver) = oneshot::channel();
+    runtime().spawn(async move {
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            output = future => drop(sender.send(output)),
+        };
+    });
+    receiver.await.unwrap_or_else(|_| Err(Error::new(Kind::Unexpected, operation).message("a task panicked")))
 }
 
 /// Logs a warning when the application's runtime schedules its tasks late. Stops when dropped.
