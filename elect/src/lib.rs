@@ -2,15 +2,20 @@
 //!
 //! This library has no API: it exists so that the benches can build the same program. In Rust, use the crate `election`.
 
+mod clock;
 mod exit;
+mod manual;
 mod observe;
 mod options;
 mod output;
+mod serve;
+mod state;
+mod status;
 
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::options::Global;
 
@@ -28,6 +33,10 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     Observe(observe::Observe),
+    Status(status::Status),
+    Serve(serve::Serve),
+    Completions(manual::Completions),
+    Man(manual::Man),
 }
 
 impl Command {
@@ -35,6 +44,10 @@ impl Command {
     async fn execute(self, global: &Global) -> Result<u8> {
         match self {
             Self::Observe(observe) => observe.execute(global).await,
+            Self::Status(status) => status.execute(global).await,
+            Self::Serve(serve) => serve.execute(global).await,
+            Self::Completions(completions) => completions.execute(Arguments::command()),
+            Self::Man(man) => man.execute(Arguments::command()),
         }
     }
 }
@@ -53,6 +66,9 @@ pub fn main() -> ExitCode {
     output::start_log(global.json);
     let done = block_on(command.execute(&global));
     ExitCode::from(done.unwrap_or_else(|error| {
+        if error.is::<output::Unread>() {
+            return exit::SUCCESS;
+        }
         output::error(&error, global.json);
         exit::code_of(&error)
     }))

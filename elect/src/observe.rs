@@ -2,25 +2,76 @@
 
 use anyhow::Result;
 use clap::Args;
-use election::ElectionName;
-use futures::StreamExt;
+use election::{Coordinator, ElectionName};
+use futures::{TryStreamExt, future::try_join_all};
+use serde::Serialize;
 
-use crate::{exit, options::Global};
+use crate::{
+    clock::Timestamp,
+    exit,
+    options::{Global, Role},
+    output,
+    state::{self, Leader, State},
+};
 
-/// Prints the leader of an election, and then every change
+/// Prints who leads, and then every change
+///
+/// While the coordination service cannot be reached, the leader is reported as unknown. This command does not campaign.
 #[derive(Debug, Args)]
 pub(crate) struct Observe {
-    /// The election's name
-    election: ElectionName,
+    /// The elections' names
+    #[arg(required = true, value_name = "ELECTION")]
+    elections: Vec<ElectionName>,
+}
+
+#[derive(Serialize)]
+struct Change<'a> {
+    at: Timestamp,
+    election: &'a str,
+    #[serde(flatten)]
+    state: &'a State,
 }
 
 impl Observe {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        let coordinator = global.connect().await?;
-        let mut events = coordinator.elector(self.election.as_str())?.observe();
-        while let Some(event) = events.next().await {
-            println!("{:?}", event?);
-        }
+        global
+            .until_shutdown(Role::Observer, async |coordinator, shutdown| {
+                let all =
+                    self.elections.iter().map(|election| print_changes(coordinator, election, global.json));
+                tokio::select! {
+                    () = shutdown => Ok(()),
+                    failed = try_join_all(all) => failed.map(drop),
+                }
+            })
+            .await?;
         Ok(exit::SUCCESS)
     }
+}
+
+async fn print_changes(coordinator: &dyn Coordinator, election: &ElectionName, json: bool) -> Result<()> {
+    let mut states = state::follow(coordinator.elector(election.as_str())?);
+    let mut last = None;
+    while let Some(state) = states.try_next().await? {
+        if last.as_ref() != Some(&state) {
+            let change = Change { at: Timestamp::now(), election: election.as_str(), state: &state };
+            output::print(&if json { serde_json::to_string(&change)? } else { sentence(&change) })?;
+        }
+        last = Some(state);
+    }
+    Ok(())
+}
+
+fn sentence(Change { at, election, state }: &Change<'_>) -> String {
+    let what = match state {
+        State::Elected(Leader { candidate, token }) => {
+            let leads = format!("{} leads with token {token}", output::printable(&candidate.id));
+            match candidate.value.as_str() {
+                "" => leads,
+                value => format!("{leads}: {}", output::printable(value)),
+            }
+        }
+        State::Vacant => "no leader".to_owned(),
+        State::Unknown => "unknown: the coordination service cannot be reached".to_owned(),
+    };
+    format!("{at} {election}: {what}")
 }

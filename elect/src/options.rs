@@ -5,6 +5,18 @@ use std::{fs, sync::Arc};
 use anyhow::{Context, Result};
 use clap::Args;
 use election::{Candidate, CandidateId, Coordinator};
+use election_core::backend::url;
+use futures::future::{BoxFuture, FutureExt, Shared};
+
+/// Completes on SIGINT or SIGTERM.
+pub(crate) type Shutdown = Shared<BoxFuture<'static, ()>>;
+
+/// Whether a command campaigns.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Role {
+    Candidate,
+    Observer,
+}
 
 // No `Debug` is derived: the URL may hold a password.
 #[derive(Args)]
@@ -27,8 +39,33 @@ impl Global {
     }
 
     /// Succeeds even if the service is unreachable: see [`election::connect`].
-    pub(crate) async fn connect(&self) -> Result<Arc<dyn Coordinator>> {
-        Ok(election::connect(self.url()?).await?)
+    pub(crate) async fn connect(&self, role: Role) -> Result<Arc<dyn Coordinator>> {
+        let url = match role {
+            Role::Candidate => self.url()?.to_owned(),
+            // It may have been given a service's URL, and must not overwrite that service's file.
+            Role::Observer => url::without(self.url()?, "session_file"),
+        };
+        Ok(election::connect(&url).await?)
+    }
+
+    /// Connects, runs `work`, which is to return after the shutdown, and closes the coordinator.
+    pub(crate) async fn until_shutdown(
+        &self,
+        role: Role,
+        work: impl AsyncFnOnce(&dyn Coordinator, Shutdown) -> Result<()>,
+    ) -> Result<()> {
+        let shutdown = election::shutdown_signal().boxed().shared();
+        let coordinator = tokio::select! {
+            // First, so that the signals are handled from the start: process 1 of a container would ignore them.
+            biased;
+            () = shutdown.clone() => return Ok(()),
+            coordinator = self.connect(role) => coordinator?,
+        };
+        let done = work(&*coordinator, shutdown).await;
+        if let Err(error) = coordinator.close().await {
+            tracing::warn!(%error, "the session is left to expire");
+        }
+        done
     }
 }
 

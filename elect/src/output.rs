@@ -1,14 +1,42 @@
-//! What goes to standard error: the log, and the error that ends the program.
+//! What `elect` prints: results on standard output; the log and the error that ends it on standard error.
 
 use std::{
-    env,
-    io::{IsTerminal, Write, stderr},
+    env, fmt,
+    io::{ErrorKind, IsTerminal, Write, stderr, stdout},
 };
 
+use anyhow::{Context, Result};
 use tracing_subscriber::EnvFilter;
 
 /// What is logged unless `RUST_LOG` says otherwise. The clients of the services repeat what the backends report.
-const LOGGED: &str = "warn,elect=info,openraft=error,zookeeper_client=error";
+/// A target is a prefix, so without the colons `elect` would include the crates of the library.
+const LOGGED: &str = "warn,elect::=info,openraft=error,zookeeper_client=error";
+
+/// Prints a line of a result. Fails with [`Unread`] if the reader has gone.
+pub(crate) fn print(line: &str) -> Result<()> {
+    match writeln!(stdout(), "{line}") {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(anyhow::Error::msg(Unread)),
+        written => written.context("cannot write to standard output"),
+    }
+}
+
+/// Ends the program, and is no failure: `elect observe billing | head -1`.
+#[derive(Debug)]
+pub(crate) struct Unread;
+
+impl fmt::Display for Unread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("standard output is closed")
+    }
+}
+
+/// Escapes the control characters in what another process wrote, so that it stays on its line and cannot command the
+/// terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars()
+        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
+        .collect()
+}
 
 pub(crate) fn start_log(json: bool) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| LOGGED.into());

@@ -1,9 +1,12 @@
 //! What all commands share: the URL, errors and exit codes.
 
+use std::{fs, process::Command};
+
 use anyhow::Result;
 use serde_json::Value;
+use testkit::WorkDir;
 
-use crate::support::{elect, finish};
+use crate::support::{ELECT, elect, finish};
 
 #[tokio::test]
 async fn a_missing_url_is_explained() -> Result<()> {
@@ -39,5 +42,23 @@ async fn no_output_shows_a_password() -> Result<()> {
         assert_eq!(ended.code, Some(if arguments == ["--help"] { 0 } else { 125 }), "{ended:?}");
         assert!(!format!("{ended:?}").contains("hunter2"), "{ended:?}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_man_pages_and_the_completions_know_the_commands() -> Result<()> {
+    let folder = WorkDir::new("man-")?;
+    let written =
+        finish(elect(&["man", "man1"]).current_dir(folder.path()).env("ELECT_URL", "zk://a:hunter2@b"))
+            .await?;
+    assert_eq!(written.code, Some(0), "{written:?}");
+    let page = |name: &str| fs::read_to_string(folder.path().join("man1").join(name));
+    assert!(page("elect.1")?.contains("Exit codes") && page("elect-serve.1")?.contains("/readyz"));
+    assert!(!page("elect.1")?.contains("hunter2"));
+
+    let script = r#"source <("$0" completions bash); COMP_WORDS=(elect serve --camp) COMP_CWORD=2
+        _elect elect --camp serve; echo "${COMPREPLY[@]}""#;
+    let completed = finish(Command::new("bash").args(["-c", script, ELECT])).await?;
+    assert_eq!(completed.stdout, "--campaign\n", "{completed:?}");
     Ok(())
 }

@@ -19,7 +19,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "election",
         &["election-core", "election-etcd", "election-zookeeper", "election-raft", "election-postgres"],
     ),
-    ("elect", &["election"]),
+    ("elect", &["election", "election-core"]),
     ("history", &["election-core"]),
     (
         "testkit",
@@ -29,7 +29,15 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("sim", &["election-core", "election-embedded", "election-raft", "history"]),
     (
         "bench",
-        &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "testkit"],
+        &[
+            "elect",
+            "election",
+            "election-core",
+            "election-etcd",
+            "election-zookeeper",
+            "election-raft",
+            "testkit",
+        ],
     ),
     ("examples", &["election", "election-core"]),
     ("xtask", &[]),

@@ -1,0 +1,96 @@
+//! `elect serve`.
+
+mod http;
+mod tracker;
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use clap::Args;
+use election::{Coordinator, ElectionName};
+use futures::future::try_join_all;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use tokio::net::TcpListener;
+
+use crate::{
+    exit,
+    options::{Global, Identity, Role, Shutdown},
+};
+use tracker::Tracker;
+
+/// Tells over HTTP who leads, and shows it on a live page
+///
+/// With --campaign it is a sidecar: it leads on behalf of a program that asks /leader before each action. Without, it
+/// only observes. It has no authentication and no TLS.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Paths:
+  /                 a live page for people
+  /leader           200 if this process leads the first ELECTION, otherwise 503; both say who leads
+  /leader/ELECTION  the same for another one
+  /events           every change, as server-sent events
+  /readyz           200 if this process is able to lead, whether or not it does
+  /metrics          for Prometheus")]
+pub(crate) struct Serve {
+    /// The elections' names
+    #[arg(required = true, value_name = "ELECTION")]
+    elections: Vec<ElectionName>,
+    /// The address to listen on; 0.0.0.0:4040 is open to other machines
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:4040")]
+    listen: String,
+    /// Campaigns in every ELECTION, and leads until this process is told to stop
+    #[arg(long)]
+    campaign: bool,
+    #[command(flatten)]
+    identity: Identity,
+    /// The longest valid_for_ms that /leader answers with, and so the longest wait before a resignation
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive, requires = "campaign")]
+    valid_for: Duration,
+    /// How often the queue is read. A new leader is reported at once
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive)]
+    refresh: Duration,
+}
+
+fn positive(text: &str) -> Result<Duration, &'static str> {
+    let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
+    duration.ok_or("give a time above zero with its unit, as in 500ms or 2s")
+}
+
+impl Serve {
+    pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
+        let candidate = self.campaign.then(|| self.identity.candidate()).transpose()?;
+        let mut trackers: Vec<Arc<Tracker>> = Vec::new();
+        for election in &self.elections {
+            if trackers.iter().all(|tracker| tracker.election() != election.as_str()) {
+                trackers.push(Arc::new(Tracker::new(election.clone(), candidate.clone(), self.valid_for)));
+            }
+        }
+        // Before the library sets any metric.
+        let metrics = PrometheusBuilder::new().install_recorder()?;
+        tokio::spawn(keep_up(metrics.clone()));
+        // Before connecting, which may take long: meanwhile the probes get their 503.
+        let listener = TcpListener::bind(&self.listen).await;
+        let listener =
+            listener.with_context(|| format!("cannot listen on {:?}: give another --listen", self.listen))?;
+        tracing::info!("listening on http://{}", listener.local_addr()?);
+        tokio::spawn(axum::serve(listener, http::routes(trackers.clone(), metrics)).into_future());
+        let work = async |coordinator: &dyn Coordinator, shutdown: Shutdown| {
+            let reads = trackers.iter().map(|tracker| tracker.follow(coordinator, self.refresh));
+            let campaigns = trackers.iter().map(|tracker| tracker.take_part(coordinator, shutdown.clone()));
+            tokio::select! {
+                failed = try_join_all(reads) => failed.map(drop),
+                stopped = try_join_all(campaigns) => stopped.map(drop),
+            }
+        };
+        global.until_shutdown(if self.campaign { Role::Candidate } else { Role::Observer }, work).await?;
+        Ok(exit::SUCCESS)
+    }
+}
+
+/// Without this, the samples of a Raft member's histograms pile up unless something fetches `/metrics`.
+async fn keep_up(metrics: PrometheusHandle) -> Infallible {
+    loop {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        metrics.run_upkeep();
+    }
+}

@@ -1,0 +1,121 @@
+//! The paths of `elect serve`.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Json, Router,
+    extract::{Path, State},
+    http::{HeaderValue, StatusCode, header},
+    middleware::map_response,
+    response::{
+        Html, IntoResponse, Response,
+        sse::{Event, Sse},
+    },
+    routing::get,
+};
+use futures::{
+    StreamExt,
+    future::ready,
+    stream::{self, select, select_all},
+};
+use metrics::{describe_counter, describe_gauge, gauge};
+use metrics_exporter_prometheus::PrometheusHandle;
+use serde_json::json;
+
+use super::tracker::{Report, Tracker};
+use crate::{clock::Timestamp, state};
+
+/// The interval of the event `heartbeat`. The page gives up on a connection after three of them.
+const HEARTBEAT: Duration = Duration::from_secs(2);
+
+/// The page loads nothing and talks only to this server.
+const PAGE_POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; img-src data:";
+
+/// In the order of the command line; never empty.
+type Trackers = State<Arc<[Arc<Tracker>]>>;
+
+pub(super) fn routes(trackers: Vec<Arc<Tracker>>, recorder: PrometheusHandle) -> Router {
+    describe_gauge!("elect_leading", "1 if this process leads the election");
+    describe_gauge!("elect_ready", "1 if this process is able to lead, as /readyz says");
+    describe_gauge!("elect_candidates", "The candidates, with the leader; NaN while that is unknown");
+    describe_counter!("elect_leaders_total", "The leaderships that this process has seen");
+    let page = ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], Html(include_str!("page.html")));
+    Router::new()
+        .route("/", get(page))
+        .route("/leader", get(|trackers: Trackers| ready(leader(&trackers[0]))))
+        .route("/leader/{election}", get(leader_of))
+        .route("/events", get(events))
+        .route("/readyz", get(readiness))
+        .route("/metrics", get(move |trackers| ready(metrics(trackers, &recorder))))
+        .layer(map_response(uncached))
+        .with_state(trackers.into())
+}
+
+/// A cached answer would name an old leader.
+async fn uncached(mut response: Response) -> Response {
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+fn leader(tracker: &Tracker) -> Response {
+    let answer = tracker.answer();
+    (if answer.leading { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, Json(answer))
+        .into_response()
+}
+
+async fn leader_of(trackers: Trackers, Path(election): Path<String>) -> Response {
+    if let Some(tracker) = trackers.iter().find(|tracker| tracker.election() == election) {
+        return leader(tracker);
+    }
+    let served: Vec<&str> = trackers.iter().map(|tracker| tracker.election()).collect();
+    let error = format!("the election {election:?} is not served here, only {}", served.join(", "));
+    (StatusCode::NOT_FOUND, Json(json!({ "error": error }))).into_response()
+}
+
+async fn readiness(trackers: Trackers) -> (StatusCode, String) {
+    match trackers.iter().find_map(|tracker| Some((tracker.election(), tracker.obstacle()?))) {
+        None => (StatusCode::OK, "ready\n".to_owned()),
+        Some((election, obstacle)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{election}: {obstacle}\n")),
+    }
+}
+
+/// A heartbeat, the report of every election, and then each report that has changed. A slow client skips reports; none
+/// are queued for it.
+async fn events(State(trackers): Trackers) -> impl IntoResponse {
+    let reports = select_all(trackers.iter().map(|tracker| {
+        let (tracker, mut sent) = (tracker.clone(), None);
+        let changed = stream::once(ready(())).chain(tracker.updates()).filter_map(move |()| {
+            let report = Some(tracker.report());
+            let event = (report != sent).then(|| Event::default().json_data(&report));
+            sent = report;
+            ready(event)
+        });
+        changed.boxed()
+    }));
+    let elections: Vec<String> = trackers.iter().map(|tracker| tracker.election().to_owned()).collect();
+    let heartbeat = move |()| {
+        Event::default()
+            .event("heartbeat")
+            .json_data(json!({ "at": Timestamp::now(), "elections": elections }))
+    };
+    let first = stream::once(ready(heartbeat(())));
+    let later = stream::repeat(HEARTBEAT).then(tokio::time::sleep).map(heartbeat);
+    // The header keeps nginx from holding events back.
+    ([("x-accel-buffering", "no")], Sse::new(first.chain(select(reports, later))))
+}
+
+fn metrics(trackers: Trackers, recorder: &PrometheusHandle) -> String {
+    for tracker in trackers.iter() {
+        let Report { election, queue, leading, .. } = tracker.report();
+        let candidates = match queue.state {
+            state::State::Elected(_) => (queue.waiting.len() + 1) as f64,
+            state::State::Vacant => queue.waiting.len() as f64,
+            state::State::Unknown => f64::NAN,
+        };
+        let labels = [("election", election)];
+        gauge!("elect_leading", &labels).set(u8::from(leading));
+        gauge!("elect_ready", &labels).set(u8::from(tracker.obstacle().is_none()));
+        gauge!("elect_candidates", &labels).set(candidates);
+    }
+    recorder.render()
+}

@@ -1,0 +1,256 @@
+//! [`Tracker`]: what `elect serve` knows of one election.
+
+use std::{collections::VecDeque, convert::Infallible, time::Duration};
+
+use anyhow::Result;
+use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle};
+use futures::TryStreamExt;
+use serde::Serialize;
+use tokio::{sync::watch, time::Instant};
+
+use crate::{
+    clock::Timestamp,
+    options::Shutdown,
+    state::{self, Leader, Queue, State},
+};
+
+/// How many changes are remembered.
+const CHANGES: usize = 20;
+
+pub(super) struct Tracker {
+    election: ElectionName,
+    /// `None` if this process only observes.
+    candidate: Option<Candidate>,
+    valid_for: Duration,
+    known: watch::Sender<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The result of the latest read.
+    read: Queue,
+    /// This process's latest leadership, which may have ended.
+    own: Option<LeadershipHandle>,
+    /// Until when a client may act on an answer of `/leader`.
+    promised_until: Option<Instant>,
+    stopping: bool,
+    /// The latest first.
+    changes: VecDeque<Change>,
+    since: Option<Since>,
+}
+
+/// Everything that is known, as `/events` sends it.
+#[derive(Debug, PartialEq, Serialize)]
+pub(super) struct Report {
+    pub(super) election: String,
+    #[serde(flatten)]
+    pub(super) queue: Queue,
+    /// Whether this process leads.
+    pub(super) leading: bool,
+    /// Since when the leader leads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    since: Option<Since>,
+    changes: VecDeque<Change>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+struct Change {
+    at: Timestamp,
+    #[serde(flatten)]
+    state: State,
+}
+
+/// When this process first saw a leadership. The services do not record when one began.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+struct Since {
+    at: Timestamp,
+    /// False if it began earlier: before this process started, or during an outage.
+    exact: bool,
+    #[serde(skip)]
+    token: election::FencingToken,
+}
+
+/// The answer of `/leader`.
+#[derive(Debug, Serialize)]
+pub(super) struct Answer {
+    election: String,
+    #[serde(flatten)]
+    state: State,
+    pub(super) leading: bool,
+    /// For how long after its request a client may act as the leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    valid_for_ms: Option<u128>,
+}
+
+impl Tracker {
+    pub(super) fn new(election: ElectionName, candidate: Option<Candidate>, valid_for: Duration) -> Self {
+        Self { election, candidate, valid_for, known: watch::Sender::default() }
+    }
+
+    pub(super) fn election(&self) -> &str {
+        self.election.as_str()
+    }
+
+    /// Reads the queue every `refresh`, and whenever the leader changes.
+    ///
+    /// Only reads are reported: they are linearizable, so they cannot overtake each other as a read and an event could.
+    pub(super) async fn follow(
+        &self,
+        coordinator: &dyn Coordinator,
+        refresh: Duration,
+    ) -> Result<Infallible> {
+        let mut states = state::follow(coordinator.elector(self.election())?);
+        loop {
+            let read = match coordinator.candidates(self.election()).await {
+                Ok(candidates) => candidates.into(),
+                Err(error) if error.is_retryable() => Queue::default(),
+                Err(error) => return Err(error.into()),
+            };
+            self.update(|known| known.read = read);
+            let changed = tokio::time::timeout(refresh, states.try_next()).await.unwrap_or(Ok(None))?;
+            // The next read would take until its timeout to say so.
+            if changed == Some(State::Unknown) {
+                self.update(|known| known.read = Queue::default());
+            }
+        }
+    }
+
+    /// Campaigns, if this process is a candidate. Returns after `shutdown`, when it has resigned.
+    pub(super) async fn take_part(&self, coordinator: &dyn Coordinator, shutdown: Shutdown) -> Result<()> {
+        let stop = async {
+            shutdown.await;
+            self.update(|known| known.stopping = true);
+        };
+        let Some(candidate) = self.candidate.clone() else {
+            stop.await;
+            return Ok(());
+        };
+        let elector = coordinator.elector(self.election())?;
+        Ok(elector.lead_until(stop, candidate, |leadership| self.lead(leadership)).await?)
+    }
+
+    async fn lead(&self, leadership: LeadershipHandle) -> Result<(), Infallible> {
+        self.update(|known| known.own = Some(leadership.clone()));
+        // A loss drops this future.
+        let _ended = OnDrop(|| self.update(|_| {}));
+        leadership.lost().await;
+        // A shutdown. `answer` makes no more promises, and the next leader must not start before those made have run out.
+        let promised_until = self.known.borrow().promised_until;
+        if let Some(until) = promised_until {
+            tokio::time::sleep_until(until).await;
+        }
+        Ok(())
+    }
+
+    /// Answers `/leader`. This process then does not resign for as long as the answer says.
+    pub(super) fn answer(&self) -> Answer {
+        let (mut state, mut valid_for) = (State::Unknown, None);
+        self.known.send_if_modified(|known| {
+            let left;
+            (state, left) = known.state();
+            valid_for = left.map(|left| left.min(self.valid_for));
+            known.promised_until = known.promised_until.max(valid_for.map(|time| Instant::now() + time));
+            false
+        });
+        let valid_for_ms = valid_for.map(|time| time.as_millis());
+        Answer { election: self.election.to_string(), state, leading: valid_for.is_some(), valid_for_ms }
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let known = self.known.borrow();
+        let (state, left) = known.state();
+        let leader = state.leader();
+        let since = known.since.filter(|since| leader.is_some_and(|leader| leader.token == since.token));
+        // If the read disagrees about the leader, its queue is out of date too.
+        let waiting = if state == known.read.state { known.read.waiting.clone() } else { Vec::new() };
+        let (queue, changes) = (Queue { state, waiting }, known.changes.clone());
+        Report { election: self.election.to_string(), queue, leading: left.is_some(), since, changes }
+    }
+
+    /// Why this process could not lead now, if it were its turn.
+    pub(super) fn obstacle(&self) -> Option<&'static str> {
+        let known = self.known.borrow();
+        let is_queued = |own: &Candidate| {
+            let leader = known.read.state.leader().map(|leader| &leader.candidate);
+            leader.into_iter().chain(&known.read.waiting).any(|queued| queued.id == own.id().as_str())
+        };
+        if known.stopping {
+            Some("shutting down")
+        } else if known.state().1.is_some() {
+            None
+        } else if known.read.state == State::Unknown {
+            Some("the coordination service cannot be reached")
+        } else if !self.candidate.as_ref().is_none_or(is_queued) {
+            Some("not in the queue yet")
+        } else {
+            None
+        }
+    }
+
+    /// Sends `()` whenever the report may have changed.
+    pub(super) fn updates(&self) -> impl futures::Stream<Item = ()> + Send + use<> {
+        let next =
+            |mut known: watch::Receiver<Known>| async { known.changed().await.ok().map(|()| ((), known)) };
+        futures::stream::unfold(self.known.subscribe(), next)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Known)) {
+        self.known.send_modify(|known| {
+            change(known);
+            known.record_change(self.election());
+        });
+    }
+}
+
+impl Known {
+    /// Who leads and, if this process does, the time until its deadline.
+    ///
+    /// About its own leadership this process knows better than a read, which may be from before its start or its end.
+    fn state(&self) -> (State, Option<Duration>) {
+        let Some(own) = &self.own else { return (self.read.state.clone(), None) };
+        if let Ok(deadline) = own.valid_until() {
+            let candidate = state::Candidate::new(own.candidate().id().as_str(), own.candidate().value());
+            let left = deadline.saturating_duration_since(own.now());
+            return (State::Elected(Leader { candidate, token: own.token() }), Some(left));
+        }
+        match &self.read.state {
+            State::Elected(leader) if leader.token == own.token() => (State::Unknown, None),
+            state => (state.clone(), None),
+        }
+    }
+
+    fn record_change(&mut self, election: &str) {
+        let (state, _) = self.state();
+        let before = self.changes.front().map_or(&State::Unknown, |change| &change.state);
+        let token = |state: &State| state.leader().map(|leader| leader.token);
+        // A leader that changes its value stays the same leader.
+        if state == *before || token(&state).is_some_and(|now| Some(now) == token(before)) {
+            return;
+        }
+        let at = Timestamp::now();
+        if let Some(leader) = state.leader()
+            && self.since.is_none_or(|since| since.token != leader.token)
+        {
+            self.since = Some(Since { at, exact: *before != State::Unknown, token: leader.token });
+            metrics::counter!("elect_leaders_total", "election" => election.to_owned()).increment(1);
+        }
+        match &state {
+            State::Elected(Leader { candidate, token }) => {
+                tracing::info!(election, leader = candidate.id, %token, "the election has a leader");
+            }
+            State::Vacant => tracing::info!(election, "the election has no leader"),
+            State::Unknown if self.stopping => {}
+            State::Unknown => tracing::warn!(election, "the leader is unknown"),
+        }
+        self.changes.push_front(Change { at, state });
+        self.changes.truncate(CHANGES);
+    }
+}
+
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}

@@ -1,0 +1,101 @@
+//! The state of an election, as `observe`, `status` and `serve` report it.
+
+use std::{sync::Arc, time::Duration};
+
+use election::{CandidateStatus, Elector, FencingToken, LeaderEvent};
+use futures::{Stream, StreamExt, stream};
+use serde::{Serialize, Serializer};
+
+/// The pause before an observation that has failed starts again.
+const OBSERVE_AGAIN: Duration = Duration::from_secs(1);
+
+/// Who leads. In JSON: the field `state`, and `leader` if there is one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(tag = "state", content = "leader", rename_all = "lowercase")]
+pub(crate) enum State {
+    Elected(Leader),
+    Vacant,
+    /// The service cannot be reached. The last leader is left out on purpose: it may have been replaced.
+    #[default]
+    Unknown,
+}
+
+impl State {
+    pub(crate) fn leader(&self) -> Option<&Leader> {
+        match self {
+            Self::Elected(leader) => Some(leader),
+            Self::Vacant | Self::Unknown => None,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Leader {
+    #[serde(flatten)]
+    pub(crate) candidate: Candidate,
+    /// A string in JSON: tokens exceed 2⁵³, and browsers and jq round such numbers.
+    #[serde(serialize_with = "as_string")]
+    pub(crate) token: FencingToken,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Candidate {
+    pub(crate) id: String,
+    /// Bytes that are not UTF-8 become U+FFFD.
+    pub(crate) value: String,
+}
+
+impl Candidate {
+    pub(crate) fn new(id: &str, value: &[u8]) -> Self {
+        Self { id: id.to_owned(), value: String::from_utf8_lossy(value).into_owned() }
+    }
+}
+
+fn as_string<S: Serializer>(token: &FencingToken, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&token.get())
+}
+
+/// Who leads, and who waits in which order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Queue {
+    #[serde(flatten)]
+    pub(crate) state: State,
+    pub(crate) waiting: Vec<Candidate>,
+}
+
+impl From<Vec<CandidateStatus>> for Queue {
+    fn from(candidates: Vec<CandidateStatus>) -> Self {
+        let mut queue = Self { state: State::Vacant, waiting: Vec::new() };
+        for status in candidates {
+            let candidate = Candidate::new(&status.id, &status.value);
+            match status.token {
+                Some(token) => queue.state = State::Elected(Leader { candidate, token }),
+                None => queue.waiting.push(candidate),
+            }
+        }
+        queue
+    }
+}
+
+/// The present state and every change. Unlike [`Elector::observe`], it fails only with errors that are not retryable.
+pub(crate) fn follow(
+    elector: Arc<dyn Elector>,
+) -> impl Stream<Item = election::Result<State>> + Send + Unpin {
+    let observation = move |elector: Arc<dyn Elector>| {
+        let pause = stream::once(tokio::time::sleep(OBSERVE_AGAIN)).filter_map(|()| async { None });
+        elector.observe().chain(pause)
+    };
+    let states = stream::repeat(elector).flat_map(observation).map(|event| match event {
+        Ok(LeaderEvent::Elected(election::Leader { id, value, token })) => {
+            Ok(State::Elected(Leader { candidate: Candidate::new(&id, &value), token }))
+        }
+        Ok(LeaderEvent::Vacant) => Ok(State::Vacant),
+        Ok(LeaderEvent::Disconnected { .. }) => Ok(State::Unknown),
+        Err(error) if error.is_retryable() => {
+            tracing::warn!(%error, "observing again");
+            Ok(State::Unknown)
+        }
+        Err(error) => Err(error),
+    });
+    states.boxed()
+}

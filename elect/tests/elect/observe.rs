@@ -1,0 +1,112 @@
+//! `elect observe` and `elect status`.
+
+use std::process::Command;
+
+use anyhow::Result;
+use election::Candidate;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use testkit::until;
+
+use crate::support::{ELECT, PATIENCE, Running, Site, finish, on_backends};
+
+fn objects(lines: &str) -> Result<Vec<Value>> {
+    Ok(serde_json::Deserializer::from_str(lines).into_iter().collect::<Result<_, _>>()?)
+}
+
+on_backends!(observe_reports_leaders_and_no_old_one_during_an_outage);
+async fn observe_reports_leaders_and_no_old_one_during_an_outage(site: Site) -> Result<()> {
+    let (election, (link, url)) = (site.election("billing"), site.proxied().await?);
+    let observer = Running::start(&site.elect(&["observe", "--json", "--url", &url, &election]))?;
+    observer.prints("vacant").await?;
+    let elector = election::connect(&site.url()).await?.elector(&election)?;
+    let first = elector.campaign(Candidate::new("first")?.with_value("10.0.0.7:80")?).await?;
+    let line: Value = serde_json::from_str(&observer.prints("first").await?)?;
+    let leader = json!({ "id": "first", "value": "10.0.0.7:80", "token": first.token().get().to_string() });
+    assert_eq!(line, json!({ "at": line["at"], "election": election, "state": "elected", "leader": leader }));
+
+    link.sever();
+    let latest = async |state: &str| {
+        let is_latest =
+            || async { Ok(objects(&observer.stdout())?.pop().filter(|line| line["state"] == state)) };
+        until(state, PATIENCE, is_latest).await
+    };
+    assert_eq!(latest("unknown").await?["leader"], Value::Null);
+    first.resign().await?;
+    let _second = elector.campaign(Candidate::new("second")?).await?;
+    link.heal().await?;
+    observer.prints("second").await?;
+
+    observer.signal(Signal::TERM)?;
+    assert_eq!(observer.ended().await?.code, Some(0));
+    Ok(())
+}
+
+#[tokio::test]
+async fn observe_escapes_values_and_ends_with_its_reader() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("billing");
+    let elector = election::connect(&site.url()).await?.elector(&election)?;
+    let leadership = elector.campaign(Candidate::new("first")?.with_value(&b"a\n\x1b[2J\xff"[..])?).await?;
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"{ "$0" observe "$1"; echo "exit code $?" >&2; } | head -1"#, ELECT, &election]);
+    let pipeline = Running::start(command.env("ELECT_URL", site.url()))?;
+    let expected =
+        format!("Z {election}: first leads with token {}: a\\n\\u{{1b}}[2J\u{fffd}", leadership.token());
+    let line = pipeline.prints("first").await?;
+    assert!(line.ends_with(&expected), "{line}");
+    // It notices at the first line after `head` has ended.
+    until("observe to end", PATIENCE, || async {
+        leadership.set_value(format!("{:?}", tokio::time::Instant::now())).await?;
+        pipeline.exit_status()
+    })
+    .await?;
+    assert_eq!(pipeline.stderr(), "exit code 0\n");
+    Ok(())
+}
+
+on_backends!(status_lists_the_queue_and_tells_the_outcome_by_its_exit_code);
+async fn status_lists_the_queue_and_tells_the_outcome_by_its_exit_code(site: Site) -> Result<()> {
+    let (election, vacant) = (site.election("billing"), site.election("vacant"));
+    let elector = election::connect(&site.url()).await?.elector(&election)?;
+    let leadership = elector.campaign(Candidate::new("first")?.with_value("here")?).await?;
+    let (token, second) = (leadership.token().get().to_string(), Candidate::new("second")?);
+    let waiting = tokio::spawn(async move { elector.campaign(second).await });
+    site.candidates(&election, 2).await?;
+
+    let led = finish(&site.elect(&["status", "--json", &election])).await?;
+    let expected = json!({
+        "election": election,
+        "state": "elected",
+        "leader": { "id": "first", "value": "here", "token": token },
+        "waiting": [{ "id": "second", "value": "" }],
+    });
+    assert_eq!((led.code, objects(&led.stdout)?), (Some(0), vec![expected]), "{led:?}");
+
+    let table = finish(&site.elect(&["status", &election, &vacant])).await?;
+    let rows: Vec<Vec<&str>> = table.stdout.lines().map(|line| line.split_whitespace().collect()).collect();
+    let expected: [&[&str]; 4] = [
+        &["ELECTION", "STATE", "ID", "TOKEN", "VALUE"],
+        &[&election, "leads", "first", &token, "here"],
+        &[&election, "waits", "second", "-"],
+        &[&vacant, "vacant", "-", "-"],
+    ];
+    assert!(table.code == Some(1) && rows == expected, "{table:?}");
+
+    let (link, url) = site.proxied().await?;
+    link.cut().await?;
+    let unreachable = finish(&site.elect(&["status", "--url", &url, &election])).await?;
+    assert_eq!((unreachable.code, unreachable.stdout.as_str()), (Some(75), ""), "{unreachable:?}");
+    waiting.abort();
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_observer_leaves_the_session_file_of_its_url_alone() -> Result<()> {
+    let site = Site::any().await?;
+    let url = site.url() + "&session_file=session";
+    let observer = Running::start(&site.elect(&["observe", "--url", &url, &site.election("billing")]))?;
+    observer.prints("no leader").await?;
+    assert_eq!(std::fs::read_dir(site.folder.path())?.count(), 0);
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! The live page of `elect serve`, in a browser.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, bail};
+use election::Candidate;
+use serde_json::{Value, json};
+use testkit::{process::LineProcess, proxy::Proxy};
+use tokio::time::{Duration, Instant, sleep};
+
+use crate::{
+    serve::Server,
+    support::{PATIENCE, Site},
+};
+
+/// Chromium's DevTools protocol, with a line for each message. Chromium ends with its input.
+const CHROMIUM: &str = r#"stdbuf -o0 tr '\n' '\0' |
+    chromium --headless --no-sandbox --no-proxy-server --remote-debugging-pipe --user-data-dir="$0" 3<&0 4>&1 >&2 |
+    stdbuf -o0 tr '\0' '\n'"#;
+
+struct Browser {
+    process: LineProcess,
+    tab: Option<Value>,
+}
+
+impl Browser {
+    async fn open(site: &Site, address: &str) -> Result<Self> {
+        let process = LineProcess::start(Command::new("sh").args(["-c", CHROMIUM]).arg(site.folder.path()))?;
+        let mut browser = Self { process, tab: None };
+        let target =
+            browser.call("Target.createTarget", json!({ "url": format!("http://{address}/") })).await?;
+        let tab = json!({ "targetId": target["targetId"], "flatten": true });
+        browser.tab = Some(browser.call("Target.attachToTarget", tab).await?["sessionId"].take());
+        Ok(browser)
+    }
+
+    async fn call(&mut self, method: &str, parameters: Value) -> Result<Value> {
+        let mut request = json!({ "id": 1, "method": method, "params": parameters });
+        if let Some(tab) = &self.tab {
+            request["sessionId"] = tab.clone();
+        }
+        self.process.write(&request.to_string())?;
+        let reply =
+            |line: &str| Ok(Some(serde_json::from_str::<Value>(line)?).filter(|reply| reply["id"] == 1));
+        Ok(self.process.find(PATIENCE, reply).await?["result"].take())
+    }
+
+    async fn evaluate(&mut self, expression: &str) -> Result<Value> {
+        Ok(self.call("Runtime.evaluate", json!({ "expression": expression })).await?["result"]["value"]
+            .take())
+    }
+
+    /// Waits until the page shows all of `texts`, and returns the leader that it names.
+    async fn shows(&mut self, texts: &[&str]) -> Result<String> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let page = self.evaluate("document.body.innerText").await?;
+            if texts.iter().all(|text| page.as_str().is_some_and(|page| page.contains(text))) {
+                let leader = self.evaluate("document.querySelector('.leader').innerText").await?;
+                return Ok(leader.as_str().context("no leader")?.to_owned());
+            }
+            if Instant::now() > deadline {
+                bail!("the page does not show {texts:?}: {page}");
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs chromium, which is too large for `cargo xtask setup`"]
+async fn the_page_is_live_escapes_values_fits_a_phone_and_names_no_leader_when_cut_off() -> Result<()> {
+    let site = Site::any().await?;
+    let (election, (to_service, url)) = (site.election("billing"), site.proxied().await?);
+    let server = Server::start(&site, &["--url", &url, &election]).await?;
+    let to_server = Proxy::to(&server.address).await?;
+    let mut browser = Browser::open(&site, &to_server.endpoint()).await?;
+    assert_eq!(browser.shows(&["Live", &election, "No leader"]).await?, "No leader");
+
+    let (id, markup) = ("w".repeat(128), "<img src=x onerror=alert(1)>");
+    let elector = election::connect(&site.url()).await?.elector(&election)?;
+    let leadership =
+        elector.campaign(Candidate::new(&id)?.with_value(markup.to_owned() + &"x".repeat(60_000))?).await?;
+    let _second = tokio::spawn(async move { elector.campaign(Candidate::new("second")?).await });
+    assert_eq!(
+        browser.shows(&[markup, "Leading since", "second", &leadership.token().to_string()]).await?,
+        id
+    );
+    for width in [390, 1280] {
+        let screen = json!({ "width": width, "height": 800, "deviceScaleFactor": 1, "mobile": true });
+        browser.call("Emulation.setDeviceMetricsOverride", screen).await?;
+        assert_eq!(browser.evaluate("document.documentElement.scrollWidth").await?, width);
+    }
+
+    for (link, sign) in [(&to_service, "does not answer"), (&to_server, "Disconnected")] {
+        link.sever();
+        assert_eq!(browser.shows(&[sign]).await?, "Unknown");
+        link.heal().await?;
+        assert_eq!(browser.shows(&["Live", "Leading since"]).await?, id);
+    }
+    browser.process.end_input();
+    browser.process.ended(PATIENCE).await
+}

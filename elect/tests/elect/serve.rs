@@ -1,0 +1,218 @@
+//! `elect serve`.
+
+use std::{net::TcpListener, time::Duration};
+
+use anyhow::{Context, Result};
+use election::Candidate;
+use reqwest::{Client, Response};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use testkit::until;
+use tokio::time::{Instant, timeout};
+
+use crate::support::{PATIENCE, Running, Site, finish, on_backends};
+
+/// A running `elect serve`.
+pub(crate) struct Server {
+    pub(crate) process: Running,
+    /// `host:port`
+    pub(crate) address: String,
+    client: Client,
+}
+
+impl Server {
+    pub(crate) async fn start(site: &Site, arguments: &[&str]) -> Result<Self> {
+        let process = Running::start(site.elect(&["serve", "--listen", "127.0.0.1:0"]).args(arguments))?;
+        let line = process.logs("listening on").await?;
+        let address = line.split_once("http://").context("no address")?.1.to_owned();
+        Ok(Self { process, address, client: Client::builder().no_proxy().build()? })
+    }
+
+    async fn get(&self, path: &str) -> Result<Response> {
+        Ok(self.client.get(format!("http://{}{path}", self.address)).send().await?)
+    }
+
+    /// Waits until `path` answers with this status and a body that contains `text`, and returns the body.
+    async fn answers(&self, path: &str, status: u16, text: &str) -> Result<String> {
+        let answer = until(format!("{status} with {text:?} from {path}"), PATIENCE, || async {
+            let response = self.get(path).await?;
+            let (got, body) = (response.status(), response.text().await?);
+            Ok((got == status && body.contains(text)).then_some(body))
+        });
+        answer.await.with_context(|| self.process.stderr())
+    }
+
+    async fn leader(&self, status: u16, text: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.answers("/leader", status, text).await?)?)
+    }
+}
+
+/// A subscription to `/events`.
+struct Events {
+    response: Response,
+    unread: String,
+}
+
+impl Events {
+    async fn of(server: &Server) -> Result<Self> {
+        let response = server.get("/events").await?;
+        assert_eq!(response.headers()["content-type"], "text/event-stream");
+        Ok(Self { response, unread: String::new() })
+    }
+
+    /// Skips events until the data of one is `wanted`.
+    async fn next(&mut self, wanted: impl Fn(&Value) -> bool) -> Result<Value> {
+        let search = async {
+            loop {
+                while let Some(end) = self.unread.find('\n') {
+                    let line: String = self.unread.drain(..=end).collect();
+                    let data = line.strip_prefix("data: ").map(serde_json::from_str).transpose()?;
+                    if let Some(data) = data.filter(&wanted) {
+                        return Ok(data);
+                    }
+                }
+                self.unread +=
+                    str::from_utf8(&self.response.chunk().await?.context("the stream has ended")?)?;
+            }
+        };
+        timeout(PATIENCE, search).await.context("no such event")?
+    }
+}
+
+on_backends!(one_sidecar_leads_and_all_are_ready_and_name_it);
+async fn one_sidecar_leads_and_all_are_ready_and_name_it(site: Site) -> Result<()> {
+    let election = site.election("billing");
+    let first = Server::start(&site, &["--campaign", "--id", "first", "--value", "here", &election]).await?;
+    let here = first.leader(200, "").await?;
+    let leader = json!({ "id": "first", "value": "here", "token": here["leader"]["token"] });
+    assert_eq!((&here["leading"], &here["leader"]), (&json!(true), &leader));
+    assert!(here["valid_for_ms"].as_u64().is_some_and(|time| time <= 1000), "{here}");
+
+    let second = Server::start(&site, &["--campaign", "--id", "second", &election]).await?;
+    let elsewhere = json!({ "election": election, "state": "elected", "leader": leader, "leading": false });
+    assert_eq!(second.leader(503, "first").await?, elsewhere);
+    for (server, leading) in [(&first, 1), (&second, 0)] {
+        server.answers("/readyz", 200, "ready").await?;
+        let metrics = server
+            .answers("/metrics", 200, &format!("elect_candidates{{election=\"{election}\"}} 2\n"))
+            .await?;
+        assert!(
+            metrics.contains(&format!("elect_leading{{election=\"{election}\"}} {leading}\n")),
+            "{metrics}"
+        );
+    }
+    first.answers("/metrics", 200, "election_won_total 1").await?;
+
+    first.process.signal(Signal::TERM)?;
+    assert_eq!(first.process.ended().await?.code, Some(0));
+    second.leader(200, "second").await?;
+    Ok(())
+}
+
+on_backends!(no_old_leader_is_reported_during_an_outage);
+async fn no_old_leader_is_reported_during_an_outage(site: Site) -> Result<()> {
+    let (election, (link, url)) = (site.election("billing"), site.proxied().await?);
+    let first = Server::start(&site, &["--url", &url, "--campaign", "--id", "first", &election]).await?;
+    first.leader(200, "first").await?;
+    let second = Server::start(&site, &["--campaign", "--id", "second", &election]).await?;
+    let observer = Server::start(&site, &["--url", &url, &election]).await?;
+    observer.leader(503, "first").await?;
+    site.candidates(&election, 2).await?;
+
+    link.sever();
+    second.leader(200, "second").await?;
+    let unknown = json!({ "election": election, "state": "unknown", "leading": false });
+    // The old leader must know by now. An observer needs up to its timeout.
+    let old = first.get("/leader").await?;
+    assert_eq!((old.status().as_u16(), old.json::<Value>().await?), (503, unknown.clone()));
+    assert_eq!(observer.leader(503, "unknown").await?, unknown);
+    for server in [&first, &observer] {
+        server.answers("/readyz", 503, "cannot be reached").await?;
+        server.answers("/metrics", 200, &format!("elect_candidates{{election=\"{election}\"}} NaN")).await?;
+    }
+
+    link.heal().await?;
+    for server in [&first, &observer] {
+        server.leader(503, "second").await?;
+        server.answers("/readyz", 200, "ready").await?;
+    }
+    // The first has joined the queue again, and the observer never has.
+    site.candidates(&election, 2).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_sidecar_does_not_resign_while_its_answer_is_valid() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("billing");
+    let first = Server::start(&site, &["--campaign", "--valid-for", "1h", &election]).await?;
+    first.leader(200, "").await?;
+    let elector = election::connect(&site.url()).await?.elector(&election)?;
+    let next =
+        tokio::spawn(async move { elector.campaign(Candidate::new("next")?).await.map(|_| Instant::now()) });
+    site.candidates(&election, 2).await?;
+
+    let asked = Instant::now();
+    let valid_for =
+        Duration::from_millis(first.leader(200, "").await?["valid_for_ms"].as_u64().context("no time")?);
+    assert!(valid_for < site.service.ttl(), "{valid_for:?} is beyond the deadline");
+    first.process.signal(Signal::TERM)?;
+    first.answers("/readyz", 503, "shutting down").await?;
+    first.leader(503, "").await?;
+    let elected = timeout(PATIENCE, next).await???;
+    assert!(elected >= asked + valid_for, "elected {:?} into an answer for {valid_for:?}", elected - asked);
+    Ok(())
+}
+
+#[tokio::test]
+async fn events_tell_the_leader_since_when_who_waits_and_the_last_changes() -> Result<()> {
+    let site = Site::any().await?;
+    let (election, other) = (site.election("billing"), site.election("other"));
+    let elector = election::connect(&site.url()).await?.elector(&election)?;
+    let first = elector.campaign(Candidate::new("first")?).await?;
+    let server = Server::start(&site, &[&other, &election]).await?;
+    let mut events = Events::of(&server).await?;
+    assert_eq!(events.next(|_| true).await?["elections"], json!([other, election]));
+    let found = events.next(|report| report["leader"]["id"] == "first").await?;
+    assert_eq!((&found["election"], &found["since"]["exact"]), (&json!(election), &json!(false)));
+
+    let second = tokio::spawn(async move { elector.campaign(Candidate::new("second")?).await });
+    let queued = events.next(|report| report["waiting"][0]["id"] == "second").await?;
+    assert_eq!(queued["since"], found["since"]);
+    first.resign().await?;
+    let _second = second.await??;
+    let changed = events.next(|report| report["leader"]["id"] == "second").await?;
+    assert_eq!(changed["since"], json!({ "at": changed["changes"][0]["at"], "exact": true }));
+    assert_eq!((&changed["changes"][1]["leader"]["id"], &changed["waiting"]), (&json!("first"), &json!([])));
+    events.next(|heartbeat| heartbeat["elections"].is_array()).await?;
+
+    server.leader(503, "vacant").await?;
+    server.answers(&format!("/leader/{election}"), 503, "second").await?;
+    server.answers("/leader/typo", 404, &election).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn it_starts_before_the_service_and_serves_a_page_that_loads_nothing() -> Result<()> {
+    let site = Site::any().await?;
+    let (link, url) = site.proxied().await?;
+    link.cut().await?;
+    let server = Server::start(&site, &["--url", &url, "--campaign", &site.election("billing")]).await?;
+    server.answers("/readyz", 503, "cannot be reached").await?;
+    let page = server.get("/").await?;
+    assert!(page.headers()["content-security-policy"].to_str()?.starts_with("default-src 'none'"));
+    assert_eq!(page.headers()["cache-control"], "no-store");
+    assert!(!page.text().await?.contains("innerHTML"));
+    link.heal().await?;
+    server.leader(200, "").await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_port_that_is_taken_is_named() -> Result<()> {
+    let (site, taken) = (Site::any().await?, TcpListener::bind("127.0.0.1:0")?);
+    let address = taken.local_addr()?.to_string();
+    let ended = finish(&site.elect(&["serve", "--listen", &address, "billing"])).await?;
+    assert!(ended.code == Some(125) && ended.stderr.contains(&address), "{ended:?}");
+    Ok(())
+}
