@@ -29,6 +29,14 @@ pub enum Tool {
     Namespaces,
     /// IPv6 in network namespaces.
     Ipv6,
+    /// Python 3.
+    Python,
+    /// systemd, and the right to boot it in namespaces, in a cgroup of its own.
+    Systemd,
+    /// Debian's cron, libfaketime and namespaces.
+    Cron,
+    /// dpkg, strip and namespaces.
+    Dpkg,
     /// libfaketime, which gives a process a clock of its own.
     Faketime,
     /// The Postgres server.
@@ -49,6 +57,10 @@ impl Tool {
             Self::Curator => "Curator",
             Self::Namespaces => "network namespaces (requires root)",
             Self::Ipv6 => "IPv6 in network namespaces (requires root and kernel support)",
+            Self::Python => "Python 3",
+            Self::Systemd => "systemd in namespaces (requires root)",
+            Self::Cron => "cron in namespaces (requires root)",
+            Self::Dpkg => "dpkg in namespaces (requires root)",
             Self::Faketime => "libfaketime",
             Self::Postgres => "Postgres",
             Self::PgBouncer => "PgBouncer",
@@ -77,6 +89,10 @@ impl Tool {
                     && on_path("ip6tables-restore").is_some()
                     && Path::new("/proc/sys/net/ipv6").exists()
             }
+            Self::Python => on_path("python3").is_some(),
+            Self::Systemd => Self::Namespaces.is_present() && Path::new("/lib/systemd/systemd").exists(),
+            Self::Cron => Self::Namespaces.is_present() && on_path("cron").and(faketime()).is_some(),
+            Self::Dpkg => Self::Namespaces.is_present() && on_path("dpkg").and(on_path("strip")).is_some(),
             Self::Faketime => faketime().is_some(),
             Self::Postgres => postgres().is_some(),
             Self::PgBouncer => Self::Postgres.is_present() && on_path("pgbouncer").is_some(),
@@ -95,7 +111,9 @@ pub fn has(tool: Tool) -> bool {
     }
     let name = tool.name();
     let remedy = match tool {
-        Tool::Namespaces | Tool::Ipv6 if !namespaces_allowed() => "run the tests as root",
+        Tool::Namespaces | Tool::Ipv6 | Tool::Systemd | Tool::Cron | Tool::Dpkg if !namespaces_allowed() => {
+            "run the tests as root"
+        }
         _ => "cargo xtask setup installs it",
     };
     assert!(!is_ci(), "this test needs {name}, and under CI it may not be skipped: {remedy}");

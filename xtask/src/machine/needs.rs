@@ -127,8 +127,10 @@ pub(crate) const EVERYTHING: &[Need] = &[
     Need::program("openssl", &["openssl"]),
     Need { name: "postgres", packages: &["postgresql"], found: Found::By(has_postgres), otherwise: None },
     Need::program("pgbouncer", &["pgbouncer"]),
-    // Only `systemd-analyze` is needed; systemd itself is not started.
+    // The examples of `elect` run under these, in namespaces. The machine's own systemd is not used.
     Need::program("systemd-analyze", &["systemd"]),
+    Need::program("cron", &["cron"]),
+    Need::program("python3", &["python3"]),
 ];
 
 /// Debian has a folder for each version.
