@@ -1,152 +1,24 @@
-//! [`RaftAdmin`]: inspects a group and its elections, changes its members, and removes candidates and sessions.
+//! [`RaftAdmin`]: administers a group, and changes its members.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::ops::Deref;
 use std::time::Duration;
 
-use election_core::{ElectionName, FencingToken, Operation, Result};
-use election_embedded::elector::read_queue;
+use election_core::{Operation, Result};
+use election_embedded::admin::Admin;
 
 use crate::config::{BACKEND, RaftConfig, invalid};
 use crate::error;
-use crate::network::{CallError, ClusterClient, MembershipChange, NodeClient, Request, Response, Status};
-use crate::state_machine::{CandidacyId, Command, ElectionSummary, Outcome, QueueEntry};
+use crate::network::{MembershipChange, Request, Response};
 
 /// The minimum timeout of a membership change, which may have to copy the state to a new member.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An administrative client of a group. It opens no session.
-///
-/// With TLS, changes need an administrator's certificate (`NAME.admin.CLUSTER`) or a member's, and reads accept a
-/// client's. Without TLS there is no access control.
-#[derive(Clone)]
+/// An administrative client of a Raft group: an [`Admin`] that can also change the members.
+#[derive(Debug, Clone)]
 pub struct RaftAdmin {
-    group: Arc<ClusterClient>,
+    admin: Admin,
     timeout: Duration,
 }
-
-/// A candidate's record in an election's queue.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CandidateRecord {
-    /// The session it belongs to.
-    pub session: u64,
-    /// The number that distinguishes it from the other candidacies of that session.
-    pub number: u64,
-    /// The candidate's id.
-    pub id: String,
-    /// The token, if it leads.
-    pub token: Option<FencingToken>,
-}
-
-/// A member's role in the group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum Role {
-    /// Votes, and counts towards the quorum.
-    Voter,
-    /// Receives the log, and does not vote yet.
-    Learner,
-    /// Listed in this process's configuration, but not a member according to the most up-to-date member that responded.
-    Listed,
-}
-
-/// A member's Raft state, as it reports it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Progress {
-    /// The Raft leader it knows.
-    pub leader: Option<u64>,
-    /// Raft's term.
-    pub term: u64,
-    /// The index of the last entry in its log.
-    pub last: u64,
-    /// The index of the last entry that it knows to be committed.
-    pub committed: u64,
-    /// The index of the last entry that it has applied.
-    pub applied: u64,
-}
-
-/// The status of one member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MemberStatus {
-    /// Its id.
-    pub id: u64,
-    /// Its address.
-    pub address: String,
-    /// Its role.
-    pub role: Role,
-    /// Its Raft state, or why it did not respond.
-    pub state: std::result::Result<Progress, String>,
-    /// `Ok` if it has just completed a linearizable read: a quorum confirmed the Raft leader, and this member has
-    /// applied everything committed before. Otherwise the reason.
-    pub confirmed: std::result::Result<(), String>,
-}
-
-/// The status of a group.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct GroupStatus {
-    /// The members by id, including listed ones that are not in the group.
-    pub members: Vec<MemberStatus>,
-    /// The Raft leader, if a quorum has just confirmed it.
-    pub leader: Option<u64>,
-    /// The highest term of any member.
-    pub term: u64,
-    /// The index of the last entry that any member knows to be committed.
-    pub committed: u64,
-    /// How many sessions there are, according to the member that has applied the most entries.
-    pub sessions: u64,
-    /// How many elections have at least one candidate, according to the same member.
-    pub elections: u64,
-    /// How many observers the members serve: one for each process and election that it observes.
-    pub observers: u64,
-}
-
-impl GroupStatus {
-    /// How many committed entries a member has not applied yet. `None` if it did not respond.
-    #[must_use]
-    pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
-        member.state.as_ref().ok().map(|state| self.committed.saturating_sub(state.applied))
-    }
-
-    /// Whether a member is a voter and is [confirmed](MemberStatus::confirmed). A partitioned member is not ready,
-    /// whatever it reports about itself.
-    #[must_use]
-    pub fn is_ready(&self, id: u64) -> bool {
-        let member = self.members.iter().find(|member| member.id == id && member.role == Role::Voter);
-        member.is_some_and(|member| member.confirmed.is_ok())
-    }
-
-    /// Whether the group works: a quorum has just confirmed the Raft leader.
-    #[must_use]
-    pub fn is_healthy(&self) -> bool {
-        self.leader.is_some()
-    }
-}
-
-/// A summary of one election.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ElectionStatus {
-    /// Its name.
-    pub election: String,
-    /// The leader's candidate id, if there is a leader.
-    pub leader: Option<String>,
-    /// The leader's fencing token.
-    pub token: Option<FencingToken>,
-    /// How many candidates wait.
-    pub waiting: u64,
-}
-
-/// A member's own report, and the outcome of a linearizable read through it.
-struct MemberReport {
-    address: String,
-    status: std::result::Result<Status, String>,
-    confirmed: std::result::Result<(), String>,
-}
-
-type MemberReports = BTreeMap<u64, MemberReport>;
 
 impl RaftAdmin {
     /// Creates a client for the group in `config`. Sends nothing yet.
@@ -155,129 +27,7 @@ impl RaftAdmin {
     /// `InvalidConfig` as [`RaftConfig::validate`], or if a certificate file is invalid.
     pub fn new(config: &RaftConfig) -> Result<Self> {
         config.validate()?;
-        // Leaves time to try three members. No leadership waits on these requests, so attempts can be long.
-        let attempt = config.timeout / 3;
-        let group = ClusterClient::new(&config.cluster, &config.by_id(), None, attempt, &config.security()?);
-        Ok(Self { group: Arc::new(group), timeout: config.timeout })
-    }
-
-    async fn call(&self, request: Request, operation: Operation) -> Result<Response> {
-        self.group.call(request, self.timeout).await.map_err(|error| error::group(&error, operation))
-    }
-
-    async fn remove_record(&self, command: Command) -> Result<bool> {
-        match self.call(Request::Administer(command), Operation::Resign).await? {
-            Response::Written { outcome: Outcome::Removed, .. } => Ok(true),
-            Response::Written { outcome: Outcome::Absent, .. } => Ok(false),
-            other => Err(error::unexpected(Operation::Resign, other)),
-        }
-    }
-
-    /// Queries every member, listed or discovered, and checks that a quorum confirms the Raft leader. It also reports
-    /// on a group without a quorum, which takes up to twice [`RaftConfig::timeout`].
-    ///
-    /// # Cancel safety
-    /// Cancel safe: it changes nothing.
-    pub async fn status(&self) -> GroupStatus {
-        let mut reports = MemberReports::new();
-        // The second round queries the members discovered in the first.
-        for _ in 0..2 {
-            let roster = self.group.members();
-            let fresh = roster.iter().filter(|(id, _)| !reports.contains_key(id));
-            let asked: Vec<_> = fresh.map(|(id, link)| self.query_member(*id, link.clone())).collect();
-            reports.extend(futures::future::join_all(asked).await);
-            let known = reports.values().filter_map(|report| report.status.as_ref().ok());
-            if let Some(newest) = known.max_by_key(|status| status.applied) {
-                self.group.update_members(&newest.members);
-            }
-        }
-        summarize(reports)
-    }
-
-    async fn query_member(&self, id: u64, link: NodeClient) -> (u64, MemberReport) {
-        let unexpected = |other| error::unexpected(Operation::Connect, other).to_string();
-        let status = async {
-            match link.call(Request::Status, self.timeout).await {
-                Ok(Response::Status(status)) => Ok(status),
-                Ok(other) => Err(unexpected(other)),
-                Err(error) => Err(error.to_string()),
-            }
-        };
-        let confirmed = async {
-            match link.call(Request::Confirm, self.timeout).await {
-                Ok(Response::Confirmed(_)) => Ok(()),
-                Ok(other) => Err(unexpected(other)),
-                Err(CallError::Timeout(within)) => {
-                    Err(format!("no quorum has confirmed a Raft leader to it within {within:?}"))
-                }
-                Err(error) => Err(error.to_string()),
-            }
-        };
-        let (status, confirmed) = futures::future::join(status, confirmed).await;
-        (id, MemberReport { address: link.address().to_owned(), status, confirmed })
-    }
-
-    /// Lists the elections that have a candidate, sorted by name.
-    ///
-    /// # Errors
-    /// `Unavailable` or `Timeout` if the group does not answer.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: it changes nothing.
-    pub async fn elections(&self) -> Result<Vec<ElectionStatus>> {
-        let mut all: Vec<ElectionStatus> = Vec::new();
-        loop {
-            let after = all.last().map_or(String::new(), |last| last.election.clone());
-            match self.call(Request::Elections { after }, Operation::Observe).await? {
-                Response::Elections(elections) if elections.is_empty() => return Ok(all),
-                Response::Elections(elections) => all.extend(elections.into_iter().map(to_status)),
-                other => return Err(error::unexpected(Operation::Observe, other)),
-            }
-        }
-    }
-
-    /// Lists an election's queue, the leader first.
-    ///
-    /// # Errors
-    /// `Unavailable` or `Timeout` if the group does not answer.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: it changes nothing.
-    pub async fn queue(&self, election: &ElectionName) -> Result<Vec<CandidateRecord>> {
-        let candidates =
-            read_queue(&self.group, election, self.timeout).await.map_err(|error| error.backend(BACKEND))?;
-        let record = |entry: QueueEntry| CandidateRecord {
-            session: entry.candidacy.session,
-            number: entry.candidacy.number,
-            id: entry.id,
-            token: entry.token.map(FencingToken::new),
-        };
-        Ok(candidates.into_iter().map(record).collect())
-    }
-
-    /// Removes a candidate's record: a leader is deposed, a waiting campaign fails. Returns false if there is no such
-    /// record, which may also mean that an earlier attempt removed it and the response was lost.
-    ///
-    /// # Errors
-    /// `Unavailable` or `Timeout` if the group does not answer: the outcome is then unknown;
-    /// `PermissionDenied` if this process's certificate is a client's.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the record may still be removed.
-    pub async fn remove(&self, election: &ElectionName, record: &CandidateRecord) -> Result<bool> {
-        let candidacy = CandidacyId { session: record.session, number: record.number };
-        self.remove_record(Command::Remove { candidacy, election: election.as_str().into() }).await
-    }
-
-    /// Ends a session and all its candidacies. Returns false if there is none: see [`remove`](Self::remove).
-    ///
-    /// # Errors
-    /// As [`remove`](Self::remove).
-    ///
-    /// # Cancel safety
-    /// As [`remove`](Self::remove).
-    pub async fn end_session(&self, session: u64) -> Result<bool> {
-        self.remove_record(Command::CloseSession { session }).await
+        Ok(Self { admin: Admin::new(BACKEND, config.group(), config.timeout)?, timeout: config.timeout })
     }
 
     /// Adds `node` at `address` (`host:port`), first as a learner and then as a voter. With `replaces`, that member is
@@ -324,10 +74,10 @@ impl RaftAdmin {
 
     async fn change(&self, change: MembershipChange) -> Result<Vec<(u64, String)>> {
         let timeout = self.timeout.max(CHANGE_TIMEOUT);
-        let answer = self.group.call(Request::ChangeMembership(change), timeout).await;
+        let answer = self.admin.client().call(Request::ChangeMembership(change), timeout).await;
         match answer.map_err(|error| error::group(&error, Operation::Configure))? {
             Response::Members(members) => {
-                self.group.update_members(&members);
+                self.admin.client().update_members(&members);
                 Ok(members.into_iter().map(|member| (member.id, member.address)).collect())
             }
             other => Err(error::unexpected(Operation::Configure, other)),
@@ -335,97 +85,10 @@ impl RaftAdmin {
     }
 }
 
-impl std::fmt::Debug for RaftAdmin {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftAdmin").field("members", &self.group.addresses()).finish()
-    }
-}
+impl Deref for RaftAdmin {
+    type Target = Admin;
 
-fn to_status(election: ElectionSummary) -> ElectionStatus {
-    ElectionStatus {
-        waiting: election.candidates.saturating_sub(u64::from(election.leader.is_some())),
-        election: election.election,
-        token: election.leader.as_ref().map(|(_, token)| FencingToken::new(*token)),
-        leader: election.leader.map(|(id, _)| id),
-    }
-}
-
-fn summarize(reports: MemberReports) -> GroupStatus {
-    let known = || reports.values().filter_map(|report| report.status.as_ref().ok());
-    let newest = known().max_by_key(|status| (status.applied, status.term)).cloned().unwrap_or_default();
-    // Trust confirmed members only: a partitioned one reports the old leader forever.
-    let confirmed = reports.values().filter(|report| report.confirmed.is_ok());
-    let leading = confirmed.filter_map(|report| report.status.as_ref().ok()).max_by_key(|status| status.term);
-    let leader = leading.and_then(|status| status.leader);
-    let (term, committed) = known()
-        .fold((0, 0), |(term, committed), status| (term.max(status.term), committed.max(status.committed)));
-    let observers = known().map(|status| status.observers).sum();
-    let role = |id: u64| match newest.members.iter().find(|member| member.id == id) {
-        Some(member) if member.votes => Role::Voter,
-        Some(_) => Role::Learner,
-        None => Role::Listed,
-    };
-    let member = |(id, MemberReport { address, status, confirmed }): (u64, MemberReport)| {
-        let state = status.map(|status| Progress {
-            leader: status.leader,
-            term: status.term,
-            last: status.last,
-            committed: status.committed,
-            applied: status.applied,
-        });
-        MemberStatus { id, address, role: role(id), state, confirmed }
-    };
-    GroupStatus {
-        members: reports.into_iter().map(member).collect(),
-        leader,
-        term,
-        committed,
-        sessions: newest.sessions,
-        elections: newest.elections,
-        observers,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::state_machine::Member;
-
-    #[test]
-    fn only_a_confirmed_leader_counts_and_non_members_are_marked() {
-        let members = |ids: &[u64]| -> Vec<Member> {
-            ids.iter().map(|id| Member { id: *id, address: "h:1".into(), votes: *id != 4 }).collect()
-        };
-        let status = |leader, term, applied, ids: &[u64]| Status {
-            leader,
-            term,
-            committed: applied,
-            applied,
-            members: members(ids),
-            ..Status::default()
-        };
-        let group = |confirmed: &[u64]| {
-            let reports = [
-                (1, Ok(status(Some(1), 5, 90, &[1, 2, 3]))),
-                (2, Ok(status(Some(3), 6, 100, &[2, 3, 4]))),
-                (3, Err("it is down".into())),
-                (4, Ok(status(Some(3), 6, 97, &[2, 3, 4]))),
-            ];
-            let answer = |(id, status)| {
-                let confirmed = confirmed.contains(&id).then_some(()).ok_or("no quorum".into());
-                (id, MemberReport { address: "h:1".into(), status, confirmed })
-            };
-            summarize(reports.into_iter().map(answer).collect())
-        };
-        let cut_off = group(&[]);
-        assert!(cut_off.leader.is_none() && !cut_off.is_healthy() && !cut_off.is_ready(2));
-        let group = group(&[2, 4]);
-        assert_eq!((group.leader, group.term, group.committed), (Some(3), 6, 100));
-        let roles: Vec<_> = group.members.iter().map(|member| member.role).collect();
-        assert_eq!(roles, [Role::Listed, Role::Voter, Role::Voter, Role::Learner]);
-        let lags: Vec<_> = group.members.iter().map(|member| group.lag(member)).collect();
-        assert_eq!(lags, [Some(10), Some(0), None, Some(3)]);
-        assert!(group.is_healthy());
-        assert!(group.is_ready(2) && [1, 3, 4, 5].iter().all(|id| !group.is_ready(*id)));
+    fn deref(&self) -> &Admin {
+        &self.admin
     }
 }

@@ -6,17 +6,19 @@ mod url;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::session_file::SessionFile;
-use election_core::{Error, Kind, Operation, Result, Timing};
+use election_core::{Error, Result, Timing};
+pub use election_embedded::config::Transport;
+use election_embedded::config::{Group, MAX_WAIT, Schemes, session_timing, validate_session};
 
-use crate::network::{Credentials, Security, TlsFiles};
+use crate::network::{Security, TlsFiles};
 use crate::state_machine::{MAX_EPOCH, NodeId};
 
 /// The name of this backend in errors and logs.
 pub(crate) const BACKEND: &str = "raft";
+const SCHEMES: Schemes = Schemes { plain: "raft", tls: "rafts" };
 
 /// The configuration of a member or client of a Raft group.
 ///
@@ -99,22 +101,6 @@ impl NodeConfig {
         }
     }
 }
-
-/// How connections to and between members are protected.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Transport {
-    /// No encryption. Every address must be a loopback address. The default.
-    #[default]
-    Loopback,
-    /// No encryption, on any address (`plaintext=yes`). Anyone who can reach a member's port can read everything, vote,
-    /// and end any leadership, so use it only on a trusted network. Logs a warning.
-    Plaintext,
-    /// Mutual TLS 1.3 (`rafts://`).
-    Tls(TlsFiles),
-}
-
-/// Upper bound for timeouts. Anything longer is a mistake in units, and could overflow openraft's arithmetic.
-const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// The timings of Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -267,13 +253,21 @@ impl RaftConfig {
         )
     }
 
-    /// The members by id. Call it after validation: a malformed id falls back to the position in the list.
+    /// The part that every embedded backend has.
+    pub(crate) fn group(&self) -> Group<'_> {
+        Group {
+            schemes: SCHEMES,
+            members: &self.members,
+            cluster: &self.cluster,
+            node: self.node.as_ref().map(|node| node.id),
+            listen: self.node.as_ref().and_then(|node| node.listen.as_deref()),
+            transport: &self.transport,
+        }
+    }
+
+    /// The members by id.
     pub(crate) fn by_id(&self) -> BTreeMap<NodeId, String> {
-        let named = (1..).zip(&self.members);
-        named
-            .map(|(position, member)| split(position, member).unwrap_or((position, member)))
-            .map(|(id, at)| (id, at.into()))
-            .collect()
+        self.group().by_id()
     }
 
     /// Checks the configuration.
@@ -282,74 +276,18 @@ impl RaftConfig {
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig); the message names the field, its value, the
     /// limit and what to do.
     pub fn validate(&self) -> Result<()> {
-        self.validate_members()?;
-        self.raft.validate()?;
-        self.session.validate(0).map_err(|error| error.backend(BACKEND))?;
-        let ttl = self.session.ttl;
-        // The group truncates the TTL to milliseconds, so it could expire the session before this process's deadline.
-        if !ttl.subsec_nanos().is_multiple_of(1_000_000) {
-            return invalid(format!("ttl is {ttl:?}: give whole milliseconds"));
-        }
-        let ttl = ttl.as_millis();
-        let bounds = crate::state_machine::TTL_BOUNDS_MS;
-        if !u64::try_from(ttl).is_ok_and(|ttl| bounds.contains(&ttl)) {
-            return invalid(format!("ttl is {ttl} ms: give {} to {} ms", bounds.start(), bounds.end()));
-        }
-        if self.timeout.is_zero() {
-            return invalid("timeout is 0: give the time that connecting may take, some seconds".into());
-        }
-        if self.timeout > MAX_WAIT {
-            return invalid(format!("timeout is {:?}: give at most {MAX_WAIT:?}", self.timeout));
-        }
-        self.validate_transport()
+        let check = || {
+            self.group().validate_members()?;
+            self.validate_node()?;
+            self.raft.validate()?;
+            validate_session(&self.session, self.timeout)?;
+            self.group().validate_transport()
+        };
+        check().map_err(|error| error.backend(BACKEND))
     }
 
-    fn validate_members(&self) -> Result<()> {
-        if self.members.is_empty() {
-            return invalid(
-                "members is empty: give host:port of every member, as in raft://h1:7001,h2:7001".into(),
-            );
-        }
-        if self.members.len() > 9 {
-            return invalid(format!(
-                "members has {} entries, the limit is 9: use 3 or 5",
-                self.members.len()
-            ));
-        }
-        let mut seen: BTreeMap<NodeId, &str> = BTreeMap::new();
-        for (position, member) in (1..).zip(&self.members) {
-            let Some((id, address)) = split(position, member) else {
-                return invalid(format!("members has {member:?}: give id@host:port, as in 4@10.0.0.1:7001"));
-            };
-            if !has_port(address) {
-                return invalid(format!("members has {member:?}: give host:port, as in 10.0.0.1:7001"));
-            }
-            if seen.values().any(|known| *known == address) {
-                return invalid(format!("members has {member:?} twice: give every member its own address"));
-            }
-            if seen.insert(id, address).is_some() {
-                return invalid(format!(
-                    "members has the id {id} twice, the second time in {member:?} (a member without an id has its \
-                     position in the list): write the ids of all, as in 1@h1:7001,3@h3:7001"
-                ));
-            }
-        }
-        if self.cluster.is_empty() || self.cluster.len() > 128 {
-            let bytes = self.cluster.len();
-            return invalid(format!("cluster has {bytes} bytes: give a name of 1 to 128 bytes"));
-        }
+    fn validate_node(&self) -> Result<()> {
         let Some(node) = &self.node else { return Ok(()) };
-        if let Some(listen) = node.listen.as_ref().filter(|listen| !has_port(listen)) {
-            return invalid(format!("listen is {listen:?}: give host:port, as in 0.0.0.0:7001"));
-        }
-        if !self.by_id().contains_key(&node.id) {
-            let id = node.id;
-            return invalid(format!(
-                "node is {id}, which is not in the list: give this member's position in it, 1 to {}, or write its id \
-                 there, as in {id}@host:port",
-                self.members.len()
-            ));
-        }
         if node.join != Join::Form && self.members.len() == 1 {
             return invalid(
                 "join is given with a list of this member alone: list a member of the group, too".into(),
@@ -373,99 +311,9 @@ impl RaftConfig {
         Ok(())
     }
 
-    fn non_loopback_address(&self) -> Option<&String> {
-        let listen = self.node.iter().filter_map(|node| node.listen.as_ref());
-        let bare = |address: &str| address.rsplit('@').next().is_some_and(is_loopback);
-        self.members.iter().chain(listen).find(|address| !bare(address))
-    }
-
-    fn validate_transport(&self) -> Result<()> {
-        match &self.transport {
-            Transport::Loopback => match self.non_loopback_address() {
-                None => Ok(()),
-                Some(address) => invalid(format!(
-                    "{address:?} is not a loopback address, and raft:// does not encrypt: give \
-                     rafts://…?ca=FILE&cert=FILE&key=FILE, or plaintext=yes on a trusted network"
-                )),
-            },
-            Transport::Plaintext => Ok(()),
-            Transport::Tls(files) => {
-                for (name, file) in [("ca", &files.ca), ("cert", &files.cert), ("key", &files.key)] {
-                    if file.as_os_str().is_empty() {
-                        return invalid(format!(
-                            "{name} is missing: rafts:// needs {name}=FILE, in PEM form"
-                        ));
-                    }
-                }
-                let label = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-                let cluster = &self.cluster;
-                if cluster.len() > 63
-                    || !cluster.chars().all(label)
-                    || cluster.starts_with('-')
-                    || cluster.ends_with('-')
-                {
-                    return invalid(format!(
-                        "cluster is {cluster:?}: with TLS it is a part of the names in certificates; give 1 to \
-                         63 of a-z, 0-9 and '-'"
-                    ));
-                }
-                Ok(())
-            }
-        }
-    }
-
     /// Loads the TLS files, or warns if unencrypted traffic can leave this machine.
     pub(crate) fn security(&self) -> Result<Security> {
-        let Transport::Tls(files) = &self.transport else {
-            if let Some(address) = self.non_loopback_address() {
-                tracing::warn!(
-                    %address,
-                    "PLAINTEXT: nothing between this process and the group is encrypted, and anyone who can \
-                     reach a member's port can end any leadership; use rafts:// unless the network is trusted"
-                );
-            }
-            return Ok(Security::Plaintext);
-        };
-        let node = self.node.as_ref().map(|node| node.id);
-        let credentials = Credentials::load(files.clone(), &self.cluster, node).map_err(|why| {
-            Error::new(Kind::InvalidConfig, Operation::Connect).backend(BACKEND).message(why)
-        })?;
-        Ok(Security::Tls(Arc::new(credentials)))
-    }
-}
-
-/// The session timings for a TTL: a renewal every TTL/5, and TTL/4 for an attempt.
-///
-/// Renewals are more frequent than on other backends, because what is left of a session must outlast a Raft failover.
-/// They are cheap: they write nothing, and concurrent ones share a quorum round.
-fn session_timing(ttl: Duration) -> Timing {
-    Timing { renew_every: ttl / 5, ..Timing::for_ttl(ttl) }
-}
-
-/// The host of `host:port`, without brackets.
-pub(crate) fn host(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_start_matches('[').trim_end_matches(']')
-}
-
-/// Whether `host:port` is a loopback address.
-pub(crate) fn is_loopback(address: &str) -> bool {
-    let host = host(address);
-    // `localhost` is reserved for loopback (RFC 6761). Any other name may resolve to anything.
-    host.eq_ignore_ascii_case("localhost")
-        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
-fn has_port(address: &str) -> bool {
-    let Some((host, port)) = address.rsplit_once(':') else { return false };
-    !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
-}
-
-/// Splits `[id@]host:port`. Returns `None` if the id is not a positive number.
-fn split(position: NodeId, member: &str) -> Option<(NodeId, &str)> {
-    match member.split_once('@') {
-        None => Some((position, member)),
-        Some((id, address)) => Some((id.parse().ok().filter(|id| *id != 0)?, address)),
+        self.group().security().map_err(|error| error.backend(BACKEND))
     }
 }
 

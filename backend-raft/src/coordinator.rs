@@ -95,7 +95,7 @@ impl RaftCoordinator {
         }
     }
 
-    /// The id of the current session, if one is open. [`RaftAdmin::end_session`](crate::RaftAdmin::end_session) takes
+    /// The id of the current session, if one is open. [`Admin::end_session`](crate::Admin::end_session) takes
     /// it.
     #[must_use]
     pub fn session_id(&self) -> Option<u64> {

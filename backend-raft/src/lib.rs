@@ -43,9 +43,12 @@ mod store;
 mod tests;
 mod types;
 
-pub use admin::{CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Progress, RaftAdmin, Role};
+pub use admin::RaftAdmin;
 pub use config::{Join, NodeConfig, Profile, RaftConfig, RaftTiming, Transport};
 pub use coordinator::RaftCoordinator;
+pub use election_embedded::admin::{
+    Admin, CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Progress, Role,
+};
 pub use election_embedded::network::TlsFiles;
 pub use member::RaftMember;
 pub use metrics::serve_metrics;

@@ -10,20 +10,26 @@
 //! | [`elector`] | the client side: sessions, campaigns and observers |
 //! | [`client_service`] | the server side: authorises and serves the clients' requests |
 //! | [`read_index`] | proves renewals and reads, with one quorum round per batch |
+//! | [`expiry`] | ends the sessions that were not renewed |
 //! | [`session_auth`] | session ownership |
+//! | [`admin`] | the administrator's client |
+//! | [`config`], [`url`] | members, transport and session timings |
 //! | [`network`] | protocol, server, clients, TLS and limits |
 //! | [`host`], [`data_dir`] | threads, sockets and files: the operating system's, or the simulation's |
 //!
 //! [`Replica`]: state_machine::Replica
 
+pub mod admin;
 pub mod blocking;
 pub mod client_service;
+pub mod config;
 #[cfg(test)]
 mod corruption_tests;
 pub mod data_dir;
 pub mod elector;
 mod engine;
 pub mod error;
+pub mod expiry;
 #[cfg(test)]
 mod format_tests;
 pub mod host;
@@ -35,6 +41,7 @@ pub mod state_machine;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod testing;
+pub mod url;
 
 use futures::FutureExt;
 use tokio::task::JoinHandle;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::clock::Instant;
+use election_embedded::expiry::expire_sessions;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::impls::ProgressResponder;
@@ -16,10 +16,9 @@ use tokio_util::sync::CancellationToken;
 use super::context::NodeContext;
 use crate::metrics;
 use crate::raft_adapter::Raft;
-use crate::state_machine::{Command, SessionId, Term};
+use crate::state_machine::{Command, SessionId};
 use crate::types::{CommittedLeaderId, NodeId};
 
-const MAX_EXPIRIES_PER_ENTRY: usize = 1000;
 pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Serves whenever this node is the Raft leader, until `stop` is cancelled. Before it serves, it raises the group's
@@ -46,7 +45,7 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
             let deposed = || (leader_id(raft) != Some(leader) || !has_quorum(&ctx)).then_some(());
             tokio::select! {
                 () = wait_for(&ctx, deposed) => {}
-                () = expire_sessions(&ctx, leader, term) => {}
+                () = expire_sessions(&ctx.replica, term, |sessions| propose_expiry(raft, leader, sessions)) => {}
                 () = track_followers(&ctx, &mut unreachable) => {}
             }
             stop_serving(&ctx);
@@ -110,30 +109,6 @@ fn has_quorum(ctx: &NodeContext) -> bool {
     let only_voter = metrics.membership_config.membership().voter_ids().count() == 1;
     only_voter
         || metrics.last_quorum_acked.as_ref().is_some_and(|acked| acked.elapsed() < ctx.timing.election_max)
-}
-
-/// Proposes the expiry of every session whose deadline has passed. Never returns.
-async fn expire_sessions(ctx: &NodeContext, leader: CommittedLeaderId, term: Term) {
-    let mut pending: Vec<SessionId> = Vec::new();
-    loop {
-        let (due, next_deadline) = ctx.replica.mark_due(term);
-        pending.extend(due);
-        // `mark_due` has marked these sessions as expiring, so they can no longer be renewed. If a proposal fails, its
-        // sessions stay marked and are proposed again.
-        for sessions in std::mem::take(&mut pending).chunks(MAX_EXPIRIES_PER_ENTRY) {
-            if !propose_expiry(&ctx.raft, leader, sessions.to_vec()).await {
-                pending.extend_from_slice(sessions);
-            }
-        }
-        // One entry removes only a limited number of an ended session's candidacies. Empty expiries remove the rest.
-        while ctx.replica.has_leftovers() && propose_expiry(&ctx.raft, leader, Vec::new()).await {}
-        let pause = match next_deadline {
-            _ if !pending.is_empty() => Duration::from_millis(5),
-            Some(deadline) => deadline.saturating_duration_since(Instant::now()),
-            None => Duration::from_secs(3600),
-        };
-        timeout(pause, ctx.replica.deadlines_changed()).await.ok();
-    }
 }
 
 /// Proposes to expire `sessions`, and returns whether the entry was applied. openraft accepts the proposal only while

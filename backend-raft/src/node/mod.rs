@@ -26,12 +26,11 @@ pub(crate) mod supervisor;
 #[cfg(test)]
 mod tests;
 
-use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use election_core::backend::log_due;
 use election_core::clock::Instant;
+use election_embedded::config::{ListenError, RELEASE_TIMEOUT, RETRY_INTERVAL};
 use election_embedded::host::{Listener, MemberRuntime, host};
 use election_embedded::read_index::ReadIndex;
 use election_embedded::{blocking, spawn};
@@ -48,7 +47,7 @@ use self::context::NodeContext;
 use self::engine::RaftEngine;
 use self::membership::MembershipChanger;
 use self::raft_service::RaftService;
-use crate::config::{self, Join, NodeConfig, RaftConfig, RaftTiming};
+use crate::config::{Join, NodeConfig, RaftConfig, RaftTiming};
 use crate::error::NodeError;
 use crate::network::{
     BootInfo, ConnectionLimiter, ConnectionLimits, CopyDetector, HandshakeError, Security, Sender,
@@ -59,11 +58,6 @@ use crate::raft_network::{Peers, PeersConfig};
 use crate::state_machine::Replica;
 use crate::store::{Store, StoreError};
 use crate::types::NodeId;
-
-/// How long a previous process of this member, just killed or shut down, may take to release the port and the data
-/// directory.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running member of the group. Dropping it stops the member without a leadership transfer.
 pub(crate) struct Node {
@@ -99,7 +93,9 @@ impl Node {
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
         let open = async move {
             // Bind the port before reading the log: if another process is running, that is the cheaper way to find out.
-            let listener = listen(&config, &own).await?;
+            let listener = config.group().listen().await;
+            let listener =
+                listener.map_err(|ListenError { address, error }| NodeError::Listen { address, error })?;
             let store = open_store(min_commits, &config, &own).await?;
             Self::run(&config, &own, &security, listener, store).await
         }
@@ -204,48 +200,6 @@ impl Node {
         drop(self.stop);
         self.ctx.engine.shutdown().await;
         self.server.await.ok();
-    }
-}
-
-/// Binds the node's address, and checks that the other members can reach it.
-async fn listen(config: &RaftConfig, own: &NodeConfig) -> Result<Listener, NodeError> {
-    let members = config.by_id();
-    let address = own.listen.as_ref().or(members.get(&own.id)).cloned().unwrap_or_default();
-    let (host, port) = (config::host(&address), address.rsplit(':').next().unwrap_or_default());
-    let failed = |error| NodeError::Listen { address: address.clone(), error };
-    let listener = bind(&address, port).await.map_err(|error| failed(error.to_string()))?;
-    // Debian, for one, maps the host's own name to a loopback address in /etc/hosts.
-    let resolved_to_loopback = listener.is_loopback && !config::is_loopback(&address);
-    let has_remote_members = members.values().any(|other| config::host(other) != host);
-    if own.listen.is_none() && resolved_to_loopback && has_remote_members {
-        return Err(failed(format!(
-            "on this host {host} is a loopback address, which the other members cannot reach: give \
-             listen=0.0.0.0:{port}, or this host's address on the network that they share"
-        )));
-    }
-    Ok(listener)
-}
-
-/// Retries errors that can be transient, especially after a reboot: the name does not resolve yet, the address is not
-/// assigned yet, or another process still holds the port.
-async fn bind(address: &str, port: &str) -> io::Result<Listener> {
-    let slow_from = Instant::now() + RELEASE_TIMEOUT;
-    loop {
-        let error = match host().listen(address).await {
-            Ok(listener) => return Ok(listener),
-            Err(error) => error,
-        };
-        if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) {
-            return Err(error);
-        }
-        let slow = Instant::now() >= slow_from;
-        if slow && log_due(&format!("listen {address}")) {
-            tracing::warn!(
-                "cannot listen on {address} yet, retrying: {error}. If the address in the member list is not one of \
-                 this machine's, give listen=0.0.0.0:{port}"
-            );
-        }
-        tokio::time::sleep(if slow { RETRY_INTERVAL * 10 } else { RETRY_INTERVAL }).await;
     }
 }
 

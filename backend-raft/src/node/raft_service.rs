@@ -1,7 +1,6 @@
 //! [`RaftService`]: the node's request handler. It authenticates peers, passes their messages to openraft, and passes
 //! requests about sessions and elections to the [`ClientService`].
 
-use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -19,8 +18,8 @@ use super::engine::fatal;
 use super::membership::MembershipChanger;
 use super::status;
 use crate::network::{
-    Answer, BootInfo, ConnectionInfo, CopyDetector, Failure, Handler, HandshakeError, Hello, Identity,
-    LocalNode, Principal, Request, Response, Security, Sender, VerifyPeer,
+    Answer, BootInfo, ConnectionInfo, CopyDetector, Failure, Handler, HandshakeError, Hello, LocalNode,
+    Principal, Request, Response, Security, Sender, VerifyPeer, authenticate,
 };
 use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
 use crate::raft_network::fetch_status;
@@ -39,8 +38,6 @@ pub(super) struct RaftService {
     snapshot: Mutex<SnapshotReceiver>,
     /// See [`check_may_vote`](Self::check_may_vote).
     may_vote_from: Instant,
-    /// The identity of in-process requests. It is the identity that other members see when this process connects to
-    /// them, because the process's session is served by whichever member is the Raft leader.
     local_caller: ConnectionInfo,
     /// The node's runtime, on which in-process requests are served.
     runtime: Handle,
@@ -49,10 +46,6 @@ pub(super) struct RaftService {
 impl RaftService {
     /// Must be called on the node's runtime.
     pub(super) fn new(ctx: Arc<NodeContext>, changer: Arc<MembershipChanger>, security: &Security) -> Self {
-        let own = match security {
-            Security::Plaintext => Principal::address(Ipv4Addr::LOCALHOST.into()),
-            Security::Tls(credentials) => Principal::Certificate(credentials.own()),
-        };
         let vote_delay = if ctx.started_empty { Duration::ZERO } else { ctx.timing.election_max };
         Self {
             clients: ClientService::new(
@@ -65,7 +58,7 @@ impl RaftService {
             changer,
             snapshot: Mutex::default(),
             may_vote_from: Instant::now() + vote_delay,
-            local_caller: ConnectionInfo::new(Sender::Client, own),
+            local_caller: ConnectionInfo::local(security),
             runtime: Handle::current(),
         }
     }
@@ -238,27 +231,9 @@ impl Handler for RaftService {
         hello: &Hello,
         origin: &Result<Principal, String>,
     ) -> Result<Principal, HandshakeError> {
-        let cluster = &self.ctx.cluster;
-        if hello.cluster != *cluster {
-            return Err(HandshakeError::Cluster { theirs: cluster.clone(), ours: hello.cluster.clone() });
-        }
-        if hello.target != self.ctx.id {
-            return Err(HandshakeError::Node { theirs: self.ctx.id, ours: hello.target });
-        }
-        let claimed = || match hello.sender {
-            Sender::Member { id, .. } => Identity::Node(id).name(cluster),
-            Sender::Client => format!("NAME.client.{cluster}"),
-        };
-        let origin =
-            origin.clone().map_err(|shown| HandshakeError::Identity { shown, claimed: claimed() })?;
-        let Sender::Member { id, boot } = hello.sender else { return Ok(origin) };
         // Authenticate before anything is recorded about this id.
-        if !origin.is_node(id) {
-            return Err(HandshakeError::Identity {
-                shown: format!("{origin}.{cluster}"),
-                claimed: claimed(),
-            });
-        }
+        let origin = authenticate(hello, origin, &self.ctx.cluster, self.ctx.id)?;
+        let Sender::Member { id, boot } = hello.sender else { return Ok(origin) };
         self.verify_member(id, &boot).await.map(|()| origin)
     }
 

@@ -48,5 +48,5 @@ pub use protocol::{
     BootInfo, Failure, HandshakeError, Hello, Item, MembershipChange, Request, Response, Sender, SessionKey,
     Status,
 };
-pub use server::{Answer, ConnectionInfo, Handler, ServerContext, serve};
+pub use server::{Answer, ConnectionInfo, Handler, ServerContext, authenticate, serve};
 pub use tls::{Credentials, Security, TlsFiles};

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ use super::connection_limits::{ConnectionLimiter, ConnectionPermit};
 use super::frame::{self, FrameReader};
 use super::handshake::{self, Transport};
 use super::limits::{self, Quota};
-use super::principal::Principal;
+use super::principal::{Identity, Principal};
 use super::protocol::{
     BootInfo, ClientMessage, Failure, HandshakeError, Hello, Item, Request, Response, Sender, ServerMessage,
 };
 use super::tls::{PeerCertificates, REVALIDATE_INTERVAL, Security, Verdict};
 use crate::host::{Listener, Socket};
 use crate::metrics;
-use crate::state_machine::Command;
+use crate::state_machine::{Command, NodeId};
 
 /// How long a closing connection gets to flush its send queue.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -53,6 +53,32 @@ pub trait Handler: Send + Sync + 'static {
     async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer;
 }
 
+/// The checks that every [`Handler::authenticate`] begins with: `hello` is meant for member `own` of `cluster`, and a
+/// peer that claims to be a member has that member's certificate.
+pub fn authenticate(
+    hello: &Hello,
+    origin: &Result<Principal, String>,
+    cluster: &str,
+    own: NodeId,
+) -> Result<Principal, HandshakeError> {
+    if hello.cluster != cluster {
+        return Err(HandshakeError::Cluster { theirs: cluster.into(), ours: hello.cluster.clone() });
+    }
+    if hello.target != own {
+        return Err(HandshakeError::Node { theirs: own, ours: hello.target });
+    }
+    let claimed = || match hello.sender {
+        Sender::Member { id, .. } => Identity::Node(id).name(cluster),
+        Sender::Client => format!("NAME.client.{cluster}"),
+    };
+    let origin = origin.clone().map_err(|shown| HandshakeError::Identity { shown, claimed: claimed() })?;
+    let Sender::Member { id, .. } = hello.sender else { return Ok(origin) };
+    if !origin.is_node(id) {
+        return Err(HandshakeError::Identity { shown: format!("{origin}.{cluster}"), claimed: claimed() });
+    }
+    Ok(origin)
+}
+
 /// The result of handling a request.
 pub enum Answer {
     /// A single response.
@@ -76,6 +102,16 @@ impl ConnectionInfo {
     /// A peer with a quota of its own.
     pub fn new(sender: Sender, principal: Principal) -> Self {
         Self { sender, principal, quota: Arc::default() }
+    }
+
+    /// The identity of in-process requests. It is the identity that other members see when this process connects to
+    /// them, because the process's session is served by whichever member is the leader.
+    pub fn local(security: &Security) -> Self {
+        let own = match security {
+            Security::Plaintext => Principal::address(Ipv4Addr::LOCALHOST.into()),
+            Security::Tls(credentials) => Principal::Certificate(credentials.own()),
+        };
+        Self::new(Sender::Client, own)
     }
 }
 
