@@ -217,7 +217,7 @@ impl Admin {
                 Ok(Response::Confirmed(_)) => Ok(()),
                 Ok(other) => Err(unexpected(other)),
                 Err(CallError::Timeout(within)) => {
-                    Err(format!("no quorum has confirmed a Raft leader to it within {within:?}"))
+                    Err(format!("no quorum has confirmed a leader to it within {within:?}"))
                 }
                 Err(error) => Err(error.to_string()),
             }

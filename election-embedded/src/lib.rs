@@ -17,6 +17,8 @@
 //! | [`network`] | protocol, server, clients, TLS and limits |
 //! | [`host`], [`data_dir`] | threads, sockets and files: the operating system's, or the simulation's |
 //!
+//! Where a comment says "Raft leader", read: the member that leads the group. On Paxos that is the proposer.
+//!
 //! [`Replica`]: state_machine::Replica
 
 pub mod admin;

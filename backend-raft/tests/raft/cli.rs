@@ -128,7 +128,7 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     // The test can still reach all three.
     let cut = NetworkFault::begin(Rule::around(&hosts[0], &hosts, Packets::Dropped)).unwrap();
     let said = says(3, &["status", url, "--member", "1"]);
-    assert!(said.contains("no quorum has confirmed a Raft leader to it within 2s"), "{said}");
+    assert!(said.contains("no quorum has confirmed a leader to it within 2s"), "{said}");
     wait_until_ready("2").await;
 
     // Two of three still respond, but cannot reach each other.

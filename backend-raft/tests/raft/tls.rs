@@ -137,7 +137,10 @@ async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
     let error = RaftCoordinator::connect(plain).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("the node accepts TLS only: give rafts://"), "{error}");
-    secure.node(1).logs("the peer does not use TLS, but this node requires it (rafts://)").await;
+    secure
+        .node(1)
+        .logs("the peer does not use TLS, but this node requires it (rafts://, paxos+tls://)")
+        .await;
 
     let mut plain = Cluster::start("profile=wan");
     let files = secure.authority().client("test", "election");

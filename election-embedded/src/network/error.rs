@@ -56,7 +56,7 @@ pub enum CallError {
 pub enum TlsError {
     /// The node does not use TLS.
     #[error(
-        "the node answers without TLS: start it with rafts:// and its certificate (or use raft:// here for plaintext)"
+        "the node answers without TLS: start it with rafts:// or paxos+tls:// and its certificate (or use plaintext here)"
     )]
     Plaintext,
     /// The node's certificate is invalid.
@@ -166,9 +166,11 @@ impl fmt::Display for ClusterError {
             )) => last.fmt(f),
             // Do not show the inner timeout: it is only what was left of `within` for the last attempt.
             CallError::Timeout(_) => {
-                write!(f, "no member of {members} answered as Raft leader within {within:?}")
+                write!(f, "no member of {members} answered as the group's leader within {within:?}")
             }
-            last => write!(f, "no member of {members} answered as Raft leader within {within:?}: {last}"),
+            last => {
+                write!(f, "no member of {members} answered as the group's leader within {within:?}: {last}")
+            }
         }
     }
 }

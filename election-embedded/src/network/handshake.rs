@@ -129,11 +129,15 @@ pub(super) async fn accept(
             // The peer cannot decode this, but it notices that the response is not TLS.
             let why = "this node does not use TLS".into();
             plaintext(socket).reject(HandshakeError::Unavailable { why }).await;
-            return Err(frame::invalid("the peer uses TLS, but this node was started without it (raft://)"));
+            return Err(frame::invalid(
+                "the peer uses TLS, but this node was started without it (raft://, paxos://)",
+            ));
         }
         (Security::Tls(_), false) => {
             plaintext(socket).reject(HandshakeError::Plaintext).await;
-            return Err(frame::invalid("the peer does not use TLS, but this node requires it (rafts://)"));
+            return Err(frame::invalid(
+                "the peer does not use TLS, but this node requires it (rafts://, paxos+tls://)",
+            ));
         }
     };
     let frame = transport.reader.next_frame(HANDSHAKE_TIMEOUT).await?.ok_or(io::ErrorKind::UnexpectedEof)?;

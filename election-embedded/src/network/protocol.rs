@@ -432,7 +432,7 @@ pub enum HandshakeError {
         why: String,
     },
     /// The node requires TLS.
-    #[error("the node accepts TLS only: give rafts://…?ca=FILE&cert=FILE&key=FILE")]
+    #[error("the node accepts TLS only: give rafts:// or paxos+tls://, with ca=FILE&cert=FILE&key=FILE")]
     Plaintext,
     /// The certificate does not match the claimed identity.
     #[error(
@@ -479,13 +479,13 @@ impl HandshakeError {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Failure {
     /// The node is not the Raft leader, or not yet ready to serve as one.
-    #[error("node is not the Raft leader")]
+    #[error("node is not the group's leader")]
     NotLeader {
         /// The leader, if the node knows it.
         leader: Option<NodeId>,
     },
     /// The Raft leader could not reach a quorum.
-    #[error("the Raft leader reaches no quorum")]
+    #[error("the group's leader reaches no quorum")]
     NoQuorum,
     /// No quorum has confirmed a leader to this node, or the node lags behind.
     #[error("{why}")]
@@ -494,7 +494,7 @@ pub enum Failure {
         why: String,
     },
     /// The write may or may not have taken effect. It is safe to retry.
-    #[error("the Raft leader changed while the write was in flight")]
+    #[error("the group's leader changed while the write was in flight")]
     OutcomeUnknown,
     /// A node that has just started does not vote yet.
     #[error("the node has restarted and does not vote before one election timeout has passed")]

@@ -20,5 +20,5 @@ pub use command::{CandidacyId, Command, Incarnation, NodeId, Outcome, Refusal, S
 pub use members::MemberState;
 pub use queries::{CandidacyState, ElectionSummary, LeaderRecord, Member};
 pub use replica::{Replica, Term};
-pub use state::{KEY_BITS, MAX_EPOCH, QueueEntry, State};
+pub use state::{INDEX_BITS, KEY_BITS, MAX_EPOCH, QueueEntry, State};
 pub use watchers::{SessionEvent, View};

@@ -25,7 +25,7 @@ pub(super) const CLEANUP_BATCH: usize = 1000;
 
 /// How far the epoch is shifted left in a token. The 44 bits below it hold the log index, and last seven years at
 /// 70,000 entries a second.
-const INDEX_BITS: u32 = 44;
+pub const INDEX_BITS: u32 = 44;
 /// The highest epoch whose tokens fit into a signed 64-bit database column.
 pub const MAX_EPOCH: u64 = (1 << (63 - INDEX_BITS)) - 1;
 
