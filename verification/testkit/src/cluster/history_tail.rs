@@ -14,12 +14,23 @@ const TAIL: u64 = 1024 * 1024;
 
 /// The last lines of a history.
 pub(super) fn tail(history: &Path) -> Result<Vec<Event>> {
+    last_bytes(history, TAIL)
+}
+
+/// The same, but with more lines if these begin after `moment`: a long session may outlast the usual tail.
+pub(super) fn tail_since(history: &Path, moment: Stamp) -> Result<Vec<Event>> {
+    let events = tail(history)?;
+    let reaches = events.iter().any(|event| event.mono_ns <= moment.mono_ns && decides(event));
+    if reaches { Ok(events) } else { last_bytes(history, 8 * TAIL) }
+}
+
+fn last_bytes(history: &Path, count: u64) -> Result<Vec<Event>> {
     let mut file = match File::open(history) {
         // It has not written a line yet.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         file => file.with_context(|| format!("cannot read {}", history.display()))?,
     };
-    let start = file.metadata()?.len().saturating_sub(TAIL);
+    let start = file.metadata()?.len().saturating_sub(count);
     file.seek(SeekFrom::Start(start))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;

@@ -174,7 +174,7 @@ impl Worker {
     /// The token that it led with at `moment`, according to its history. For another library's candidate, the time of
     /// its last action.
     pub(crate) fn led_at(&self, moment: Stamp) -> Result<Option<u64>> {
-        let events = self.recent()?;
+        let events = history_tail::tail_since(&self.history(), moment)?;
         if events.is_empty() && self.is_fixed {
             let output = self.node().as_ref().map(|node| node.output_since_start()).unwrap_or_default();
             return Ok(history_tail::last_act(&output, moment));
@@ -220,13 +220,11 @@ impl Worker {
             _ => self.url.clone(),
         };
         let mut args = arguments(&self.settings, &self.id, self.mode, url, &self.election);
-        let mut option = |name: &str| args.extend([format!("--{name}"), "0".to_owned()]);
+        let option = |name: &str| args.extend([format!("--{name}"), "0".to_owned()]);
         // A worker with a faked clock must wait for its turn and then keep leading, or the fault would miss.
         if self.settings.steadfast || clock != Clock::True {
-            ["resign", "drop"].into_iter().for_each(&mut option);
-        }
-        if clock != Clock::True {
-            option("cancel");
+            // A cancelled `lead` may have won by then.
+            ["resign", "drop", "cancel"].into_iter().for_each(option);
         }
         Ok(Launch {
             name: self.id.clone(),

@@ -2,11 +2,10 @@
 //
 //	client_go [-release] [-act] [-lease D] [-renew D] [-retry D] KUBECONFIG LEASE ID
 //
-// It follows the package's documentation: it works until the context of OnStartedLeading ends, and its requests time out
-// after half of the renew deadline. It campaigns again after a loss, until SIGINT.
+// It follows the package's documentation: it works until the context of OnStartedLeading ends, asks IsLeader before each
+// act, and its requests time out after half of the renew deadline. It campaigns again after a loss, until SIGINT.
 //
-// It prints `leads` and, on a line of its own, the CLOCK_MONOTONIC time; `stops` when the context ends; and `sees HOLDER`
-// for each new holder.
+// It prints `leads` and, on a line of its own, the CLOCK_MONOTONIC time; and `sees HOLDER` for each new holder.
 package main
 
 import (
@@ -48,25 +47,26 @@ func main() {
 		lock, err := resourcelock.NewFromKubeconfig(
 			resourcelock.LeasesResourceLock, namespace, flag.Arg(1), identity, config, *renew)
 		check(err)
-		leaderelection.RunOrDie(stop, leaderelection.LeaderElectionConfig{
+		var elector *leaderelection.LeaderElector
+		elector, err = leaderelection.NewLeaderElector(leaderelection.LeaderElectionConfig{
 			Lock: lock, LeaseDuration: *lease, RenewDeadline: *renew, RetryPeriod: *retry, ReleaseOnCancel: *release,
 			Callbacks: leaderelection.LeaderCallbacks{
-				OnStartedLeading: lead,
+				OnStartedLeading: func(ctx context.Context) { lead(ctx, elector) },
 				OnStoppedLeading: func() {},
 				OnNewLeader:      func(holder string) { fmt.Println("sees", holder) },
 			},
 		})
+		check(err)
+		elector.Run(stop)
 	}
 }
 
-func lead(ctx context.Context) {
+func lead(ctx context.Context, elector *leaderelection.LeaderElector) {
 	fmt.Printf("leads\n%d\n", now())
-	for *acts && ctx.Err() == nil {
+	for *acts && ctx.Err() == nil && elector.IsLeader() {
 		fmt.Println(now())
 		time.Sleep(5 * time.Millisecond)
 	}
-	<-ctx.Done()
-	fmt.Println("stops")
 }
 
 func now() int64 {
