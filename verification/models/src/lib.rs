@@ -3,8 +3,8 @@
 //! | model | subject |
 //! | --- | --- |
 //! | `deadline` | a session's deadline under clock drift, pauses and slow responses |
-//! | `etcd_renewal`, `zk_renewal`, `raft_renewal`, `postgres_renewal` | each backend's proof of renewal: the session's record exists until the deadline, whatever the servers do |
-//! | `etcd_queue`, `zk_queue`, `postgres_queue` | each backend's queue: join, wait, win, resign and cancel, with lost responses, late requests and expiring sessions; for PostgreSQL also the fence |
+//! | `etcd_renewal`, `zk_renewal`, `raft_renewal`, `postgres_renewal`, `kubernetes_renewal` | each backend's proof of renewal: the session's record exists until the deadline, whatever the servers do |
+//! | `etcd_queue`, `zk_queue`, `postgres_queue`, `kubernetes_queue` | each backend's queue: join, wait, win, resign and cancel, with lost responses, late requests and expiring sessions; for PostgreSQL also the fence |
 //! | `postgres_failover` | epochs, tokens and the fence across PostgreSQL failovers that lose commits |
 //!
 //! The renewal models have one session and a clock; the queue models have three candidates and no clock. The former
@@ -27,6 +27,10 @@ mod deadline;
 mod etcd_queue;
 #[cfg(test)]
 mod etcd_renewal;
+#[cfg(test)]
+mod kubernetes_queue;
+#[cfg(test)]
+mod kubernetes_renewal;
 #[cfg(test)]
 mod postgres_failover;
 #[cfg(test)]
