@@ -157,3 +157,6 @@ fn parse_url(text: &str) -> Result<Config> {
     }
     Ok(config)
 }
+
+#[cfg(test)]
+mod tests;

@@ -62,3 +62,6 @@ pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
     }
     text
 }
+
+#[cfg(test)]
+mod tests;

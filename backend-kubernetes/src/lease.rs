@@ -258,3 +258,6 @@ impl ElectionLease {
 fn to_json(records: &impl Serialize) -> String {
     serde_json::to_string(records).expect("a record has only strings as keys")
 }
+
+#[cfg(test)]
+mod tests;

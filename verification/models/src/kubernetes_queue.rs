@@ -183,7 +183,8 @@ impl KubernetesQueue {
             return None;
         }
         let is_new_holder = lease.holder.is_some() && lease.holder != state.lease.holder;
-        state.overtaken |= is_new_holder && state.lease.queue[0].is_some_and(|first| lease.queue[0] == Some(first));
+        state.overtaken |=
+            is_new_holder && state.lease.queue[0].is_some_and(|first| lease.queue[0] == Some(first));
         state.revision += 1;
         state.lease = Lease { version: state.revision, ..lease };
         Some(())
@@ -200,7 +201,8 @@ impl KubernetesQueue {
             (!state.failed).then_some(())?;
             state.failed = true;
             // A create that arrives late adds no record.
-            state.candidates[usize::from(who)].in_doubt = lease.version != 0 && self.0 != Rule::WithdrawsWithoutWriting;
+            state.candidates[usize::from(who)].in_doubt =
+                lease.version != 0 && self.0 != Rule::WithdrawsWithoutWriting;
             return Some(());
         }
         if let Stage::Leading(token) = stage {
@@ -214,7 +216,9 @@ impl KubernetesQueue {
     fn evict(&self, state: &mut State, who: u8) -> Option<()> {
         let Candidate { stage, view: mut lease, .. } = state.candidate(who);
         let ahead = match (stage, lease.queue.iter().position(|one| *one == Some(who))) {
-            (Stage::Waiting, Some(0)) => lease.holder.filter(|_| lease.token.is_none() || self.0 == Rule::EvictsLeader),
+            (Stage::Waiting, Some(0)) => {
+                lease.holder.filter(|_| lease.token.is_none() || self.0 == Rule::EvictsLeader)
+            }
             (Stage::Waiting, Some(index)) => lease.queue[index - 1],
             (Stage::Leading(_), _) => lease.queue.into_iter().flatten().next_back(),
             _ => None,
@@ -272,7 +276,9 @@ impl Model for KubernetesQueue {
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
         for who in 0..CANDIDATES as u8 {
             actions.extend([Action::Read(who), Action::Leave(who), Action::Lapse(who), Action::Evict(who)]);
-            actions.extend([Fate::Answered, Fate::ResponseLost, Fate::HeldBack].map(|fate| Action::Write(who, fate)));
+            actions.extend(
+                [Fate::Answered, Fate::ResponseLost, Fate::HeldBack].map(|fate| Action::Write(who, fate)),
+            );
         }
         actions.extend([Action::Arrive, Action::Delete]);
     }
@@ -310,7 +316,9 @@ impl Model for KubernetesQueue {
                 state.leaders().all(|token| model.observed(&state.lease) == Some(token))
             }),
             Property::always(L3, |_: &Self, state: &State| {
-                (0..).zip(state.candidates).all(|(who, one)| one.stage != Stage::Left || !state.lease.contains(who))
+                (0..)
+                    .zip(state.candidates)
+                    .all(|(who, one)| one.stage != Stage::Left || !state.lease.contains(who))
             }),
             Property::always(ORDER, |_: &Self, state: &State| !state.overtaken),
             Property::sometimes("a full queue", |_: &Self, state: &State| state.lease.queue[1].is_some()),

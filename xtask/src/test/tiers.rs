@@ -22,6 +22,7 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
     ("election-raft", "many_sessions"),
     ("election-zookeeper", "load"),
     ("election-postgres", "postgres"),
+    ("election-kubernetes", "kubernetes"),
     ("bench", EVERY),
     ("sim", EVERY),
     ("xtask", EVERY),

@@ -1,0 +1,51 @@
+use election_core::Kind;
+
+use super::*;
+
+#[test]
+fn the_scheme_alone_is_a_url() {
+    let config = Config::parse("kubernetes://").unwrap();
+    assert_eq!((config.ttl, config.namespace, config.label), (Duration::from_secs(15), None, false));
+    assert!(config.servers.is_empty());
+}
+
+#[test]
+fn every_parameter_is_read() {
+    let config = Config::parse(
+        "kubernetes://h1:6443,[::1]:443/?namespace=jobs&ttl=3s&timeout=1s&label=yes&pod=a-0&kubeconfig=/a%20b&context=c\
+         &drift=0.02&margin=10ms",
+    )
+    .unwrap();
+    assert_eq!(config.servers, ["h1:6443", "[::1]:443"]);
+    assert_eq!([config.namespace.as_deref(), config.pod.as_deref()], [Some("jobs"), Some("a-0")]);
+    assert_eq!((config.kubeconfig.clone(), config.context.as_deref()), (Some("/a b".into()), Some("c")));
+    assert_eq!((config.timeout, config.label), (Duration::from_secs(1), true));
+    let Timing { ttl, drift, margin, .. } = config.timing();
+    assert_eq!((ttl, drift, margin), (Duration::from_secs(3), 0.02, Duration::from_millis(10)));
+}
+
+#[test]
+fn an_invalid_url_is_rejected_with_a_reason() {
+    for (url, says) in [
+        ("k8s://", "does not begin with kubernetes://"),
+        ("kubernetes://jobs", "?namespace=NAME"),
+        ("kubernetes://user:secret@h:1", "Credentials belong in a kubeconfig"),
+        ("kubernetes://h:1/jobs", "a server address is invalid"),
+        ("kubernetes://?namespace=", "namespace is \"\""),
+        ("kubernetes://?namespace=a/../b", "namespace is \"a/../b\""),
+        ("kubernetes://?pod=A", "pod is \"A\""),
+        ("kubernetes://?ttl=15", "its unit"),
+        ("kubernetes://?ttl=1ms", "ttl is 1ms"),
+        ("kubernetes://?timeout=0s", "timeout is 0ns"),
+        ("kubernetes://?label=role", "yes or no"),
+        ("kubernetes://?token=secret", "unknown parameter \"token\""),
+    ] {
+        let error = Config::parse(url).unwrap_err();
+        let text = error.to_string();
+        assert_eq!(error.kind(), Kind::InvalidConfig, "{text}");
+        assert!(
+            text.starts_with("kubernetes: ") && text.contains(says) && !text.contains("secret"),
+            "{text}"
+        );
+    }
+}

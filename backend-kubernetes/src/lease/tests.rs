@@ -1,0 +1,77 @@
+use std::collections::HashSet;
+
+use election_core::{MAX_NAME_BYTES, MAX_VALUE_BYTES};
+use serde_json::{Value, json};
+
+use super::*;
+
+fn record(serial: u64) -> Value {
+    json!({ "id": "a", "session": "s", "serial": serial, "ttlMs": 1500, "value": "" })
+}
+
+fn lease(holder: &str, annotations: Value) -> ElectionLease {
+    let metadata = json!({ "resourceVersion": "7", "uid": "u", "annotations": annotations });
+    let object = json!({ "metadata": metadata, "spec": { "holderIdentity": holder } });
+    ElectionLease::parse(serde_json::from_value(object).unwrap()).unwrap()
+}
+
+#[test]
+fn every_election_has_a_lease_of_its_own() {
+    let long = "X".repeat(MAX_NAME_BYTES);
+    let elections = ["a", "A", "a-", "a.", "a_", "_a", "-", "_", "a..b", "a.-b", &long, &long[1..]];
+    let names: HashSet<_> = elections.into_iter().map(lease_name).collect();
+    assert_eq!(names.len(), elections.len());
+    assert!(names.iter().all(|name| is_object_name(name) && name.len() <= 63), "{names:?}");
+    // Candidates of all versions must agree on it.
+    assert_eq!(lease_name("A"), "a-559aead08264d579");
+}
+
+#[test]
+fn each_renewal_changes_the_second_and_the_duration_is_rounded_up() {
+    let mut lease = lease("", json!({ QUEUE: json!([record(1)]).to_string() }));
+    lease.name_next();
+    assert_eq!((lease.spec().lease_duration_seconds, lease.spec().lease_transitions), (Some(2), Some(0)));
+    let seconds = [(); 3].map(|()| {
+        lease.renew();
+        lease.spec().renew_time.as_ref().unwrap().0.as_second()
+    });
+    assert!(seconds.is_sorted_by(|a, b| a < b), "{seconds:?}");
+}
+
+#[test]
+fn a_record_beside_another_holder_does_not_count() {
+    let annotations = json!({ HOLDER: record(1).to_string(), QUEUE: "not JSON" });
+    assert!(lease("a_s-1", annotations.clone()).holder_record().is_some());
+    let foreign = lease("a_s-2", annotations.clone());
+    assert_eq!((foreign.holder, foreign.queue), (Some(Holder::Foreign("a_s-2".into())), Vec::new()));
+    assert_eq!(lease("", annotations).holder, None);
+}
+
+#[test]
+fn a_write_keeps_what_it_does_not_know() {
+    let mut later = record(1);
+    later["zone"] = json!("eu");
+    let annotations = json!({ QUEUE: json!([later]).to_string(), "team": "billing" });
+    let written = lease("other", annotations).into_object();
+    assert_eq!(serde_json::from_str::<Value>(&written.annotations()[QUEUE]).unwrap(), json!([later]));
+    assert_eq!(written.annotations()["team"], "billing");
+}
+
+#[test]
+fn a_full_queue_leaves_room_for_the_largest_value() {
+    let mut lease = lease("", json!({}));
+    let largest = |serial| Record {
+        id: "x".repeat(MAX_NAME_BYTES),
+        session: "0123456789abcdef".into(),
+        value: Some(ByteString(vec![0; 256])),
+        ..serde_json::from_value(record(serial)).unwrap()
+    };
+    let full = (0..).find_map(|serial| lease.enqueue(largest(serial)).err()).unwrap();
+    assert!(full.is_retryable() && full.to_string().contains("the queue is full"), "{full}");
+    assert!(lease.queue.len() > 280, "{}", lease.queue.len());
+    lease.name_next();
+    lease.set_value(&[0; MAX_VALUE_BYTES]);
+    let bytes: usize =
+        lease.into_object().annotations().iter().map(|(key, value)| key.len() + value.len()).sum();
+    assert!(bytes < 250 * 1024, "{bytes}");
+}

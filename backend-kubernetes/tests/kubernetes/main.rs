@@ -1,0 +1,11 @@
+//! The Kubernetes backend on real API servers. The conformance laws, the chaos runs and the elections with client-go are
+//! in `testkit`.
+#![forbid(unsafe_code)]
+
+mod cost;
+mod pods;
+mod races;
+mod server_faults;
+mod setup;
+mod support;
+mod tap;

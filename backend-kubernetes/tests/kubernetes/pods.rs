@@ -1,0 +1,95 @@
+//! Running in a pod, and the label on the leader's pod.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use election_core::{Candidate, Coordinator, Kind};
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ListParams, PostParams};
+use kube::{Api, ResourceExt};
+use serde_json::json;
+use testkit::kubernetes::{Access, Rule};
+use testkit::need::{self, Tool};
+use testkit::process::Process;
+use testkit::until;
+use tokio::time::sleep;
+
+use crate::support::{Campaign, HANG, LEASES, LONG, connect, lead, link, namespace, session_leases, ttl};
+
+const PODS: Rule = ("", "pods", &["list", "patch"]);
+
+async fn create_pod(admin: &Access, name: &str) -> Result<Pod> {
+    let pod =
+        json!({ "metadata": { "name": name }, "spec": { "containers": [{ "name": "a", "image": "a" }] } });
+    let pods = Api::default_namespaced(admin.client()?);
+    Ok(pods.create(&PostParams::default(), &serde_json::from_value(pod)?).await?)
+}
+
+/// Waits until a Service with the leader's label as its selector would route to exactly these pods.
+async fn labelled(admin: &Access, expected: &[&str]) -> Result<()> {
+    let pods = Api::<Pod>::default_namespaced(admin.client()?);
+    until(format!("the label on {expected:?}"), HANG, || async {
+        sleep(Duration::from_millis(50)).await;
+        let found = pods.list(&ListParams::default().labels("leader.election/billing=true")).await?;
+        Ok(found.iter().map(ResourceExt::name_any).eq(expected.iter().copied()).then_some(()))
+    })
+    .await
+}
+
+/// The test starts itself again, in a mount namespace that has what a pod has.
+#[tokio::test(flavor = "multi_thread")]
+async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
+    if let Ok(url) = std::env::var("URL_IN_THE_POD") {
+        let _leader = lead(&*election_kubernetes::connect(&url).await?).await?;
+        return std::future::pending().await;
+    }
+    if !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let pod = create_pod(&admin, "billing-0").await?;
+    admin.service_account("billing", &[LEASES, PODS]).await?;
+    let leader = lead(&*connect(&admin, LONG).await?).await?;
+    let mut itself = Command::new(std::env::current_exe()?);
+    itself.args(["--exact", "pods::in_a_pod_nothing_needs_to_be_configured"]);
+    itself.env("URL_IN_THE_POD", format!("kubernetes://?label=yes&ttl={}ms", ttl().as_millis()));
+    let (in_pod, _) = admin.token_of_pod("billing", "billing-0").await?.in_pod(itself)?;
+    let _process = Process::start(&in_pod, |command| {
+        command.stdout(std::process::Stdio::null());
+    })?;
+
+    let own = session_leases(&admin, 1).await?;
+    let owner = own[0].owner_references().first().context("the waiting process's Lease has no owner")?;
+    assert_eq!((&*owner.kind, &*owner.name, Some(owner.uid.clone())), ("Pod", "billing-0", pod.uid()));
+    labelled(&admin, &[]).await?;
+    leader.resign().await?;
+    labelled(&admin, &["billing-0"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (account, link) = (admin.service_account("billing", &[LEASES, PODS]).await?, link().await?);
+    let _ = (create_pod(&admin, "a").await?, create_pod(&admin, "b").await?);
+    let first = connect(&account.at(&link.endpoint()), "label=yes&pod=a").await?;
+    let second = connect(&account, "label=yes&pod=b").await?;
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    labelled(&admin, &["a"]).await?;
+    link.sever();
+    let successor = next.succeeds(&leader).await?;
+    labelled(&admin, &["b"]).await?;
+
+    // As if a request of the former leader had arrived late.
+    admin.kubectl(&["label", "pod", "a", "leader.election/billing=true"]).await?;
+    labelled(&admin, &["b"]).await?;
+    successor.resign().await?;
+    labelled(&admin, &[]).await?;
+    let error = second.elector(&"x".repeat(64))?.campaign(Candidate::new("b")?).await.unwrap_err();
+    assert!(
+        error.kind() == Kind::InvalidConfig && error.to_string().contains("a label allows 63"),
+        "{error}"
+    );
+    Ok(())
+}

@@ -1,0 +1,211 @@
+//! Requests that arrive late, leaders that are cut off, and administrators who change the Lease.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use election_core::{Coordinator, Leader, LeaderEvent, Loss};
+use kube::api::DeleteParams;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use crate::support::{
+    Campaign, ELECTION, HANG, LONG, candidates, connect, lead, leases, link, namespace, observe, patch,
+    renewed, sees, sees_leader, session_leases, ttl,
+};
+use crate::tap::{Hold, Tap};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_named_candidate_leads_only_when_its_own_write_has_committed() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (first, second) = (connect(&admin, LONG).await?, Tap::connect(&admin, LONG).await?);
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second.coordinator, 2).await?;
+    let gate = second.hold(Hold::Requests).await;
+    leader.resign().await?;
+    second.holds().await?;
+
+    let holder = leases(&admin)?.get(ELECTION).await?.spec.and_then(|spec| spec.holder_identity);
+    let session = second.coordinator.session().context("no session")?;
+    assert_eq!(holder, Some(format!("candidate_{session}-1")));
+    assert_eq!(sees(&mut observe(&first)?, |_| true).await?, LeaderEvent::Vacant);
+    next.check_waiting()?;
+    drop(gate);
+    next.wins().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_claim_does_not_lead_on_later_renewals_of_its_session() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let tap = Tap::connect(&admin, "timeout=60s").await?;
+    let gate = tap.hold(Hold::NextResponse).await;
+    let campaign = Campaign::start(&tap.coordinator);
+    tap.sends(1, |exchange| exchange.is_election_write).await?;
+    tap.sends(2, |exchange| exchange.verb == "update" && !exchange.is_election_write).await?;
+    drop(gate);
+    let deadline = campaign.wins().await?.valid_until()?;
+    let writes = tap.exchanges().into_iter().filter(|one| one.is_election_write && one.status == 200);
+    let written = writes.map(|exchange| exchange.sent).max().context("no write")?;
+    ensure!(deadline < written + ttl(), "SAFETY BROKEN: valid until {deadline:?}, written at {written:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_can_write_all_but_its_lease_stops_before_its_successor_starts() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (first, second) = (Tap::connect(&admin, "").await?, connect(&admin, "").await?);
+    let leader = lead(&first.coordinator).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    // With it, the session has a Lease of its own, whose renewals go on.
+    let _waiting = Campaign::queued(&first.coordinator, 3).await?;
+    let _gate = first.hold(Hold::Requests).await;
+    let _successor = next.succeeds(&leader).await?;
+    // Not `Deposed`: the news of the takeover would have come too late.
+    ensure!(leader.check() == Err(Loss::Unproven), "SAFETY BROKEN: {leader:?} led until it was replaced");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_that_arrives_after_its_withdrawal_leaves_nothing() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let tap = Tap::connect(&admin, LONG).await?;
+    let gate = tap.hold(Hold::NextRequest).await;
+    let campaign = Campaign::start(&tap.coordinator);
+    tap.holds().await?;
+    drop(campaign);
+    tap.coordinator.close().await?;
+    tap.take();
+    drop(gate);
+    tap.sends(1, |exchange| exchange.is_election_write).await?;
+    let listed = connect(&admin, LONG).await?.candidates(ELECTION).await?;
+    ensure!(listed.is_empty(), "LEFT BEHIND: {listed:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_in_flight_does_not_bring_a_deleted_lease_back() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let tap = Tap::connect(&admin, LONG).await?;
+    let leader = lead(&tap.coordinator).await?;
+    let gate = tap.hold(Hold::NextRequest).await;
+    let handle = leader.handle();
+    let _writing = tokio::spawn(async move { handle.set_value("late").await });
+    tap.holds().await?;
+    leases(&admin)?.delete(ELECTION, &DeleteParams::default()).await?;
+    assert_eq!(timeout(HANG, leader.lost()).await?, Loss::Deposed);
+    tap.take();
+    drop(gate);
+    tap.sends(1, |exchange| exchange.is_election_write).await?;
+    let found = leases(&admin)?.get_opt(ELECTION).await?;
+    ensure!(found.is_none(), "LEFT BEHIND: {found:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_deletion_a_candidate_waits_out_the_leader_that_it_knew() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let (first, second) = (connect(&admin.at(&link.endpoint()), "").await?, connect(&admin, "").await?);
+    lead(&second).await?.resign().await?;
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    renewed(&leader, 1).await?;
+    link.sever();
+    leases(&admin)?.delete(ELECTION, &DeleteParams::default()).await?;
+    next.succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_candidate_waits_for_the_leaders_ttl_and_not_its_own() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (link, longer) = (link().await?, format!("ttl={}ms", ttl().as_millis() * 3));
+    let (first, second) = (connect(&admin.at(&link.endpoint()), &longer).await?, connect(&admin, "").await?);
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    link.sever();
+    next.succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn candidates_that_come_and_go_do_not_keep_a_dead_leader_in_place() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let first = connect(&admin.at(&link.endpoint()), "").await?;
+    let (second, third) = (connect(&admin, "").await?, connect(&admin, "").await?);
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    link.sever();
+    let come_and_go = async {
+        loop {
+            let _passing = Campaign::start(&third);
+            sleep(Duration::from_millis(200)).await;
+        }
+    };
+    tokio::select! {
+        successor = timeout(ttl() * 8, next.succeeds(&leader)) => successor.context("no takeover")?.map(drop),
+        never = come_and_go => never,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (link, first) = (link().await?, connect(&admin, "").await?);
+    let leader = lead(&first).await?;
+    let mut dying = Vec::new();
+    for place in 2..=4 {
+        let coordinator = connect(&admin.at(&link.endpoint()), "").await?;
+        dying.push(Campaign::with_value(&coordinator, vec![7; 1000]));
+        candidates(&first, place).await?;
+    }
+    // One for each session, and one for each value.
+    session_leases(&admin, 6).await?;
+    link.sever();
+    candidates(&first, 1).await?;
+    session_leases(&admin, 0).await?;
+    Ok(leader.check().map(drop)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_coordinator_leaves_only_the_elections_lease() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, "").await?;
+    let _leader = lead(&coordinator).await?;
+    let _waiting = Campaign::with_value(&coordinator, vec![7; 1000]);
+    session_leases(&admin, 2).await?;
+    coordinator.close().await?;
+    let left = leases(&admin)?.list(&Default::default()).await?.items;
+    let [lease] = left.as_slice() else { anyhow::bail!("LEFT BEHIND: {left:?}") };
+    assert_eq!(lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_deref()), Some(""));
+    Ok(())
+}
+
+/// The other holder's wall clock is decades behind, and must not matter.
+#[tokio::test(flavor = "multi_thread")]
+async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, "").await?;
+    let (leader, mut events) = (lead(&coordinator).await?, observe(&coordinator)?);
+    sees_leader(&mut events, &leader).await?;
+    let (seconds, began) = (ttl().as_secs() + 2, tokio::time::Instant::now());
+    let spec = json!({ "holderIdentity": "go", "leaseDurationSeconds": seconds, "renewTime": "2001-01-01T00:00:00.000000Z" });
+    patch(&admin, json!({ "spec": spec })).await?;
+    let seen = sees(&mut events, |event| event.leader().is_some_and(|leader| leader.id == "go")).await?;
+    let Leader { token, value, .. } = seen.leader().context("no leader")?;
+    assert_eq!(timeout(HANG, leader.lost()).await?, Loss::Deposed);
+    let successor = lead(&coordinator).await?;
+    ensure!(began.elapsed().as_secs() >= seconds, "SAFETY BROKEN: taken over after {:?}", began.elapsed());
+    assert!(leader.token() < *token && *token < successor.token() && value.is_empty(), "{seen:?}");
+    sees_leader(&mut events, &successor).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_queue_is_rebuilt_and_the_leader_goes_on() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (first, second) = (connect(&admin, LONG).await?, connect(&admin, LONG).await?);
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    patch(&admin, json!({ "metadata": { "annotations": { "election/queue": "[{" } } })).await?;
+    candidates(&first, 2).await?;
+    leader.resign().await?;
+    next.wins().await.map(drop)
+}

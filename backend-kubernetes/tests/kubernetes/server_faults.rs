@@ -1,0 +1,206 @@
+//! API servers that restart, are upgraded, overloaded or cut off, and watches that end or hang.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use election_core::{Coordinator, Kind, LeaderEvent};
+use election_kubernetes::{Config, KubernetesCoordinator};
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt};
+use kube::ResourceExt;
+use kube::api::{PostParams, WatchEvent, WatchParams};
+use serde_json::json;
+use testkit::kubernetes::{Kubernetes, KubernetesOptions};
+use testkit::need::{self, Tool};
+use testkit::proxy::{Direction, Proxy, Told};
+use testkit::until;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::support::{
+    Campaign, ELECTION, HANG, LEASES, LONG, config, connect, lead, leases, link, namespace, observe, renewed,
+    sees, sees_leader, ttl,
+};
+use crate::tap::Tap;
+
+fn is_disconnected(event: &LeaderEvent) -> bool {
+    matches!(event, LeaderEvent::Disconnected { .. })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resource_version() -> Result<()> {
+    if !need::has(Tool::Kubernetes) {
+        return Ok(());
+    }
+    let kubernetes = Kubernetes::start(KubernetesOptions::new()).await?;
+    let admin = kubernetes.namespace().await?;
+    let account = admin.service_account("candidate", &[LEASES]).await?;
+    let link = Proxy::to(&kubernetes.endpoints()[0]).await?;
+    let parameters = format!("ttl=30m&timeout={}ms", ttl().as_millis());
+    let (first, second) = (connect(&account, &parameters).await?, connect(&account, &parameters).await?);
+    let watching = connect(&account.at(&link.endpoint()), &parameters).await?;
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    let mut events = observe(&watching)?;
+    sees_leader(&mut events, &leader).await?;
+    let observed = leases(&admin)?.get(ELECTION).await?.resource_version().context("no version")?;
+    link.cut().await?;
+    for value in ["a", "b"] {
+        leader.set_value(value).await?;
+    }
+
+    // A server that is starting forbids everything for a moment, which must not end `lead_until`.
+    let until_refused = async {
+        loop {
+            match first.candidates(ELECTION).await {
+                Err(error) if !error.is_retryable() => return error,
+                _ => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    tokio::select! {
+        restarted = kubernetes.restart(0) => restarted?,
+        error = until_refused => return Err(error.into()),
+    }
+    let mut resumed = leases(&admin)?.watch(&WatchParams::default(), &observed).await?.boxed();
+    let refusal = timeout(HANG, resumed.try_next()).await??;
+    ensure!(
+        matches!(&refusal, Some(WatchEvent::Error(status)) if status.code == 410),
+        "not expired: {refusal:?}"
+    );
+
+    sees(&mut events, is_disconnected).await?;
+    leader.set_value("c").await?;
+    next.check_waiting()?;
+    drop(leader);
+    let successor = next.wins().await?;
+    link.heal().await?;
+    sees_leader(&mut events, &successor).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Result<()> {
+    if !need::has(Tool::Kubernetes) {
+        return Ok(());
+    }
+    let kubernetes = Kubernetes::start(KubernetesOptions::new().nodes(2).previous()).await?;
+    let admin = kubernetes.namespace().await?;
+    let config = Config { servers: kubernetes.endpoints(), ttl: ttl() * 3, ..config(&admin, "")? };
+    let connect = || KubernetesCoordinator::connect(config.clone());
+    let (first, second) = (connect().await?, connect().await?);
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+
+    kubernetes.pause(0)?;
+    renewed(&leader, 2).await?;
+    kubernetes.upgrade(0).await?;
+    assert_ne!(kubernetes.version(0).await?, kubernetes.version(1).await?);
+    kubernetes.kill(1)?;
+    renewed(&leader, 2).await?;
+    next.check_waiting()?;
+    let token = leader.token();
+    leader.resign().await?;
+    assert!(next.wins().await?.token() > token);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (account, name) = (admin.service_account("limited", &[LEASES]).await?, admin.namespace());
+    let tap = Tap::connect(&account, "ttl=30m&timeout=3s").await?;
+    // The account's requests get one seat, and are rejected while it is taken.
+    let version = "flowcontrol.apiserver.k8s.io/v1";
+    let limited = json!({ "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": { "type": "Reject" } });
+    let level = json!({ "type": "Limited", "limited": limited });
+    let subject =
+        json!({ "kind": "ServiceAccount", "serviceAccount": { "namespace": name, "name": "limited" } });
+    let resources =
+        json!({ "verbs": ["*"], "apiGroups": ["*"], "resources": ["leases"], "namespaces": [name] });
+    let rules = json!([{ "subjects": [subject], "resourceRules": [resources] }]);
+    let schema =
+        json!({ "priorityLevelConfiguration": { "name": name }, "matchingPrecedence": 50, "rules": rules });
+    for (kind, spec) in [("PriorityLevelConfiguration", level), ("FlowSchema", schema)] {
+        let object =
+            json!({ "apiVersion": version, "kind": kind, "metadata": { "name": name }, "spec": spec });
+        admin.apply(&object.to_string()).await?;
+    }
+    // Uploads that take most of a minute occupy it.
+    let (slow_link, mut uploads) = (link().await?, JoinSet::new());
+    slow_link.throttle(Direction::ToServer, 10_000);
+    let large = json!({ "metadata": { "name": "large", "annotations": { "a": "x".repeat(500_000) } } });
+    let (probe, slow) = (leases(&account)?, leases(&account.at(&slow_link.endpoint()))?);
+    let began = tokio::time::Instant::now();
+    while !matches!(probe.list(&Default::default()).await, Err(kube::Error::Api(status)) if status.code == 429)
+    {
+        ensure!(began.elapsed() < HANG, "the server was never overloaded");
+        let (slow, large) = (slow.clone(), serde_json::from_value(large.clone())?);
+        uploads.spawn(async move { slow.create(&PostParams::default(), &large).await });
+        sleep(Duration::from_secs(1)).await;
+    }
+
+    tap.take();
+    let error = tap.coordinator.candidates(ELECTION).await.err().context("not overloaded")?;
+    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
+    assert!(error.to_string().contains("overloaded"), "{error}");
+    let rejected = tap.take();
+    assert!(rejected.iter().all(|exchange| exchange.status == 429), "{rejected:?}");
+    assert!(rejected.is_sorted_by(|a, b| a.sent + Duration::from_secs(1) <= b.sent), "{rejected:?}");
+    let campaign = Campaign::start(&tap.coordinator);
+    slow_link.cut().await?;
+    campaign.wins().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_that_the_server_ends_go_unnoticed() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (first, second) = (connect(&admin, LONG).await?, Tap::connect(&admin, LONG).await?);
+    second.shorten_watches();
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second.coordinator, 2).await?;
+    let mut events = observe(&second.coordinator)?;
+    sees_leader(&mut events, &leader).await?;
+    second.sends(4, |exchange| exchange.verb == "watch").await?;
+    leader.set_value("new").await?;
+    let event = sees(&mut events, |_| true).await?;
+    assert!(event.leader().is_some_and(|leader| leader.value == "new"), "{event:?}");
+    leader.resign().await?;
+    next.wins().await.map(drop)
+}
+
+/// As when a load balancer fails over, and forgets all connections without resetting them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_and_its_watch_recover_from_connections_that_hang() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (link, longer) = (link().await?, format!("ttl={}ms", ttl().as_millis() * 2));
+    let first = connect(&admin.at(&link.endpoint()), &longer).await?;
+    let leader = lead(&first).await?;
+    // Fills the pool with connections.
+    try_join_all((0..16).map(|_| first.candidates(ELECTION))).await?;
+    renewed(&leader, 1).await?;
+    link.forget(Told::Nobody);
+    renewed(&leader, 2).await?;
+    ensure!(link.disturbed() > 0, "no connection was forgotten");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_observer_whose_watch_hangs_still_sees_the_next_leader() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let (first, watching) = (connect(&admin, LONG).await?, connect(&admin.at(&link.endpoint()), "").await?);
+    let mut events = observe(&watching)?;
+    sees(&mut events, |event| *event == LeaderEvent::Vacant).await?;
+    let kubernetes = Kubernetes::shared().await?;
+    until("the watch", HANG, || async {
+        sleep(Duration::from_millis(100)).await;
+        Ok(kubernetes
+            .requests(admin.namespace())?
+            .iter()
+            .any(|request| request.verb == "watch")
+            .then_some(()))
+    })
+    .await?;
+    link.forget(Told::Nobody);
+    sees_leader(&mut events, &lead(&first).await?).await
+}

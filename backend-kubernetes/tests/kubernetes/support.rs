@@ -1,0 +1,178 @@
+//! Helpers for all tests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use election_core::{Candidate, Coordinator, LeaderEvent, LeaderEvents, Leadership};
+use election_kubernetes::{Config, KubernetesCoordinator};
+use futures::TryStreamExt;
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::Api;
+use kube::api::{ListParams, Patch, PatchParams};
+use serde_json::Value;
+use testkit::kubernetes::{Access, Kubernetes, Rule};
+use testkit::need::{self, Tool};
+use testkit::proxy::Proxy;
+use testkit::service::slowed;
+use testkit::until;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+/// Only a hang exceeds it.
+pub(crate) const HANG: Duration = Duration::from_secs(90);
+
+/// The parameters of a session that needs no renewal during a test, and whose watch is never found silent.
+pub(crate) const LONG: &str = "ttl=30m&timeout=30s";
+
+/// The smallest Role of a candidate.
+pub(crate) const LEASES: Rule =
+    ("coordination.k8s.io", "leases", &["list", "watch", "create", "update", "delete"]);
+
+/// The name of the election, and of its Lease.
+pub(crate) const ELECTION: &str = "billing";
+
+/// The TTL, unless a test sets another.
+pub(crate) fn ttl() -> Duration {
+    slowed(Duration::from_secs(3))
+}
+
+/// Returns the administrator's access to a new namespace on the shared server; `None` if there is no kube-apiserver.
+pub(crate) async fn namespace() -> Result<Option<Access>> {
+    Ok(if need::has(Tool::Kubernetes) { Some(Kubernetes::shared().await?.namespace().await?) } else { None })
+}
+
+/// Returns a new link to the shared server.
+pub(crate) async fn link() -> Result<Proxy> {
+    Proxy::to(&Kubernetes::shared().await?.endpoints()[0]).await
+}
+
+/// `parameters` override the defaults.
+pub(crate) fn config(access: &Access, parameters: &str) -> Result<Config> {
+    let ttl = ttl().as_millis();
+    Ok(Config::parse(&format!("{}&ttl={ttl}ms&timeout={ttl}ms&{parameters}", access.url()?))?)
+}
+
+pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Arc<KubernetesCoordinator>> {
+    Ok(KubernetesCoordinator::connect(config(access, parameters)?).await?)
+}
+
+pub(crate) fn leases(access: &Access) -> Result<Api<Lease>> {
+    Ok(Api::default_namespaced(access.client()?))
+}
+
+/// Changes the election's Lease, as `kubectl patch` does.
+pub(crate) async fn patch(admin: &Access, change: Value) -> Result<()> {
+    Ok(leases(admin)?.patch(ELECTION, &PatchParams::default(), &Patch::Merge(change)).await.map(drop)?)
+}
+
+/// Waits until this many Leases belong to sessions, and returns them.
+pub(crate) async fn session_leases(admin: &Access, count: usize) -> Result<Vec<Lease>> {
+    let (leases, of_sessions) = (leases(admin)?, ListParams::default().labels("election/session"));
+    until(format!("{count} Leases of sessions"), HANG, || async {
+        sleep(Duration::from_millis(50)).await;
+        Ok(Some(leases.list(&of_sessions).await?.items).filter(|found| found.len() == count))
+    })
+    .await
+}
+
+/// Waits until the election has this many candidates.
+pub(crate) async fn candidates(coordinator: &KubernetesCoordinator, count: usize) -> Result<()> {
+    until(format!("{count} candidates"), HANG, || async {
+        sleep(Duration::from_millis(20)).await;
+        Ok(coordinator.candidates(ELECTION).await.is_ok_and(|all| all.len() == count).then_some(()))
+    })
+    .await
+}
+
+/// A campaign on its own task, which retries what is retryable.
+pub(crate) struct Campaign(JoinHandle<election_core::Result<Leadership>>);
+
+impl Campaign {
+    pub(crate) fn start(coordinator: &KubernetesCoordinator) -> Self {
+        Self::with_value(coordinator, Vec::new())
+    }
+
+    pub(crate) fn with_value(coordinator: &KubernetesCoordinator, value: Vec<u8>) -> Self {
+        let elector = coordinator.elector(ELECTION).expect("a valid name");
+        Self(tokio::spawn(async move {
+            loop {
+                match elector.campaign(Candidate::new("candidate")?.with_value(value.clone())?).await {
+                    Err(error) if error.is_retryable() => sleep(Duration::from_millis(20)).await,
+                    result => return result,
+                }
+            }
+        }))
+    }
+
+    /// Starts a campaign, and waits until it has this place, counting from the leader's as 1.
+    pub(crate) async fn queued(coordinator: &KubernetesCoordinator, place: usize) -> Result<Self> {
+        let campaign = Self::start(coordinator);
+        candidates(coordinator, place).await?;
+        Ok(campaign)
+    }
+
+    pub(crate) async fn result(mut self) -> Result<election_core::Result<Leadership>> {
+        Ok(timeout(HANG, &mut self.0).await.context("the campaign did not end")??)
+    }
+
+    pub(crate) async fn wins(self) -> Result<Leadership> {
+        Ok(self.result().await??)
+    }
+
+    /// Wins, and checks that `former` had stopped by then and has a lower token.
+    pub(crate) async fn succeeds(self, former: &Leadership) -> Result<Leadership> {
+        let successor = self.wins().await?;
+        ensure!(former.check().is_err(), "SAFETY BROKEN: {former:?} and {successor:?} both lead");
+        ensure!(successor.token() > former.token(), "SAFETY BROKEN: {successor:?} after {former:?}");
+        Ok(successor)
+    }
+
+    pub(crate) fn check_waiting(&self) -> Result<()> {
+        ensure!(!self.0.is_finished(), "SAFETY BROKEN: a campaign that must wait has ended");
+        Ok(())
+    }
+}
+
+impl Drop for Campaign {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+pub(crate) async fn lead(coordinator: &KubernetesCoordinator) -> Result<Leadership> {
+    Campaign::start(coordinator).wins().await
+}
+
+/// Waits until the deadline has moved this many times. The second move is by a renewal sent after this call.
+pub(crate) async fn renewed(leader: &Leadership, times: usize) -> Result<()> {
+    for _ in 0..times {
+        let before = leader.valid_until()?;
+        until("a renewal", HANG, || async { Ok((leader.valid_until()? > before).then_some(())) }).await?;
+    }
+    Ok(())
+}
+
+pub(crate) fn observe(coordinator: &KubernetesCoordinator) -> Result<LeaderEvents> {
+    Ok(coordinator.elector(ELECTION)?.observe())
+}
+
+/// Skips to the first event that matches.
+pub(crate) async fn sees(
+    events: &mut LeaderEvents,
+    matches: impl Fn(&LeaderEvent) -> bool,
+) -> Result<LeaderEvent> {
+    let seen = async {
+        loop {
+            let event = events.try_next().await?.context("the observation has ended")?;
+            if matches(&event) {
+                return Ok(event);
+            }
+        }
+    };
+    timeout(HANG, seen).await.context("the observer did not see it")?
+}
+
+pub(crate) async fn sees_leader(events: &mut LeaderEvents, leader: &Leadership) -> Result<()> {
+    sees(events, |event| event.leader().is_some_and(|seen| seen.token == leader.token())).await.map(drop)
+}

@@ -1,0 +1,138 @@
+//! [`Tap`]: a coordinator on a `kube::Client` of the test's own, which records its requests to the real server and can
+//! delay some of them. A proxy cannot tell them apart, because of TLS.
+
+use std::sync::{Arc, Mutex};
+
+use anyhow::Result;
+use election_core::clock::Instant;
+use election_kubernetes::KubernetesCoordinator;
+use http::{Method, Request, Response};
+use kube::Client;
+use kube::client::Body;
+use testkit::kubernetes::Access;
+use testkit::until;
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
+
+use crate::support::{ELECTION, HANG, config};
+
+/// A request that the server has answered.
+#[derive(Debug, Clone)]
+pub(crate) struct Exchange {
+    pub(crate) verb: &'static str,
+    pub(crate) is_election_write: bool,
+    pub(crate) sent: Instant,
+    pub(crate) status: u16,
+}
+
+/// What to hold back of the writes to the election's Lease.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Hold {
+    Requests,
+    NextRequest,
+    NextResponse,
+}
+
+#[derive(Default)]
+struct State {
+    exchanges: Vec<Exchange>,
+    hold: Option<(Hold, Arc<RwLock<()>>)>,
+    held: usize,
+    has_short_watches: bool,
+}
+
+pub(crate) struct Tap {
+    pub(crate) coordinator: Arc<KubernetesCoordinator>,
+    state: Arc<Mutex<State>>,
+}
+
+impl Tap {
+    pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Self> {
+        let (server, state) = (access.client()?, Arc::<Mutex<State>>::default());
+        let tapped = state.clone();
+        let service = tower::service_fn(move |request| {
+            // On a task, because a request that is on its way still arrives when its sender gives up.
+            let forwarded = tokio::spawn(forward(server.clone(), tapped.clone(), request));
+            async { anyhow::Ok(forwarded.await??) }
+        });
+        let client = Client::new(service, access.namespace());
+        let config = election_kubernetes::Config { namespace: None, ..config(access, parameters)? };
+        Ok(Self { coordinator: KubernetesCoordinator::with_client(client, config).await?, state })
+    }
+
+    /// Holds back until the returned value is dropped.
+    pub(crate) async fn hold(&self, hold: Hold) -> OwnedRwLockWriteGuard<()> {
+        let gate = Arc::new(RwLock::new(()));
+        let closed = gate.clone().write_owned().await;
+        let mut state = self.state.lock().unwrap();
+        (state.hold, state.held) = (Some((hold, gate)), 0);
+        closed
+    }
+
+    /// Waits until something is held back.
+    pub(crate) async fn holds(&self) -> Result<()> {
+        until("a write to hold back", HANG, || async {
+            Ok((self.state.lock().unwrap().held > 0).then_some(()))
+        })
+        .await
+    }
+
+    /// Makes the server end each watch after a second, instead of after minutes.
+    pub(crate) fn shorten_watches(&self) {
+        self.state.lock().unwrap().has_short_watches = true;
+    }
+
+    pub(crate) fn exchanges(&self) -> Vec<Exchange> {
+        self.state.lock().unwrap().exchanges.clone()
+    }
+
+    /// Returns the exchanges so far, and forgets them.
+    pub(crate) fn take(&self) -> Vec<Exchange> {
+        std::mem::take(&mut self.state.lock().unwrap().exchanges)
+    }
+
+    /// Waits for this many matching exchanges.
+    pub(crate) async fn sends(&self, count: usize, matches: impl Fn(&Exchange) -> bool) -> Result<()> {
+        until(format!("{count} such requests"), HANG, || async {
+            Ok((self.exchanges().iter().filter(|one| matches(one)).count() >= count).then_some(()))
+        })
+        .await
+    }
+}
+
+async fn forward(
+    server: Client,
+    state: Arc<Mutex<State>>,
+    mut request: Request<Body>,
+) -> kube::Result<Response<Body>> {
+    let uri = request.uri().to_string();
+    let verb = match *request.method() {
+        Method::GET if uri.contains("watch=true") => "watch",
+        Method::GET => "list",
+        Method::PUT => "update",
+        Method::POST => "create",
+        _ => "other",
+    };
+    let is_election_write = verb == "update" && request.uri().path().ends_with(ELECTION);
+    let hold = {
+        let mut state = state.lock().unwrap();
+        if state.has_short_watches {
+            *request.uri_mut() = uri.replace("timeoutSeconds=290", "timeoutSeconds=1").parse().unwrap();
+        }
+        let is_due =
+            |(hold, _): &(Hold, _)| is_election_write && (*hold == Hold::Requests || state.held == 0);
+        let hold = state.hold.clone().filter(is_due);
+        state.held += usize::from(hold.is_some());
+        hold
+    };
+    if let Some((Hold::Requests | Hold::NextRequest, gate)) = &hold {
+        drop(gate.read().await);
+    }
+    let sent = Instant::now();
+    let response = server.send(request).await?;
+    let status = response.status().as_u16();
+    state.lock().unwrap().exchanges.push(Exchange { verb, is_election_write, sent, status });
+    if let Some((Hold::NextResponse, gate)) = &hold {
+        drop(gate.read().await);
+    }
+    Ok(response)
+}
