@@ -16,7 +16,7 @@ use crate::api::retry;
 use crate::clock::sleep_until;
 use crate::election::{Election, View, Written};
 use crate::error::error;
-use crate::lease::{ElectionLease, Holder, Place, Record};
+use crate::lease::{ElectionLease, Holder, Position, Record};
 use crate::session::Session;
 use crate::shared::{Shared, run_on_task};
 use crate::{session_leases, waiters};
@@ -35,18 +35,18 @@ pub(crate) async fn campaign(
     let session = shared.sessions.current(Operation::Campaign).await?;
     let (record, value) = (session.add(&election, &candidate), candidate.value().clone());
     let (alive, ended) = oneshot::channel();
-    let own = Arc::new(Own { shared, session, election, record, value });
-    let guard = Guard { own: own.clone(), removed: false.into(), _alive: alive };
-    let candidacy = Candidacy::new(own.session.state.clone(), own.shared.api.timeout, guard);
-    let token = own.session.state.campaign(own.join_and_wait(&name)).await?;
+    let contender = Arc::new(Contender { shared, session, election, record, value });
+    let guard = Guard { contender: contender.clone(), removed: false.into(), _alive: alive };
+    let candidacy = Candidacy::new(contender.session.state.clone(), contender.shared.api.timeout, guard);
+    let token = contender.session.state.campaign(contender.join_and_wait(&name)).await?;
     let leadership = candidacy.win(name, candidate, token)?;
-    own.session.elected(own.record.serial, leadership.handle());
-    tokio::spawn(own.lead(leadership.handle(), ended));
+    contender.session.elected(contender.record.serial, leadership.handle());
+    tokio::spawn(contender.lead(leadership.handle(), ended));
     Ok(leadership)
 }
 
 /// One candidacy of this process.
-struct Own {
+struct Contender {
     /// Keeps the coordinator alive as long as the leadership.
     shared: Arc<Shared>,
     session: Arc<Session>,
@@ -62,7 +62,7 @@ struct Claim {
     expired: Option<String>,
 }
 
-impl Own {
+impl Contender {
     async fn join_and_wait(&self, name: &ElectionName) -> Result<FencingToken> {
         let mut claimed = self.join().await?;
         loop {
@@ -87,7 +87,7 @@ impl Own {
         loop {
             sleep_until(self.election.view().not_before).await;
             let join = move |lease: &mut ElectionLease, view: &View| {
-                if lease.place(&self.record).is_none() {
+                if lease.position(&self.record).is_none() {
                     let must_wait = !lease.queue.is_empty() || !view.is_free();
                     if Instant::now() < view.not_before || must_wait && !may_wait {
                         return Ok(None);
@@ -109,13 +109,13 @@ impl Own {
     /// Changes the Lease so that we lead, if it is our turn.
     fn claim(&self, lease: &mut ElectionLease, view: &View) -> Option<Claim> {
         let mut expired = None;
-        match lease.place(&self.record)? {
-            Place::Holder => lease.renew(),
-            Place::Waiting(0) if view.is_free() => {
+        match lease.position(&self.record)? {
+            Position::Holder => lease.renew(),
+            Position::Waiting(0) if view.is_free() => {
                 expired = lease.holder_record().map(|holder| holder.session.clone());
                 lease.name_next();
             }
-            Place::Waiting(_) => return None,
+            Position::Waiting(_) => return None,
         }
         lease.set_value(&self.value);
         Some(Claim { token: lease.grant()?, expired })
@@ -127,11 +127,11 @@ impl Own {
         let turn = async {
             loop {
                 let view = views.borrow_and_update().clone();
-                let is_next = match view.lease.place(&self.record) {
+                let is_next = match view.lease.position(&self.record) {
                     None => return Err(Loss::Deposed.during(Operation::Campaign)),
-                    Some(Place::Holder) => return Ok(()),
-                    Some(Place::Waiting(0)) if view.is_free() => return Ok(()),
-                    Some(Place::Waiting(index)) => index == 0,
+                    Some(Position::Holder) => return Ok(()),
+                    Some(Position::Waiting(0)) if view.is_free() => return Ok(()),
+                    Some(Position::Waiting(index)) => index == 0,
                 };
                 tokio::select! {
                     _ = views.changed() => {}
@@ -174,7 +174,7 @@ impl Own {
     }
 
     fn holds(&self, lease: &ElectionLease) -> bool {
-        lease.place(&self.record) == Some(Place::Holder)
+        lease.position(&self.record) == Some(Position::Holder)
     }
 
     /// Changes the Lease, when the limiter allows it.
@@ -189,25 +189,27 @@ impl Own {
 
 /// The record of a candidacy, as core removes it.
 struct Guard {
-    own: Arc<Own>,
+    contender: Arc<Contender>,
     /// Whether an attempt has found the record, and so may have removed it.
     removed: AtomicBool,
-    /// Ends `Own::lead` when dropped.
+    /// Ends `Contender::lead` when dropped.
     _alive: oneshot::Sender<()>,
 }
 
 impl CandidateRecord for Guard {
     async fn set_value(&self, value: Bytes) -> Result<()> {
-        let own = self.own.clone();
+        let contender = self.contender.clone();
         run_on_task(Operation::SetValue, async move {
-            let set = own.update(|lease, _| Ok(own.holds(lease).then(|| lease.set_value(&value)))).await?;
+            let set = contender
+                .update(|lease, _| Ok(contender.holds(lease).then(|| lease.set_value(&value))))
+                .await?;
             set.map(drop).ok_or_else(|| Error::new(Kind::NotLeader, Operation::SetValue))
         })
         .await
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
-        let Own { shared, session, election, record, .. } = &*self.own;
+        let Contender { shared, session, election, record, .. } = &*self.contender;
         session.release(record.serial);
         let removal = election.update(|lease, _| {
             let found = lease.remove(|one| one.is(record));
@@ -233,6 +235,6 @@ impl CandidateRecord for Guard {
     }
 
     fn limiter(&self) -> Option<&RequestLimiter> {
-        Some(&self.own.shared.limiter)
+        Some(&self.contender.shared.limiter)
     }
 }

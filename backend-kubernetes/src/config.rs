@@ -9,7 +9,7 @@ use election_core::{Result, Timing};
 use http::uri::Authority;
 
 use crate::error::{BACKEND, invalid};
-use crate::lease::is_object_name;
+use crate::names::is_object_name;
 
 /// Settings of a [`KubernetesCoordinator`](crate::KubernetesCoordinator).
 ///

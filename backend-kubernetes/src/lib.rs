@@ -1,4 +1,93 @@
 //! Leader election on a Kubernetes Lease: the backend of `election` for `kubernetes://`.
+//!
+//! | our word | in Kubernetes |
+//! | --- | --- |
+//! | coordinator | a `kube::Client` for one namespace, and one watch |
+//! | election | a Lease of the [same name](lease_name), with the fields that client-go and `kubectl` know |
+//! | candidacy, record | an entry of the annotation `election/queue`; the holder's is in `election/holder` |
+//! | session | an id in each record. While it waits, it renews a Lease of its own, `election-session-ID` |
+//! | leadership | `holderIdentity`, from the holder's first write until its deadline |
+//! | fencing token | the `resourceVersion` that this write replaced |
+//! | observe | the watch |
+//!
+//! ```no_run
+//! # async fn demo() -> election_core::Result<()> {
+//! use election_core::{Candidate, Coordinator};
+//!
+//! let coordinator = election_kubernetes::connect("kubernetes://?namespace=jobs&ttl=15s").await?;
+//! let leadership = coordinator.elector("billing")?.campaign(Candidate::new("worker-1")?).await?;
+//! leadership.check()?;
+//! leadership.resign().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Config`] lists the parameters. [`KubernetesCoordinator::with_client`] takes a client of your own.
+//!
+//! # How it works
+//!
+//! Every change is a compare-and-swap of the election's Lease, so the holder and the queue change together.
+//!
+//! - **Handover.** A leader that resigns names the first in the queue as the holder. That one leads when its own first
+//!   write has committed: two writes and one event, with no polling (`a_handover_is_two_writes_and_no_read`).
+//! - **Takeover.** The first in the queue replaces a holder whose `renewTime` it has not seen change for that holder's
+//!   TTL, on its own clock. No wall clocks are compared. So a process that starts when no other is running waits one TTL
+//!   behind a dead leader, and observes it meanwhile, however long ago it died.
+//! - **Dead candidates** are removed from the queue by their neighbours, within two TTLs
+//!   (`dead_waiters_are_removed_with_their_leases_while_the_leader_leads`).
+//!
+//! # The smallest Role
+//!
+//! ```yaml
+//! apiVersion: rbac.authorization.k8s.io/v1
+//! kind: Role
+//! metadata: {name: election}
+//! rules:
+//! - apiGroups: [coordination.k8s.io]
+//!   resources: [leases]
+//!   verbs: [list, watch, create, update, delete]  # observers need only list and watch
+//! - apiGroups: [""]                               # only with label=yes
+//!   resources: [pods]
+//!   verbs: [list, patch]
+//! ```
+//!
+//! It cannot be narrowed with `resourceNames`, because the Leases of sessions have random names. If verbs are missing,
+//! the error names them all (`each_missing_verb_is_named`, `the_smallest_roles_suffice_to_campaign_and_to_observe`).
+//!
+//! # A Service that routes to the leader
+//!
+//! With `label=yes`, the pod that leads the election `billing` has the label `leader.election/billing: "true"`. Use that
+//! as a Service's selector. The leader also removes the label from all other pods, and checks once in each TTL
+//! (`the_label_follows_the_leader_also_from_a_pod_that_is_cut_off`). Routing lags behind the election, so a request must
+//! still check the leadership.
+//!
+//! # With client-go in the same election
+//!
+//! Name the election as client-go's Lease (controller-runtime's `LeaderElectionID`), and use the same namespace
+//! (`we_take_turns`, `kubectl_shows_holder_duration_times_and_transitions`).
+//!
+//! - **Our TTL, rounded up to whole seconds, must not exceed their `LeaseDuration`.** Older versions of client-go wait for
+//!   their own duration, not for the one in the Lease. Both defaults are 15 s.
+//! - They do not queue. They lead only when none of ours waits, or when they are first to find a holder expired.
+//! - They have no tokens, so only our leaders can be fenced. Observers report their holder with its `holderIdentity`, an
+//!   empty value, and a number between our tokens before and after it, which may differ between observers
+//!   (`another_clients_holder_is_observed_between_our_tokens_and_waited_out`). Their waiting candidates are invisible.
+//!
+//! # Limits
+//!
+//! - A process renews each Lease that it holds, because client-go looks at nothing else. If one cannot be renewed, all
+//!   its leaderships end. For a thousand elections, choose a TTL in which the API server commits ten thousand writes.
+//! - A process with several elections watches all Leases of the namespace, except those of sessions.
+//! - The queue has 160 KiB: at least 280 waiting candidates, and about 1,500 with short ids and values. A waiting
+//!   candidate's value above 256 bytes is kept in a Lease of its own. The leader's value is sent to every candidate with
+//!   each renewal, so keep it small.
+//!
+//! # Versions of kube and k8s-openapi
+//!
+//! k8s-openapi needs exactly one version feature in a build. This crate's default feature `latest` selects one, as does
+//! the feature `kubernetes` of `election`. If your application selects another, such as `v1_34`, turn the default
+//! features off, or use `election`'s feature `kubernetes-any-version`. The choice does not limit the servers that this
+//! crate works with: it is tested on Kubernetes 1.33 and 1.34.
 
 mod api;
 mod campaign;
@@ -10,6 +99,7 @@ mod election;
 mod error;
 mod label;
 mod lease;
+mod names;
 mod observe;
 mod pod;
 mod rights;
@@ -24,7 +114,7 @@ use std::sync::Arc;
 pub use config::Config;
 pub use coordinator::KubernetesCoordinator;
 pub use kube;
-pub use lease::lease_name;
+pub use names::lease_name;
 
 /// Connects to the cluster of a URL: see [`Config`] for its parameters.
 ///

@@ -13,7 +13,8 @@ use crate::api::retry;
 use crate::clock::sleep_until;
 use crate::election::{Election, View};
 use crate::error::BACKEND;
-use crate::lease::{Holder, lease_name};
+use crate::lease::Holder;
+use crate::names::lease_name;
 use crate::session_leases;
 use crate::shared::Shared;
 

@@ -13,7 +13,7 @@ use election_core::clock::Instant;
 use tokio::time::sleep;
 
 use crate::election::Election;
-use crate::lease::{ElectionLease, Place, Record};
+use crate::lease::{ElectionLease, Position, Record};
 use crate::session_leases;
 use crate::shared::Shared;
 
@@ -74,9 +74,9 @@ async fn check(shared: &Shared, election: &Arc<Election>, own: &Record, seen: &m
 /// Returns the records without a token that are ahead of `own`, nearest first. For the holder: the queue from its end.
 fn responsible_for<'a>(lease: &'a ElectionLease, own: &Record) -> Vec<&'a Record> {
     let named = lease.holder_record().filter(|holder| holder.token.is_none());
-    match lease.place(own) {
-        Some(Place::Holder) => lease.queue.iter().rev().collect(),
-        Some(Place::Waiting(index)) => lease.queue[..index].iter().rev().chain(named).collect(),
+    match lease.position(own) {
+        Some(Position::Holder) => lease.queue.iter().rev().collect(),
+        Some(Position::Waiting(index)) => lease.queue[..index].iter().rev().chain(named).collect(),
         None => Vec::new(),
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::{Api, Selector, retry, revision};
 use crate::election::Election;
-use crate::lease::lease_name;
+use crate::names::lease_name;
 use crate::session_leases::NOT_OF_A_SESSION;
 
 /// How long a watch may outlive its last user, so that the next campaign need not open another.

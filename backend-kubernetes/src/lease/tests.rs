@@ -4,6 +4,7 @@ use election_core::{MAX_NAME_BYTES, MAX_VALUE_BYTES};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::names::{is_object_name, lease_name};
 
 fn record(serial: u64) -> Value {
     json!({ "id": "a", "session": "s", "serial": serial, "ttlMs": 1500, "value": "" })

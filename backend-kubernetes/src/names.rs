@@ -1,0 +1,35 @@
+//! The names that Kubernetes accepts for objects.
+
+use ring::digest::{SHA256, digest};
+
+/// Returns the name of an election's Lease.
+///
+/// That is the election's own name if Kubernetes accepts it: parts of `a-z`, `0-9` and `-`, joined by dots, each of
+/// which starts and ends with a letter or a digit. Any other name is simplified, and a hash keeps it distinct.
+///
+/// ```
+/// use election_kubernetes::lease_name;
+///
+/// assert_eq!(lease_name("billing.example.com"), "billing.example.com");
+/// assert!(lease_name("Billing_EU").starts_with("billing-eu-"));
+/// ```
+#[must_use]
+pub fn lease_name(election: &str) -> String {
+    if is_object_name(election) {
+        return election.into();
+    }
+    let simplified = election.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let hash = digest(&SHA256, election.as_bytes());
+    let hash = hash.as_ref()[..8].iter().fold(0, |hash, byte| hash << 8 | u64::from(*byte));
+    // At most 63 bytes, so that the name also fits into a label.
+    format!("{simplified:.46}-{hash:016x}").trim_start_matches('-').into()
+}
+
+/// Returns whether a name is a DNS subdomain, as the names of most objects must be.
+pub(crate) fn is_object_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_part = |part: &str| {
+        !part.is_empty() && part.bytes().all(is_allowed) && !part.starts_with('-') && !part.ends_with('-')
+    };
+    name.len() <= 253 && name.split('.').all(is_part)
+}
