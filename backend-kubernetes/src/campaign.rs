@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use election_core::backend::{Candidacy, CandidateRecord, RequestLimiter, log_waiting};
+use election_core::backend::{Candidacy, CandidateRecord, RequestLimiter, log_waiting, run_on_task};
 use election_core::clock::Instant;
 use election_core::{
     Candidate, ElectionName, Error, FencingToken, Kind, Leadership, LeadershipHandle, Loss, Operation, Result,
@@ -18,7 +18,7 @@ use crate::election::{Election, View, Written};
 use crate::error::error;
 use crate::lease::{ElectionLease, Holder, Position, Record};
 use crate::session::Session;
-use crate::shared::{Shared, run_on_task};
+use crate::shared::Shared;
 use crate::{session_leases, waiters};
 
 pub(crate) async fn campaign(

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use election_core::backend::{BusyWarning, Observers, RequestLimiter, Sessions, observe};
+use election_core::backend::{BusyWarning, Observers, RequestLimiter, Sessions, observe, run_on_task};
 use election_core::{
     Candidate, CandidateStatus, Coordinator, ElectionName, Elector, LeaderEvents, Leadership, Operation,
     Result,
@@ -19,7 +19,7 @@ use crate::observe::candidates;
 use crate::pod::Pod;
 use crate::rights::Rights;
 use crate::session::KubernetesSessions;
-use crate::shared::{Shared, run_on_task};
+use crate::shared::Shared;
 use crate::watch::Elections;
 
 /// How many requests other than renewals are in flight at most.

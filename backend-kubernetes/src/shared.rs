@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use election_core::backend::{BusyWarning, Observers, RequestLimiter, Sessions, runtime};
-use election_core::{Error, Kind, Operation, Result, Timing};
-use tokio::sync::oneshot;
+use election_core::Timing;
+use election_core::backend::{BusyWarning, Observers, RequestLimiter, Sessions};
 
 use crate::api::Api;
 use crate::label::LeaderLabel;
@@ -23,21 +22,4 @@ pub(crate) struct Shared {
     /// Each request in flight takes a connection. Renewals have a limit of their own.
     pub(crate) limiter: RequestLimiter,
     pub(crate) _busy: BusyWarning,
-}
-
-/// Runs a future on its own task, which is cancelled when the caller is dropped. If the caller ran it directly and
-/// stopped polling, it could hold a lock that other requests wait for.
-pub(crate) async fn run_on_task<T: Send + 'static>(
-    operation: Operation,
-    future: impl Future<Output = Result<T>> + Send + 'static,
-) -> Result<T> {
-    let (mut sender, receiver) = oneshot::channel();
-    runtime().spawn(async move {
-        tokio::select! {
-            biased;
-            () = sender.closed() => {}
-            output = future => drop(sender.send(output)),
-        };
-    });
-    receiver.await.unwrap_or_else(|_| Err(Error::new(Kind::Unexpected, operation).message("a task panicked")))
 }

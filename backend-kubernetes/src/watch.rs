@@ -44,6 +44,10 @@ impl Elections {
         let (name, mut used) = (lease_name(election), self.used());
         used.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
             let election = Election::new(name.clone(), self.api.clone(), self.timing);
+            // Prune only before the map grows, to amortise the cost over thousands of elections.
+            if used.len() == used.capacity() {
+                used.retain(|_, election| election.strong_count() > 0);
+            }
             used.insert(name, Arc::downgrade(&election));
             self.added.notify_one();
             election

@@ -54,20 +54,7 @@ async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
     let mut itself = Command::new(std::env::current_exe()?);
     itself.args(["--exact", "pods::in_a_pod_nothing_needs_to_be_configured"]);
     itself.env("URL_IN_THE_POD", format!("kubernetes://?label=yes&ttl={}ms", ttl().as_millis()));
-    let (in_pod, _) = admin
-        .with_token(
-            admin
-                .kubectl(&[
-                    "create",
-                    "token",
-                    "billing",
-                    "--bound-object-kind=Pod",
-                    "--bound-object-name=billing-0",
-                ])
-                .await?
-                .trim(),
-        )
-        .in_pod(itself)?;
+    let (in_pod, _) = admin.token_of_pod("billing", "billing-0").await?.in_pod(itself)?;
     let _process = Process::start(&in_pod, |command| {
         command.stdout(std::process::Stdio::null());
     })?;
