@@ -5,16 +5,25 @@ pub(crate) const SUCCESS: u8 = 0;
 pub(crate) const NO: u8 = 1;
 /// The same command may succeed later: `EX_TEMPFAIL` of sysexits.h.
 pub(crate) const TRY_AGAIN: u8 = 75;
+/// `elect run` has given up, because another candidate leads.
+pub(crate) const ANOTHER_LEADS: u8 = 76;
 /// `elect` itself failed, and will again. `env`, `timeout` and `docker run` use the same code.
 pub(crate) const FAILED: u8 = 125;
+/// COMMAND cannot be executed, or does not exist: the codes of a shell.
+pub(crate) const CANNOT_RUN: u8 = 126;
+pub(crate) const NOT_FOUND: u8 = 127;
 
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Exit codes:
   0    success
-  1    the answer is no (status: an election has no leader)
-  75   the coordination service cannot be reached: try again
-  125  wrong arguments, URL or credentials: the message says what to change";
+  1    the answer is no (status: an election has no leader; check: not leading; revoke: no proof of death)
+  75   the coordination service cannot be reached, or run has stopped COMMAND: try again
+  76   run has given up, because another candidate leads (--wait, --hold)
+  125  wrong arguments, URL or credentials: the message says what to change
+  126  COMMAND cannot be executed
+  127  COMMAND was not found
+Otherwise the code is COMMAND's own, or 128 plus the number of the signal that ended it or the wait.";
 
 pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<election::Error>() {

@@ -2,15 +2,19 @@
 //!
 //! This library has no API: it exists so that the benches can build the same program. In Rust, use the crate `election`.
 
+mod check;
 mod clock;
 mod exit;
 mod manual;
 mod observe;
 mod options;
 mod output;
+mod revoke;
+mod run;
 mod serve;
 mod state;
 mod status;
+mod supervise;
 
 use std::process::ExitCode;
 
@@ -32,6 +36,13 @@ struct Arguments {
 // The help of a command is the doc comment of its arguments.
 #[derive(Subcommand)]
 enum Command {
+    Run(run::Run),
+    Check(check::Check),
+    Revoke(revoke::Revoke),
+    #[command(hide = true)]
+    Watchdog(supervise::watchdog::Watchdog),
+    #[command(hide = true)]
+    Exec(supervise::exec::Exec),
     Observe(observe::Observe),
     Status(status::Status),
     Serve(serve::Serve),
@@ -43,6 +54,11 @@ impl Command {
     /// Returns the exit code.
     async fn execute(self, global: &Global) -> Result<u8> {
         match self {
+            Self::Run(run) => run.execute(global).await,
+            Self::Check(check) => check.execute(global),
+            Self::Revoke(revoke) => revoke.execute(global).await,
+            Self::Watchdog(watchdog) => watchdog.execute(global).await,
+            Self::Exec(exec) => exec.execute(global),
             Self::Observe(observe) => observe.execute(global).await,
             Self::Status(status) => status.execute(global).await,
             Self::Serve(serve) => serve.execute(global).await,

@@ -1,7 +1,11 @@
 //! The program `elect`, on real servers.
 
+mod chaos;
 mod command_line;
 mod observe;
 mod page;
+mod revoke;
+mod run;
 mod serve;
+mod supervised;
 mod support;

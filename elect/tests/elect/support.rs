@@ -102,6 +102,11 @@ impl Site {
         command
     }
 
+    /// The records of an election at this moment, the leader's first.
+    pub(crate) async fn records(&self, election: &str) -> Result<Vec<Record>> {
+        self.service.records(&self.root, &election.parse()?).await
+    }
+
     /// Waits until the election has `count` candidates, and returns their records, the leader's first.
     pub(crate) async fn candidates(&self, election: &str, count: usize) -> Result<Vec<Record>> {
         let election = election.parse()?;

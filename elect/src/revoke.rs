@@ -1,0 +1,78 @@
+//! `elect revoke`: ends the session of a dead service, so that its successor need not wait for the TTL.
+
+use std::{ffi::OsString, path::PathBuf, time::Duration};
+
+use anyhow::Result;
+use clap::Args;
+use serde_json::json;
+
+use crate::{
+    exit,
+    options::Global,
+    output,
+    supervise::{
+        children::{Children, exit_code},
+        dead_session::{self, Outcome, Proof},
+        exec::Exec,
+        signals::Signals,
+    },
+};
+
+/// Ends the session of a service that has died, so that the next one leads at once
+///
+/// The service uses the library, with session_file=FILE in its URL. The session is ended only if the service and all
+/// that it started are proven dead; otherwise it expires with its TTL.
+///
+/// In a systemd unit, the proof is that the unit's cgroup is empty: ExecStopPost=-elect revoke /run/billing/session
+///
+/// Anywhere else, such as in a container's entry point, let it start the service: elect revoke /tmp/session -- billing
+#[derive(Debug, Args)]
+pub(crate) struct Revoke {
+    /// Waits this long after the death, for requests that the service had already sent, such as 200ms
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    linger: Option<Duration>,
+    /// The session file. It names the coordination service; --url is used only if the file is another user's
+    file: PathBuf,
+    /// The service. When it ends, all that it started is killed, its session is ended, and its exit code is passed on
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+impl Revoke {
+    pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
+        let linger = self.linger.unwrap_or_default();
+        if !self.command.is_empty() {
+            let code = supervise(&self.command, global).await?;
+            dead_session::end_and_log(&self.file, Proof::NoChildren, linger, global).await;
+            return Ok(code);
+        }
+        let (code, outcome, message) = match dead_session::end(&self.file, Proof::EmptyCgroup, linger, global)
+            .await?
+        {
+            Outcome::Ended => (exit::SUCCESS, "ended", "the session has ended".to_owned()),
+            Outcome::NoFile => {
+                (exit::SUCCESS, "no_file", format!("no session: {:?} does not exist", self.file))
+            }
+            Outcome::Refused(why) => (exit::NO, "refused", format!("refused, so the TTL decides: {why:#}")),
+        };
+        let line =
+            if global.json { json!({ "outcome": outcome, "message": message }).to_string() } else { message };
+        // A closed output must not turn a refusal into success.
+        let _ = output::print(&line);
+        Ok(code)
+    }
+}
+
+/// Runs a command, and returns its exit code once no descendant is left.
+async fn supervise(command: &[OsString], global: &Global) -> Result<u8> {
+    let (mut signals, mut children) = (Signals::catch()?, Children::adopt()?);
+    children.start(&mut Exec::command(command, global))?;
+    let status = loop {
+        tokio::select! {
+            status = children.main_ended() => break status,
+            signal = signals.next() => signal.pass_on(children.main()),
+        }
+    };
+    children.kill_all().await;
+    Ok(exit_code(status))
+}

@@ -1,0 +1,341 @@
+//! `elect run`: runs a command while this process leads. [`crate::supervise`] shows the processes involved.
+
+mod grace;
+
+use std::{
+    env,
+    ffi::OsString,
+    fs::{self, Permissions},
+    future::pending,
+    os::unix::fs::PermissionsExt,
+    path::{self, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use election::{Backoff, Candidate, Coordinator, ElectionName, Leadership, clock::Instant};
+use election_core::backend::{log_due, url};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
+use self::grace::Grace;
+use crate::{
+    exit,
+    options::{Global, Identity},
+    supervise::{
+        children::{Children, exit_code},
+        deadline_file,
+        signals::Signals,
+        watchdog::{Order, Orders, Watchdog, until},
+    },
+};
+
+/// How often the deadline is read in a TTL, to pass it on.
+const READS_PER_TTL: u32 = 100;
+
+/// How long a campaign may still succeed after `--wait`, if no other candidate is seen to lead.
+const OVERTIME: Duration = Duration::from_secs(3);
+
+/// How long to wait for the service to confirm that this process has left. After that, the TTL decides.
+const LEAVE_WITHIN: Duration = Duration::from_secs(5);
+
+/// Waits for its turn, runs COMMAND while this machine leads, and resigns when COMMAND ends
+///
+/// If the leadership cannot be renewed, COMMAND and all that it started get SIGTERM, and SIGKILL before another machine
+/// can lead. When COMMAND ends, all that it started is killed. Signals are passed on to COMMAND, and its exit code is
+/// that of `elect run`.
+///
+/// COMMAND finds ELECT_ELECTION, ELECT_ID and ELECT_TOKEN, the fencing token, in its environment. `elect check` tells
+/// it whether it still leads.
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    #[command(flatten)]
+    identity: Identity,
+    /// The time from SIGTERM to SIGKILL when the leadership cannot be renewed [default: a tenth of the TTL]
+    ///
+    /// It is part of the session, and at most a fifth of the TTL. If the URL has no ttl, one is chosen that fits.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    grace: Option<Duration>,
+    /// For cron: leads for at least this long, even if COMMAND ends sooner, so that the other machines give up
+    ///
+    /// Choose more than twice the TTL, and more than twice the difference between the machines' start times.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    hold: Option<Duration>,
+    /// Gives up, with exit code 76, if another candidate leads after this long [default: half of --hold, or never]
+    ///
+    /// Choose more than the TTL, so that a leader that has crashed is replaced. On PostgreSQL and Kubernetes it stays
+    /// until some process has waited that long.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+    /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    linger: Option<Duration>,
+    /// The election: up to 128 of A-Z a-z 0-9 . _ -
+    election: ElectionName,
+    /// The program and its arguments
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+/// The processes and files of one run.
+struct Supervisor {
+    signals: Signals,
+    /// The main child is the watchdog.
+    children: Children,
+    orders: Orders,
+    deadline_file: PathBuf,
+    /// Whether routine events are logged.
+    is_verbose: bool,
+}
+
+/// How the wait for the leadership has ended.
+enum Turn {
+    Leading(Leadership, Grace),
+    Exit(u8),
+}
+
+impl Run {
+    pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
+        // First of all: process 1 of a container ignores signals that it does not catch.
+        let signals = Signals::catch()?;
+        let (candidate, folder) = (self.identity.candidate()?, temporary_folder()?);
+        let (url, session_file) = self.complete_url(global.url()?, folder.path().join("session"))?;
+        let (children, orders, deadline_file) =
+            (Children::adopt()?, Orders::new()?, folder.path().join("deadline"));
+        // cron mails all output.
+        let is_verbose = global.json || self.wait().is_none();
+        let mut supervisor = Supervisor { signals, children, orders, deadline_file, is_verbose };
+
+        // Started ahead, so that a takeover does not wait for it.
+        let linger = self.linger.unwrap_or_default();
+        let mut watchdog = Watchdog::command(
+            &supervisor.orders,
+            folder.path(),
+            &session_file,
+            linger,
+            &self.command,
+            global,
+        );
+        watchdog.env("ELECT_ELECTION", self.election.as_str()).env("ELECT_ID", candidate.id().as_str());
+        watchdog.env(deadline_file::VARIABLE, &supervisor.deadline_file);
+        supervisor.children.start(&mut watchdog).context("cannot start the watchdog")?;
+        supervisor.children.keep_main_running();
+
+        let mut coordinator = None;
+        let turn = tokio::select! {
+            biased;
+            signal = supervisor.signals.stop_requested() => Ok(Turn::Exit(signal.exit_code())),
+            _ = supervisor.children.main_ended() => Err(anyhow::anyhow!("the watchdog has died")),
+            turn = self.wait_for_turn(&url, &candidate, &mut coordinator, is_verbose) => turn,
+        };
+        let (code, leadership) = match turn {
+            Ok(Turn::Leading(leadership, grace)) => {
+                (self.lead(&mut supervisor, &leadership, grace).await, Some(leadership))
+            }
+            Ok(Turn::Exit(code)) => (Ok(code), None),
+            Err(error) => (Err(error), None),
+        };
+        // A watchdog that is still there has started nothing.
+        if supervisor.children.main().is_some() {
+            supervisor.children.kill_all().await;
+        }
+        tokio::select! {
+            biased;
+            () = leave(leadership, coordinator) => {}
+            _ = supervisor.signals.stop_requested() => {}
+        }
+        code
+    }
+
+    fn wait(&self) -> Option<Duration> {
+        self.wait.or(self.hold.map(|hold| hold / 2))
+    }
+
+    /// Adds what the URL lacks: a TTL for the grace time, and a session file for the watchdog. Returns that file too.
+    fn complete_url(&self, given: &str, own_file: PathBuf) -> Result<(String, PathBuf)> {
+        let query = given.split_once('?').map(|(_, query)| query);
+        let parameter = |name: &str| {
+            let named =
+                url::parameters(query.unwrap_or_default()).flatten().filter(|(found, _)| *found == name);
+            named.last().map(|(_, value)| value)
+        };
+        let mut added = Vec::from_iter(grace::ttl_parameter(self.grace, parameter("ttl").as_deref())?);
+        let file = match parameter("session_file").filter(|file| !file.is_empty()) {
+            Some(file) => path::absolute(file)?,
+            None => {
+                added.push(format!("session_file={}", url::encode(&own_file.to_string_lossy())));
+                own_file
+            }
+        };
+        let separator = if query.is_some() { '&' } else { '?' };
+        Ok((format!("{given}{separator}{}", added.join("&")), file))
+    }
+
+    /// Connects and campaigns. The coordinator is stored at once, so that it is closed even if this is cancelled.
+    async fn wait_for_turn(
+        &self,
+        url: &str,
+        candidate: &Candidate,
+        coordinator: &mut Option<Arc<dyn Coordinator>>,
+        is_verbose: bool,
+    ) -> Result<Turn> {
+        let give_up_at = self.wait().map(|wait| Instant::now() + wait);
+        let coordinator = &**coordinator.insert(election::connect(url).await?);
+        let (election, id) = (self.election.as_str(), candidate.id().as_str());
+        if is_verbose {
+            tracing::info!(event = "waiting", election, id, "waiting for the leadership");
+        }
+        let given_up = async {
+            match give_up_at {
+                Some(at) => until(at).await,
+                None => pending().await,
+            }
+            self.other_leader(coordinator, id).await
+        };
+        tokio::select! {
+            biased;
+            turn = self.campaign(coordinator, candidate) => turn,
+            leader = given_up => {
+                let leader = leader?;
+                if is_verbose {
+                    tracing::info!(event = "skipped", election, leader, "another candidate leads");
+                }
+                Ok(Turn::Exit(exit::ANOTHER_LEADS))
+            }
+        }
+    }
+
+    /// Campaigns until this process leads with enough time left to start COMMAND.
+    async fn campaign(&self, coordinator: &dyn Coordinator, candidate: &Candidate) -> Result<Turn> {
+        let (elector, mut backoff) = (coordinator.elector(self.election.as_str())?, Backoff::default());
+        loop {
+            match elector.campaign(candidate.clone()).await {
+                Ok(leadership) => {
+                    let grace = Grace::new(self.grace, leadership.timing());
+                    while let Ok(deadline) = leadership.valid_until() {
+                        if Instant::now() < grace.before(deadline).terminate_at() {
+                            return Ok(Turn::Leading(leadership, grace));
+                        }
+                        sleep(leadership.timing().ttl / READS_PER_TTL).await;
+                    }
+                }
+                Err(error) if error.is_retryable() => {
+                    if log_due(&error.reason()) {
+                        tracing::warn!(%error, "the campaign failed, retrying");
+                    }
+                    sleep(backoff.next_delay()).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Returns the id of the candidate that keeps this one from leading. Runs beside the campaign.
+    async fn other_leader(&self, coordinator: &dyn Coordinator, own: &str) -> Result<String> {
+        let leader = async || {
+            let queue = coordinator.candidates(self.election.as_str()).await;
+            queue.map(|queue| queue.into_iter().next().map(|first| first.id))
+        };
+        if let Some(other) = leader().await?.filter(|id| id != own) {
+            return Ok(other);
+        }
+        // The campaign is about to succeed, unless another process has the same id.
+        sleep(OVERTIME).await;
+        match leader().await? {
+            Some(other) => Ok(other),
+            None => bail!(
+                election::Error::new(election::Kind::Timeout, election::Operation::Campaign)
+                    .message("the election has no leader, and the campaign did not succeed within --wait")
+            ),
+        }
+    }
+
+    /// Runs COMMAND, and returns the exit code. Whatever it returns, no process of COMMAND is left.
+    async fn lead(&self, supervisor: &mut Supervisor, leadership: &Leadership, grace: Grace) -> Result<u8> {
+        let Supervisor { signals, children, orders, deadline_file, is_verbose } = supervisor;
+        let (election, token, started) = (self.election.as_str(), leadership.token(), Instant::now());
+        if *is_verbose {
+            tracing::info!(event = "elected", election, token = %token, "leading: starting the command");
+        }
+        // If the leadership has just ended, the watchdog finds its deadline passed, and starts nothing.
+        let mut deadline = leadership.valid_until().unwrap_or(started);
+        let file =
+            deadline_file::keep(deadline_file.clone(), deadline).context("cannot write the deadline file")?;
+        orders.send(&Order::Start { token: token.get(), stop: grace.before(deadline) });
+        let mut hold = self.hold;
+        let watchdog = loop {
+            tokio::select! {
+                biased;
+                status = children.main_ended() => break Some(status),
+                // No grace time: the record was deleted, so the successor may already lead.
+                _ = leadership.lost() => break None,
+                // In case the watchdog hangs.
+                () = until(grace.before(deadline).kill_at()) => break None,
+                signal = signals.next() => {
+                    hold = hold.filter(|_| !signal.asks_to_stop());
+                    orders.send(&Order::PassOn(signal));
+                }
+                () = sleep(leadership.timing().ttl / READS_PER_TTL) => {}
+            }
+            if let Some(later) = leadership.valid_until().ok().filter(|later| *later > deadline) {
+                deadline = later;
+                orders.send(&Order::Extend(grace.before(deadline)));
+                file.send_replace(deadline);
+            }
+        };
+        drop(file);
+        // A watchdog that exits has no child left. One that was killed leaves its children to us.
+        let code = watchdog.filter(|status| status.exited()).map(exit_code);
+        match code {
+            Some(code) if *is_verbose => {
+                tracing::info!(event = "ended", election, code, "the command has ended")
+            }
+            Some(_) => {}
+            None => {
+                let was_late = Instant::now() >= grace.before(deadline).terminate_at();
+                children.kill_all().await;
+                let reason = match leadership.check() {
+                    Err(loss) => loss.to_string(),
+                    Ok(_) if was_late => "no renewal was confirmed in time".to_owned(),
+                    Ok(_) => "a renewal came too late, or the watchdog was killed".to_owned(),
+                };
+                tracing::warn!(event = "lost", election, reason, "the command was stopped");
+            }
+        }
+        if let Some(linger) = self.linger {
+            sleep(linger).await;
+        }
+        if let Some(hold) = hold {
+            tokio::select! {
+                () = until(started + hold) => {}
+                _ = leadership.lost() => {}
+                _ = signals.stop_requested() => {}
+            }
+        }
+        Ok(code.unwrap_or(exit::TRY_AGAIN))
+    }
+}
+
+/// Resigns and closes the session.
+async fn leave(leadership: Option<Leadership>, coordinator: Option<Arc<dyn Coordinator>>) {
+    let Some(coordinator) = coordinator else { return };
+    // The resignation goes on in the background, and `close` waits for it.
+    drop(leadership);
+    match timeout(LEAVE_WITHIN, coordinator.close()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "the session is left to expire"),
+        Err(_) => tracing::warn!("the service does not answer: the session is left to expire"),
+    }
+}
+
+/// A container with a read-only root still has `/dev/shm`.
+fn temporary_folder() -> Result<TempDir> {
+    let create = |parent: PathBuf| tempfile::Builder::new().prefix("elect-").tempdir_in(parent);
+    let folder = create(env::temp_dir()).or_else(|error| create("/dev/shm".into()).map_err(|_| error));
+    let folder = folder.context("cannot create a temporary folder: set TMPDIR to a writable one")?;
+    // COMMAND may run as another user.
+    fs::set_permissions(folder.path(), Permissions::from_mode(0o711))?;
+    Ok(folder)
+}

@@ -1,0 +1,59 @@
+//! The grace time, and how it fits into a session.
+//!
+//! ```text
+//! last renewal                SIGTERM           SIGKILL        deadline
+//!      |-------------------------|<---- grace ---->|<- TTL/50 ->|
+//! ```
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use election::{Timing, clock::Instant};
+use election_core::backend::url;
+
+use crate::supervise::watchdog::Stop;
+
+/// The TTL is at least this many grace times. Otherwise the grace time would begin while a renewal is not yet overdue:
+/// on ZooKeeper, the deadline is at times less than a third of the TTL away.
+const TTL_PER_GRACE: u32 = 5;
+
+/// The lowest TTL that is chosen for a grace time.
+const LOWEST_TTL: Duration = Duration::from_secs(5);
+
+/// Returns the parameter that the URL needs for `grace`, if any. `ttl` is the value that it has.
+pub(super) fn ttl_parameter(grace: Option<Duration>, ttl: Option<&str>) -> Result<Option<String>> {
+    let Some(grace) = grace else { return Ok(None) };
+    let needed = grace.saturating_mul(TTL_PER_GRACE);
+    let Some(ttl) = ttl else { return Ok(Some(format!("ttl={}ms", needed.max(LOWEST_TTL).as_millis()))) };
+    let ttl = url::duration("ttl", ttl)?;
+    ensure!(
+        needed <= ttl,
+        "--grace is {grace:?}, and must fit into the session: give at most {:?}, or raise the URL's ttl of {ttl:?} to {needed:?}",
+        ttl / TTL_PER_GRACE
+    );
+    Ok(None)
+}
+
+/// The grace time in a session whose timing is known.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Grace {
+    grace: Duration,
+    /// The time that the kernel gets to end the processes.
+    for_killing: Duration,
+}
+
+impl Grace {
+    /// Shortens `wanted` if the service has granted a shorter TTL, or drift and margin use up much of it.
+    pub(super) fn new(wanted: Option<Duration>, timing: &Timing) -> Self {
+        let closest_deadline = timing.validity().saturating_sub(timing.renew_every * 2);
+        let longest = closest_deadline * 2 / 3;
+        if let Some(wanted) = wanted.filter(|wanted| *wanted > longest) {
+            tracing::warn!("--grace is {wanted:?}, but the TTL of {:?} leaves only {longest:?}", timing.ttl);
+        }
+        Self { grace: wanted.unwrap_or(timing.ttl / 10).min(longest), for_killing: timing.ttl / 50 }
+    }
+
+    pub(super) fn before(self, deadline: Instant) -> Stop {
+        Stop::new(deadline - self.for_killing, self.grace)
+    }
+}

@@ -1,0 +1,136 @@
+//! Never two leaders, while the supervisors of three candidates are killed, paused, cut off and restarted.
+
+use anyhow::{Context, Result};
+use history::{
+    History,
+    checker::{self, Bounds, Law, RunMetadata},
+};
+use rustix::process::Signal;
+use testkit::proxy::Proxy;
+
+use crate::{
+    supervised::{child_of, claiming, ensure_dead, send, service, ticker, ticking},
+    support::{ELECT, Running, Site, finish, on_backends},
+};
+
+/// One machine: its link to the service, and its supervisor.
+struct Machine {
+    id: &'static str,
+    link: Proxy,
+    url: String,
+    supervisor: Running,
+}
+
+async fn machines(site: &Site, start: impl Fn(&str, &str) -> Result<Running>) -> Result<Vec<Machine>> {
+    let mut machines = Vec::new();
+    for id in ["a", "b", "c"] {
+        let (link, url) = site.proxied().await?;
+        machines.push(Machine { id, link, supervisor: start(&url, id)?, url });
+    }
+    Ok(machines)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    CutOff,
+    KillCommand,
+    KillSupervisor,
+    PauseCommand,
+    PauseSupervisor,
+    KillWatchdog,
+    PauseWatchdog,
+}
+
+use Fault::*;
+
+// The commands never check, so only their death keeps them apart.
+on_backends!(commands_never_overlap);
+async fn commands_never_overlap(site: Site) -> Result<()> {
+    let election = site.election("e");
+    let start = |url: &str, id: &str| ticker(&site, url, &election, id);
+    let mut machines = machines(&site, start).await?;
+    let mut leader = ticking(&site, 0).await?;
+    for faults in [
+        &[KillCommand][..],
+        &[KillSupervisor],
+        &[KillWatchdog],
+        &[PauseWatchdog, KillCommand],
+        &[PauseSupervisor],
+        &[PauseCommand, CutOff],
+        &[CutOff, KillSupervisor],
+    ] {
+        let machine = machines.iter_mut().find(|machine| machine.id == leader.id).context("a machine")?;
+        let watchdog = child_of(machine.supervisor.id())?;
+        let command = child_of(watchdog)?;
+        for fault in faults {
+            match fault {
+                CutOff => machine.link.sever(),
+                KillCommand => send(command, Signal::KILL)?,
+                KillSupervisor => drop(machine.supervisor.kill()?),
+                PauseCommand => send(command, Signal::STOP)?,
+                PauseSupervisor => machine.supervisor.pause()?,
+                KillWatchdog => send(watchdog, Signal::KILL)?,
+                PauseWatchdog => send(watchdog, Signal::STOP)?,
+            }
+        }
+        let next = ticking(&site, leader.token).await.with_context(|| format!("after {faults:?}"))?;
+        ensure_dead(&leader.pids).with_context(|| format!("TWO LEADERS after {faults:?}"))?;
+        machine.link.heal().await?;
+        let _ = machine.supervisor.resume();
+        machine.supervisor.ended().await?;
+        machine.supervisor = start(&machine.url, machine.id)?;
+        leader = next;
+    }
+    ticking(&site, 0).await.map(drop)
+}
+
+// In every round, `elect revoke` is also called on the leader, dead or alive.
+on_backends!(claims_of_services_never_overlap);
+async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
+    let election = site.election("e");
+    let file = |id: &str| format!("{id}.session");
+    let start = |url: &str, id: &str| service(&site, url, &election, id, &[ELECT, "revoke", &file(id), "--"]);
+    let mut machines = machines(&site, start).await?;
+    let mut leader = claiming(&site, 0).await?;
+    for faults in [
+        &[KillCommand][..],
+        &[KillSupervisor],
+        &[CutOff],
+        &[PauseSupervisor, KillCommand],
+        &[KillCommand],
+        &[CutOff, KillCommand],
+    ] {
+        let machine = machines.iter_mut().find(|machine| machine.id == leader.id).context("a machine")?;
+        // With a URL that is not cut off.
+        let copy = std::fs::read_to_string(site.folder.path().join(file(machine.id)))?;
+        let direct = copy.replace(&machine.link.endpoint(), &site.service.endpoints()[0]);
+        std::fs::write(site.folder.path().join("copy"), direct)?;
+        for fault in faults {
+            match fault {
+                CutOff => machine.link.sever(),
+                KillCommand => send(leader.pids[0], Signal::KILL)?,
+                KillSupervisor => drop(machine.supervisor.kill()?),
+                PauseSupervisor => machine.supervisor.pause()?,
+                other => unreachable!("{other:?}"),
+            }
+        }
+        finish(&site.elect(&["revoke", "copy"])).await?;
+        let next = claiming(&site, leader.token).await.with_context(|| format!("after {faults:?}"))?;
+        // A supervisor that acts late must not harm the successor.
+        machine.link.heal().await?;
+        let _ = machine.supervisor.resume();
+        let _ = machine.supervisor.signal(Signal::TERM);
+        machine.supervisor.ended().await?;
+        machine.supervisor = start(&machine.url, machine.id)?;
+        leader = next;
+    }
+    drop(machines);
+    let history = History::read_dir(site.folder.path())?;
+    let report = checker::check(&history, &RunMetadata::new(&election, Bounds::for_ttl(site.service.ttl())));
+    assert!(
+        !report.violations.iter().any(|found| [Law::S1, Law::S2, Law::S4].contains(&found.law)),
+        "TWO LEADERS: {report}"
+    );
+    assert!(!report.undecided.contains(&Law::S1), "{report}");
+    Ok(())
+}

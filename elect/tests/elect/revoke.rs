@@ -1,0 +1,278 @@
+//! `elect revoke`, with services that use the library.
+
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt, chown},
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use election::{
+    clock::Instant,
+    session_file::{Contents, Owner},
+};
+use rustix::process::Signal;
+use testkit::{
+    need::{self, Tool},
+    ports::Port,
+    service::slowed,
+};
+
+use crate::{
+    supervised::{child_of, claiming, death_of, ensure_dead, lines, send, service},
+    support::{ELECT, Ended, Running, Site, finish, on_backends},
+};
+
+/// Starts the rest of its arguments, after an orphan in another session whose pid it writes to `orphan`.
+const WITH_ORPHAN: [&str; 4] = ["sh", "-c", r#"(setsid sleep 120 & echo $! > orphan); exec "$@""#, "sh"];
+
+fn orphan(site: &Site) -> Result<u32> {
+    Ok(lines(site, "orphan").first().context("no orphan")?.parse()?)
+}
+
+/// A cgroup like that of a systemd unit with `Delegate=`: the service is in `main`, `ExecStopPost=` in `.control`.
+struct Unit(PathBuf);
+
+impl Unit {
+    const SUBGROUPS: [&str; 3] = ["main", "workers", ".control"];
+
+    /// `None` without the rights of root.
+    fn create(site: &Site) -> Result<Option<Self>> {
+        if !need::has(Tool::Namespaces) {
+            return Ok(None);
+        }
+        let mounts = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
+        let mount =
+            mounts.iter().find(|mount| mount.join("cgroup.controllers").exists()).context("no cgroup2")?;
+        let unit = Self(
+            mount.join(format!("{}.service", site.folder.path().file_name().context("a name")?.display())),
+        );
+        Self::SUBGROUPS.iter().try_for_each(|name| fs::create_dir_all(unit.0.join(name)))?;
+        Ok(Some(unit))
+    }
+
+    fn procs(&self, subgroup: &str) -> String {
+        self.0.join(subgroup).join("cgroup.procs").display().to_string()
+    }
+
+    /// Starts the service `a` in the unit, after `wrapper`.
+    fn start(&self, site: &Site, url: &str, wrapper: &[&str]) -> Result<Running> {
+        let enter = ["sh", "-c", r#"echo $$ > "$0" && exec "$@""#, &self.procs("main")];
+        service(site, url, &site.election("e"), "a", &[&enter, wrapper].concat())
+    }
+
+    /// Runs `elect revoke` in the unit, from another directory and with no URL.
+    async fn stop_post(&self, site: &Site, subgroup: &str) -> Result<Ended> {
+        let mut revoke = Command::new("sh");
+        revoke.args(["-c", r#"echo $$ > "$0" && exec "$@""#, &self.procs(subgroup), ELECT, "revoke"]);
+        finish(revoke.arg(site.folder.path().join("a.session")).env_remove("ELECT_URL")).await
+    }
+
+    fn remove(&self) {
+        let _ = fs::write(self.0.join("cgroup.kill"), "1");
+        for cgroup in Self::SUBGROUPS.iter().map(|name| self.0.join(name)).chain([self.0.clone()]) {
+            for _ in 0..1000 {
+                if fs::remove_dir(&cgroup).is_ok() || !cgroup.exists() {
+                    break;
+                }
+                thread::sleep(Duration::from_millis(10));
+            }
+        }
+    }
+}
+
+impl Drop for Unit {
+    fn drop(&mut self) {
+        self.remove();
+    }
+}
+
+#[track_caller]
+fn assert_says(ended: &Ended, code: i32, says: &str) {
+    assert!(
+        ended.code == Some(code) && format!("{}{}", ended.stdout, ended.stderr).contains(says),
+        "{ended:?}"
+    );
+}
+
+/// Writes a changed copy of `a.session`.
+fn forge(site: &Site, name: &str, change: impl FnOnce(&mut Owner)) -> Result<()> {
+    let mut contents = Contents::read(&site.folder.path().join("a.session"))?;
+    change(&mut contents.owner);
+    let path = site.folder.path().join(name);
+    fs::write(&path, contents.encode())?;
+    Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o600))?)
+}
+
+on_backends!(as_an_entry_point_it_kills_the_orphans_and_ends_the_session);
+async fn as_an_entry_point_it_kills_the_orphans_and_ends_the_session(site: Site) -> Result<()> {
+    let election = site.election("e");
+    let wrapper = [&[ELECT, "revoke", "a.session", "--"][..], &WITH_ORPHAN].concat();
+    let first = service(&site, &site.url(), &election, "a", &wrapper)?;
+    let leader = claiming(&site, 0).await?;
+    let _second = service(&site, &site.url(), &election, "b", &[])?;
+    site.candidates(&election, 2).await?;
+    send(leader.pids[0], Signal::KILL)?;
+    assert_says(&first.ended().await?, 137, "ended the session");
+    assert_eq!(site.records(&election).await?.len(), 1);
+    ensure_dead(&[orphan(&site)?])?;
+    assert_eq!(claiming(&site, leader.token).await?.id, "b");
+    Ok(())
+}
+
+on_backends!(in_a_unit_it_ends_the_session_when_the_cgroup_is_empty);
+async fn in_a_unit_it_ends_the_session_when_the_cgroup_is_empty(site: Site) -> Result<()> {
+    let Some(unit) = Unit::create(&site)? else { return Ok(()) };
+    let first = unit.start(&site, &site.url(), &[])?;
+    claiming(&site, 0).await?;
+    first.kill()?;
+    assert_says(&unit.stop_post(&site, "main").await?, 0, "the session has ended");
+    assert!(site.records(&site.election("e")).await?.is_empty());
+    assert_says(&unit.stop_post(&site, "main").await?, 0, "no session");
+    Ok(())
+}
+
+#[tokio::test]
+async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> Result<()> {
+    let site = Site::any().await?;
+    let Some(unit) = Unit::create(&site)? else { return Ok(()) };
+    let (election, url) = (site.election("e"), format!("{}&ttl=5m", site.url()));
+    let first = unit.start(&site, &url, &WITH_ORPHAN)?;
+    claiming(&site, 0).await?;
+    let from_outside = async || finish(&site.elect(&["revoke", "--json", "a.session"])).await;
+    first.pause()?;
+    assert_says(&unit.stop_post(&site, ".control").await?, 1, "still exists");
+    first.kill()?;
+    // The orphan is beside `elect revoke`, then in another part of the unit.
+    assert_says(&unit.stop_post(&site, "main").await?, 1, &format!("process {} runs", orphan(&site)?));
+    fs::write(unit.procs("workers"), orphan(&site)?.to_string())?;
+    assert_says(&unit.stop_post(&site, ".control").await?, 1, "is not empty");
+    assert_says(&from_outside().await?, 1, r#""outcome":"refused""#);
+    assert_eq!(site.records(&election).await?.len(), 1);
+
+    // systemd removes the cgroup of a unit that has stopped.
+    unit.remove();
+    death_of(&[orphan(&site)?]).await?;
+    assert_says(&from_outside().await?, 0, r#""outcome":"ended""#);
+    assert!(site.records(&election).await?.is_empty());
+    Ok(())
+}
+
+/// Each forged file names the session of a living leader.
+#[tokio::test]
+async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> Result<()> {
+    let site = Site::any().await?;
+    let _leader = service(&site, &site.url(), &site.election("e"), "a", &[])?;
+    claiming(&site, 0).await?;
+    let looks_dead = |owner: &mut Owner| (owner.process.started, owner.cgroup) = (1, "/gone.service".into());
+    type Change = fn(&mut Owner);
+    let changes: [(Change, &str); 5] = [
+        (|owner| owner.boot = "earlier".into(), "earlier boot"),
+        (|owner| owner.pid_namespace = "pid:[1]".into(), "another pid namespace"),
+        (|owner| owner.cgroup_namespace = "cgroup:[1]".into(), "another cgroup namespace"),
+        (|owner| owner.cgroup = "/../gone.service".into(), "is not a cgroup"),
+        (|owner| owner.cgroup = String::new(), "is not a cgroup"),
+    ];
+    for (change, says) in changes {
+        forge(&site, "forged", |owner| {
+            looks_dead(owner);
+            change(owner);
+        })?;
+        assert_says(&finish(&site.elect(&["revoke", "forged"])).await?, 1, says);
+    }
+    // Its pid now seems to be another process's.
+    forge(&site, "forged", |owner| owner.process.started = 1)?;
+    assert_says(&finish(&site.elect(&["revoke", "forged"])).await?, 1, "refused");
+    // A supervisor with no child left, which has the pid of the service's parent.
+    let reuse = r#"sed "s/^ancestors .*/ancestors $PPID@1/" a.session > forged; exit 5"#;
+    assert_says(
+        &finish(&site.elect(&["revoke", "forged", "--", "sh", "-c", reuse])).await?,
+        5,
+        "was not started by",
+    );
+    assert_says(&finish(&site.elect(&["revoke", "a.jsonl"])).await?, 125, "not a session file");
+    assert_eq!(site.records(&site.election("e")).await?.len(), 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn it_needs_a_visible_cgroup_a_trusted_url_and_a_reachable_service_and_lingers() -> Result<()> {
+    let site = Site::any().await?;
+    let Some(unit) = Unit::create(&site)? else { return Ok(()) };
+    let (link, url) = site.proxied().await?;
+    let first = unit.start(&site, &format!("{url}&ttl=5m&timeout=2s"), &[])?;
+    claiming(&site, 0).await?;
+    first.kill()?;
+    let with_mount = async |kind: &str, options: &str| {
+        let script =
+            format!("mount -t {kind} none /sys/fs/cgroup && exec {ELECT} revoke {options} a.session");
+        let mut revoke = Command::new("unshare");
+        finish(
+            revoke
+                .args(["--mount", "sh", "-c", &script])
+                .env_remove("ELECT_URL")
+                .current_dir(site.folder.path()),
+        )
+        .await
+    };
+    assert_says(&with_mount("tmpfs", "").await?, 1, "no cgroup2 file system");
+    link.sever();
+    assert_says(&unit.stop_post(&site, ".control").await?, 75, "raft");
+    chown(site.folder.path().join("a.session"), Some(65534), None)?;
+    assert_says(&unit.stop_post(&site, ".control").await?, 125, "not trusted");
+    assert_eq!(site.records(&site.election("e")).await?.len(), 1);
+
+    // The layout without version 1.
+    let (before, linger) = (Instant::now(), slowed(Duration::from_secs(1)));
+    let options = format!("--url '{}' --linger {}ms", site.url(), linger.as_millis());
+    assert_says(&with_mount("cgroup2", &options).await?, 0, "the session has ended");
+    assert!(Instant::now() >= before + linger);
+    assert!(site.records(&site.election("e")).await?.is_empty());
+    Ok(())
+}
+
+/// With TLS, and a TTL that the test would not outlast.
+#[tokio::test]
+async fn the_session_of_a_dead_raft_member_is_ended_through_the_others() -> Result<()> {
+    let site = Site::any().await?;
+    let ports = [Port::lease()?, Port::lease()?, Port::lease()?];
+    let members = ports.iter().map(|port| port.address().to_string()).collect::<Vec<_>>().join(",");
+    let certificates = testkit::tls::RaftCertificates::new(3)?;
+    let member = |node: usize| {
+        let (id, tls) = (format!("m{node}"), certificates.query(&format!("node-{node}")));
+        let url = format!("rafts://{members}?ttl=5m&timeout=30s&node={node}&data=data-{node}&{tls}");
+        service(&site, &url, "e", &id, &[ELECT, "revoke", &format!("{id}.session"), "--"])
+    };
+    let _members = [member(1)?, member(2)?, member(3)?];
+    let leader = claiming(&site, 0).await?;
+    send(leader.pids[0], Signal::KILL)?;
+    assert_ne!(claiming(&site, leader.token).await?.id, leader.id);
+    Ok(())
+}
+
+#[tokio::test]
+async fn as_process_1_it_passes_on_sigterm_and_ends_the_session_after_a_crash() -> Result<()> {
+    if !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let (election, mut token) = (site.election("e"), 0);
+    let wrapper =
+        ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", ELECT, "revoke", "a.session", "--"];
+    for crashes in [true, false] {
+        let container = service(&site, &site.url(), &election, "a", &wrapper)?;
+        token = claiming(&site, token).await?.token;
+        let first = child_of(container.id())?;
+        if crashes {
+            send(child_of(first)?, Signal::KILL)?;
+        } else {
+            send(first, Signal::TERM)?;
+        }
+        assert_eq!(container.ended().await?.code, Some(if crashes { 137 } else { 0 }));
+        assert!(site.records(&election).await?.is_empty());
+    }
+    Ok(())
+}

@@ -1,0 +1,325 @@
+//! `elect run` and `elect check`. `chaos.rs` has more faults.
+
+use std::{fs, process::Command, time::Duration};
+
+use anyhow::{Context, Result};
+use election::clock::Instant;
+use rustix::process::Signal;
+use serde_json::Value;
+use testkit::{
+    need::{self, Tool},
+    service::slowed,
+    until,
+};
+
+use crate::{
+    supervised::{Leader, child_of, death_of, ensure_dead, lines, send, ticker, ticking},
+    support::{ELECT, PATIENCE, Running, Site, elect, finish, on_backends},
+};
+
+/// A COMMAND that waits until the file `go` exists.
+const UNTIL_GO: &str = r#"echo started; until [ -e go ] || [ ! -d "$PWD" ]; do sleep 0.02; done"#;
+
+/// A ticker that leads through `url`, and one that waits.
+async fn two_tickers(site: &Site, url: &str, election: &str) -> Result<(Running, Leader, Running)> {
+    let first = ticker(site, url, election, "a")?;
+    let leader = ticking(site, 0).await?;
+    let second = ticker(site, &site.url(), election, "b")?;
+    site.candidates(election, 2).await?;
+    Ok((first, leader, second))
+}
+
+fn shell(site: &Site, options: &[&str], script: &str) -> Command {
+    let mut command = site.elect(&["run"]);
+    command.args(options).args([&site.election("e"), "--", "sh", "-c", script]).env("ELECT", ELECT);
+    command
+}
+
+/// The same command, started by `wrapper`.
+fn wrapped(wrapper: &[&str], command: &Command) -> Command {
+    let mut wrapped = Command::new("env");
+    wrapped.args(wrapper).arg(command.get_program()).args(command.get_args());
+    wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    wrapped.current_dir(command.get_current_dir().unwrap_or(".".as_ref()));
+    wrapped
+}
+
+on_backends!(a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead);
+async fn a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead(site: Site) -> Result<()> {
+    let election = site.election("e");
+    let (first, leader, _second) = two_tickers(&site, &site.url(), &election).await?;
+    send(child_of(child_of(first.id())?)?, Signal::KILL)?;
+    let ended = first.ended().await?;
+    assert_eq!(ended.code, Some(137), "{ended:?}");
+    ensure_dead(&leader.pids)?;
+    assert_eq!(site.records(&election).await?.len(), 1);
+    assert_eq!(ticking(&site, leader.token).await?.id, "b");
+    Ok(())
+}
+
+on_backends!(when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session);
+async fn when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session(site: Site) -> Result<()> {
+    let election = site.election("e");
+    let (first, leader, _second) = two_tickers(&site, &site.url(), &election).await?;
+    let watchdog = child_of(first.id())?;
+    first.kill()?;
+    death_of(&[watchdog]).await?;
+    ensure_dead(&leader.pids)?;
+    assert_eq!(site.records(&election).await?.len(), 1, "{}", first.stderr());
+    assert_eq!(ticking(&site, leader.token).await?.id, "b");
+    Ok(())
+}
+
+#[tokio::test]
+async fn when_cut_off_all_processes_get_sigterm_and_are_dead_before_the_successor_starts() -> Result<()> {
+    let site = Site::any().await?;
+    let (link, url) = site.proxied().await?;
+    let (first, leader, _second) = two_tickers(&site, &url, &site.election("e")).await?;
+    link.sever();
+    ticking(&site, leader.token).await?;
+    ensure_dead(&leader.pids)?;
+    assert_eq!(lines(&site, "terminated"), vec![leader.token.to_string(); 2]);
+    link.heal().await?;
+    let ended = first.ended().await?;
+    assert!(ended.code == Some(75) && ended.stderr.contains("the command was stopped"), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn when_elect_is_paused_its_watchdog_stops_the_command_before_the_successor_starts() -> Result<()> {
+    let site = Site::any().await?;
+    let (first, leader, _second) = two_tickers(&site, &site.url(), &site.election("e")).await?;
+    first.pause()?;
+    ticking(&site, leader.token).await?;
+    ensure_dead(&leader.pids)?;
+    first.resume()?;
+    assert_eq!(first.ended().await?.code, Some(75));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors_are_paused() -> Result<()> {
+    let site = Site::any().await?;
+    let script = r#"while "$ELECT" check; do cat "$ELECT_DEADLINE_FILE" >> seen; sleep 0.2; done; echo "no: $?"; sleep 60"#;
+    let run = Running::start(&shell(&site, &[], script))?;
+    until("renewals for more than a TTL", PATIENCE, || async {
+        let seen: Vec<u64> = lines(&site, "seen").iter().flat_map(|line| line.parse()).collect();
+        let extended = seen.last().zip(seen.first()).map(|(last, first)| Duration::from_nanos(last - first));
+        Ok(extended.filter(|extended| *extended > site.service.ttl()))
+    })
+    .await?;
+    let watchdog = child_of(run.id())?;
+    run.pause()?;
+    send(watchdog, Signal::STOP)?;
+    let said = run.prints("no: ").await;
+    run.resume()?;
+    assert_eq!(said?, "no: 1");
+    assert_eq!(run.ended().await?.code, Some(75));
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_kernel_kills_the_command_when_both_supervisors_are_killed() -> Result<()> {
+    let site = Site::any().await?;
+    let run = Running::start(shell(&site, &[], UNTIL_GO).env("TMPDIR", site.folder.path()))?;
+    run.prints("started").await?;
+    let watchdog = child_of(run.id())?;
+    let command = child_of(watchdog)?;
+    run.pause()?;
+    send(watchdog, Signal::KILL)?;
+    run.kill()?;
+    death_of(&[command]).await
+}
+
+#[tokio::test]
+async fn a_deposed_command_gets_no_grace_time() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let run = ticker(&site, &site.url(), &election, "a")?;
+    let leader = ticking(&site, 0).await?;
+    site.service.delete(&election.parse()?, &site.candidates(&election, 1).await?[0]).await?;
+    let ended = run.ended().await?;
+    assert!(ended.code == Some(75) && ended.stderr.contains("record was deleted"), "{ended:?}");
+    assert!(lines(&site, "terminated").is_empty());
+    ensure_dead(&leader.pids)
+}
+
+#[tokio::test]
+async fn the_command_gets_its_flags_input_and_variables_and_gives_its_exit_code() -> Result<()> {
+    let site = Site::any().await?;
+    let script = r#"cat; echo "$0 $* $ELECT_ELECTION $ELECT_ID"; echo $ELECT_TOKEN; "$ELECT" check --json
+        "$ELECT" check --at-least 1h; echo $?; echo "$ELECT_DEADLINE_FILE"; exit 42"#;
+    let mut run = shell(&site, &["--id", "a", "--json"], script);
+    run.args(["--help", "--id", "b", "--", "--json"]);
+    let ended = finish(&wrapped(&["sh", "-c", r#"echo input | "$@""#, "sh"], &run)).await?;
+    assert_eq!(ended.code, Some(42), "{ended:?}");
+    let [input, arguments, token, check, too_long, file] = ended.stdout.lines().collect::<Vec<_>>()[..]
+    else {
+        panic!("{ended:?}")
+    };
+    assert_eq!((input, too_long), ("input", "1"));
+    assert_eq!(arguments, format!("--help --id b -- --json {} a", site.election("e")));
+    let check: Value = serde_json::from_str(check)?;
+    assert!(
+        check["leads"] == true && check["token"] == token && check["left_ms"].as_u64() > Some(0),
+        "{check}"
+    );
+
+    let log = ended.stderr.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
+    let events: Vec<&Value> = log.iter().filter(|line| line["event"].is_string()).collect();
+    let [waiting, elected, last] = events[..] else { panic!("{ended:?}") };
+    assert!(waiting["event"] == "waiting" && elected["token"] == token && last["code"] == 42, "{ended:?}");
+
+    assert!(!fs::exists(std::path::Path::new(file).parent().context("a folder")?)?);
+    assert_eq!(finish(elect(&["check"]).env("ELECT_DEADLINE_FILE", file)).await?.code, Some(1));
+    Ok(())
+}
+
+#[tokio::test]
+async fn failures_have_exit_codes_of_their_own() -> Result<()> {
+    let site = Site::any().await?;
+    let election = &*site.election("e");
+    for (arguments, code, says) in [
+        (&["run", election, "--", "no-such-program"][..], 127, r#"cannot run "no-such-program""#),
+        (&["run", election, "--", "/dev/null"], 126, "Permission denied"),
+        (&["run", election, "true"], 125, "-- <COMMAND>"),
+        (&["run", "--grace", "1h", election, "--", "true"], 125, "raise the URL's ttl"),
+        (&["run", "--url", "consul://h", election, "--", "true"], 125, "unknown scheme"),
+        (
+            &["run", "--url", "zk://h?session_file=/no/such/file", election, "--", "true"],
+            125,
+            "session_file is",
+        ),
+        (
+            &["run", "--url", "raft://127.0.0.1:1?timeout=1s", "--wait", "0s", election, "--", "true"],
+            75,
+            "127.0.0.1:1",
+        ),
+        (&["check"], 125, "inside the COMMAND"),
+    ] {
+        let ended = finish(&site.elect(arguments)).await?;
+        assert!(ended.code == Some(code) && ended.stderr.contains(says), "{arguments:?}: {ended:?}");
+    }
+    assert!(site.records(election).await?.is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_long_grace_time_lengthens_a_session_whose_ttl_is_not_given() -> Result<()> {
+    let site = Site::any().await?;
+    let url = election_core::backend::url::without(&site.url(), "ttl");
+    let ended =
+        finish(&shell(&site, &["--url", &url, "--grace", "20s"], r#""$ELECT" check --at-least 60s"#)).await?;
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn signals_end_the_wait_and_reach_the_command_which_leads_until_it_ends() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let script = format!("for s in TERM INT HUP USR1; do trap \"echo got $s\" $s; done; {UNTIL_GO}; exit 3");
+    let first = Running::start(&shell(&site, &["--hold", "1h"], &script))?;
+    first.prints("started").await?;
+    for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
+        let waiting = Running::start(&shell(&site, &[], "echo ran"))?;
+        site.candidates(&election, 2).await?;
+        waiting.signal(signal)?;
+        let ended = waiting.ended().await?;
+        assert_eq!((ended.code, &*ended.stdout), (Some(code), ""));
+        assert_eq!(site.records(&election).await?.len(), 1);
+    }
+    for (signal, name) in [(Signal::USR1, "USR1"), (Signal::INT, "INT"), (Signal::TERM, "TERM")] {
+        first.signal(signal)?;
+        first.prints(&format!("got {name}")).await?;
+    }
+    assert_eq!(site.records(&election).await?.len(), 1);
+    fs::write(site.folder.path().join("go"), "")?;
+    assert_eq!(first.ended().await?.code, Some(3), "a request to stop also ends --hold");
+
+    let unreachable = Running::start(&shell(&site, &["--url", "raft://127.0.0.1:1?timeout=1h"], "true"))?;
+    until("a watchdog", PATIENCE, || async { Ok(child_of(unreachable.id()).ok()) }).await?;
+    unreachable.interrupt()?;
+    assert_eq!(unreachable.ended().await?.code, Some(130));
+    Ok(())
+}
+
+/// `script` provides the terminal. SIGUSR1 takes the same way as a second SIGINT would, and comes after it.
+#[tokio::test]
+async fn the_command_can_read_the_terminal_and_gets_ctrl_c_once() -> Result<()> {
+    let site = Site::any().await?;
+    let command = r#"trap 'echo >> interrupts' INT; trap 'exit 7' USR1; read line; echo $line > read
+        until [ -s interrupts ]; do sleep 0.02; done
+        kill -USR1 $(cut -d' ' -f4 /proc/$PPID/stat); while :; do sleep 0.02; done"#;
+    fs::write(site.folder.path().join("command"), command)?;
+    let keys = r#"echo hello; until [ -s read ] || [ ! -d "$PWD" ]; do sleep 0.02; done; printf '\003'"#;
+    let run = format!("exec {ELECT} run {} -- sh command", site.election("e"));
+    let mut terminal = Command::new("sh");
+    terminal.args(["-c", &format!("({keys}) | script -qec '{run}' /dev/null")]);
+    let ended = finish(terminal.env("ELECT_URL", site.url()).current_dir(site.folder.path())).await?;
+    assert_eq!(ended.code, Some(7), "{ended:?}");
+    assert_eq!((lines(&site, "read"), lines(&site, "interrupts").len()), (vec!["hello".to_owned()], 1));
+    Ok(())
+}
+
+#[tokio::test]
+async fn with_hold_a_short_job_runs_on_one_of_five_and_silently() -> Result<()> {
+    let site = Site::any().await?;
+    let start =
+        |id, hold| Running::start(&shell(&site, &["--id", id, "--hold", hold], "echo $ELECT_ID >> ran"));
+    let first = start("a", "1h")?;
+    until("the job", PATIENCE, || async { Ok(lines(&site, "ran").pop()) }).await?;
+    // One of them has the leader's id.
+    for other in [start("a", "1s")?, start("b", "1s")?, start("c", "1s")?, start("d", "0s")?] {
+        let ended = other.ended().await?;
+        assert_eq!(ended.code, Some(76), "{ended:?}");
+        assert!(!ended.stderr.contains("INFO"), "{ended:?}");
+    }
+    first.signal(Signal::TERM)?;
+    assert_eq!(first.ended().await?.code, Some(0));
+    assert_eq!(lines(&site, "ran"), ["a"]);
+    assert_eq!(start("e", "0s")?.ended().await?.code, Some(0), "without a rival, no wait is too short");
+    Ok(())
+}
+
+#[tokio::test]
+async fn linger_and_hold_delay_the_successor() -> Result<()> {
+    let (site, delay) = (Site::any().await?, slowed(Duration::from_secs(1)));
+    for option in ["--linger", "--hold"] {
+        let before = Instant::now();
+        let first =
+            Running::start(&shell(&site, &[option, &format!("{}ms", delay.as_millis())], "echo started"))?;
+        first.prints("started").await?;
+        Running::start(&shell(&site, &[], "echo started"))?.prints("started").await?;
+        assert!(Instant::now() >= before + delay, "{option}");
+        assert_eq!(first.ended().await?.code, Some(0));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn as_process_1_with_a_read_only_tmp_it_reaps_orphans_and_obeys_sigterm() -> Result<()> {
+    if !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let container = |script: &str| {
+        let unshare = ["TMPDIR=/proc", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc"];
+        Running::start(&wrapped(&unshare, &shell(&site, &[], script)))
+    };
+    let script = r#"orphan=$(sleep 0 & echo $!); while [ -e /proc/$orphan ]; do sleep 0.02; done
+        "$ELECT" check && trap 'exit 9' TERM && echo "under $(cut -d' ' -f4 /proc/$PPID/stat)"; sleep 60 & wait"#;
+    let leading = container(script)?;
+    assert_eq!(leading.prints("under").await?, "under 1");
+    let waiting = container("true")?;
+    site.candidates(&site.election("e"), 2).await?;
+    for (container, code) in [(waiting, 143), (leading, 9)] {
+        send(child_of(container.id())?, Signal::TERM)?;
+        assert_eq!(container.ended().await?.code, Some(code));
+    }
+    assert!(site.records(&site.election("e")).await?.is_empty());
+
+    let foreign = finish(&wrapped(&["unshare", "--pid", "--fork"], &shell(&site, &[], "true"))).await?;
+    assert!(foreign.code == Some(125) && foreign.stderr.contains("another pid namespace"), "{foreign:?}");
+    Ok(())
+}

@@ -1,0 +1,120 @@
+//! What runs under `elect run` and `elect revoke` in the tests, and how it is watched.
+
+use std::{env, fs, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
+use history::{History, Op, Phase};
+use rustix::process::{Pid, Signal, kill_process};
+use testkit::{process::children, until, worker};
+
+use crate::support::{PATIENCE, Running, Site};
+
+/// The worst COMMAND: it never checks, outlives SIGTERM, and has an orphan in another session that does the same. Both
+/// keep appending their token to `ticks`, so the order of its lines is the order in real time.
+const TICKER: &str = r#"
+    tick='trap "echo $ELECT_TOKEN >> terminated" TERM; echo $$ >> pids.$ELECT_TOKEN
+          while [ -d "$PWD" ]; do echo $ELECT_TOKEN $ELECT_ID >> ticks; sleep 0.02; done'
+    (setsid sh -c "$tick" &)
+    eval "$tick"
+"#;
+
+/// Starts `elect run` with the ticker.
+pub(crate) fn ticker(site: &Site, url: &str, election: &str, id: &str) -> Result<Running> {
+    Running::start(&site.elect(&["run", "--url", url, "--id", id, election, "--", "sh", "-c", TICKER]))
+}
+
+/// The lines of a file in the test's folder.
+pub(crate) fn lines(site: &Site, name: &str) -> Vec<String> {
+    let text = fs::read_to_string(site.folder.path().join(name)).unwrap_or_default();
+    text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(str::to_owned).collect()
+}
+
+/// One leadership.
+#[derive(Debug)]
+pub(crate) struct Leader {
+    pub(crate) token: u64,
+    pub(crate) id: String,
+    /// The processes that act for it.
+    pub(crate) pids: Vec<u32>,
+}
+
+/// Waits for a ticker with a token above `after`. Fails if a ticker has acted after its successor.
+pub(crate) async fn ticking(site: &Site, after: u64) -> Result<Leader> {
+    until("the next ticker", PATIENCE, || async {
+        let (mut token, mut id) = (0, String::new());
+        for line in lines(site, "ticks") {
+            let (next, who) = line.split_once(' ').context("a torn line")?;
+            let next = next.parse()?;
+            assert!(next >= token, "TWO LEADERS: {who} with {next} has acted after {id} with {token}");
+            (token, id) = (next, who.to_owned());
+        }
+        let pids: Vec<u32> =
+            lines(site, &format!("pids.{token}")).iter().flat_map(|pid| pid.parse()).collect();
+        Ok((token > after && pids.len() == 2).then_some(Leader { token, id, pids }))
+    })
+    .await
+}
+
+/// Not a test: the service that [`service`] starts. It uses the library, and records a history.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn service_process() -> Result<()> {
+    let Ok(arguments) = env::var("SERVICE_ARGUMENTS") else { return Ok(()) };
+    worker::run(worker::Args::parse_from(arguments.split(' '))).await
+}
+
+/// A service that leads for as long as it can, with the session file `ID.session`. `wrapper` is put before it.
+pub(crate) fn service(site: &Site, url: &str, election: &str, id: &str, wrapper: &[&str]) -> Result<Running> {
+    let mut command = Command::new("env");
+    command.args(wrapper).arg(env::current_exe()?).args([
+        "--exact",
+        "supervised::service_process",
+        "--nocapture",
+    ]);
+    let arguments = format!(
+        "worker --url {url}&session_file={id}.session --election {election} --id {id} --history {id}.jsonl \
+         --check-every 20ms --resign 0 --drop 0 --cancel 0 --by-lead 0"
+    );
+    Running::start(command.env("SERVICE_ARGUMENTS", arguments).current_dir(site.folder.path()))
+}
+
+/// Waits for a service that claims a token above `after`, and has written its session file.
+pub(crate) async fn claiming(site: &Site, after: u64) -> Result<Leader> {
+    until("the next service", PATIENCE, || async {
+        let events = History::read_dir(site.folder.path()).map(|history| history.events).unwrap_or_default();
+        let claim = events.into_iter().rfind(|event| (event.op, event.phase) == (Op::Check, Phase::Ok));
+        Ok(claim.and_then(|claim| {
+            let token = claim.token.filter(|token| *token > after)?;
+            let has_file = site.folder.path().join(format!("{}.session", claim.id)).exists();
+            has_file.then_some(Leader { token, id: claim.id, pids: vec![claim.pid] })
+        }))
+    })
+    .await
+}
+
+/// The watchdog of `elect run`, or the COMMAND of a watchdog.
+pub(crate) fn child_of(parent: u32) -> Result<u32> {
+    let mut children = children(parent);
+    // COMMAND is older than the orphans that the watchdog has adopted.
+    children.sort_by_key(|pid| {
+        election::session_file::ProcessId::with_parent(*pid).ok().map(|(id, _)| (id.started, id.pid))
+    });
+    children.first().copied().context("no child")
+}
+
+pub(crate) fn send(pid: u32, signal: Signal) -> Result<()> {
+    Ok(kill_process(Pid::from_raw(pid.cast_signed()).context("pid 0")?, signal)?)
+}
+
+pub(crate) fn is_alive(pid: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+pub(crate) fn ensure_dead(pids: &[u32]) -> Result<()> {
+    ensure!(!pids.iter().copied().any(is_alive), "one of {pids:?} is alive");
+    Ok(())
+}
+
+pub(crate) async fn death_of(pids: &[u32]) -> Result<()> {
+    until(format!("the death of {pids:?}"), PATIENCE, || async { Ok(ensure_dead(pids).ok()) }).await
+}
