@@ -39,15 +39,15 @@ enum Command {
     Run(run::Run),
     Check(check::Check),
     Revoke(revoke::Revoke),
-    #[command(hide = true)]
-    Watchdog(supervise::watchdog::Watchdog),
-    #[command(hide = true)]
-    Exec(supervise::exec::Exec),
     Observe(observe::Observe),
     Status(status::Status),
     Serve(serve::Serve),
     Completions(manual::Completions),
     Man(manual::Man),
+    #[command(hide = true, name = "_watchdog")]
+    Watchdog(supervise::watchdog::Watchdog),
+    #[command(hide = true, name = "_exec")]
+    Exec(supervise::exec::Exec),
 }
 
 impl Command {

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! elect run            holds the session, and sends each new deadline through a pipe
-//! └─ elect watchdog    stops COMMAND before that deadline, whatever happens to `elect run`
-//!    └─ COMMAND        started through `elect exec`
+//! └─ elect _watchdog   stops COMMAND before that deadline, whatever happens to `elect run`
+//!    └─ COMMAND        started through `elect _exec`
 //! ```
 
 pub(crate) mod cgroup;

@@ -1,4 +1,4 @@
-//! `elect exec`: becomes COMMAND, after asking the kernel to kill it when its parent dies.
+//! `elect _exec`: becomes COMMAND, after asking the kernel to kill it when its parent dies.
 //!
 //! That request must be made in the child. Between `fork` and `exec` it would need `unsafe`.
 
@@ -25,7 +25,7 @@ pub(crate) struct Exec {
 impl Exec {
     /// Returns what starts `command`. Spawn it on the main thread: the kernel kills it when the spawning thread ends.
     pub(crate) fn command(command: &[OsString], global: &Global) -> Command {
-        let mut exec = own_program("exec", global);
+        let mut exec = own_program("_exec", global);
         exec.arg("--").args(command);
         exec
     }

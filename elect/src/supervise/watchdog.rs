@@ -1,4 +1,4 @@
-//! `elect watchdog`: the parent of COMMAND, which stops it in time even if `elect run` is killed or paused.
+//! `elect _watchdog`: the parent of COMMAND, which stops it in time even if `elect run` is killed or paused.
 //!
 //! It exits with COMMAND's code, and only when it has no child left. If it has stopped COMMAND itself, it ends by
 //! SIGKILL, which no exit code can be mistaken for. While COMMAND runs it logs nothing: standard error may block.
@@ -128,7 +128,7 @@ impl Watchdog {
         command: &[OsString],
         global: &Global,
     ) -> Command {
-        let mut watchdog = own_program("watchdog", global);
+        let mut watchdog = own_program("_watchdog", global);
         watchdog.arg(orders.reader.as_raw_fd().to_string()).args([folder, session_file]);
         watchdog.arg(humantime::format_duration(linger).to_string()).arg("--").args(command);
         watchdog

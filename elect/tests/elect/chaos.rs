@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use history::{
-    History,
+    Event, History, Op, Phase,
     checker::{self, Bounds, Law, RunMetadata},
 };
 use rustix::process::Signal;
@@ -91,7 +91,7 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
     let file = |id: &str| format!("{id}.session");
     let start = |url: &str, id: &str| service(&site, url, &election, id, &[ELECT, "revoke", &file(id), "--"]);
     let mut machines = machines(&site, start).await?;
-    let mut leader = claiming(&site, 0).await?;
+    let (mut leader, mut killed) = (claiming(&site, 0).await?, Vec::new());
     for faults in [
         &[KillCommand][..],
         &[KillSupervisor],
@@ -114,6 +114,9 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
                 other => unreachable!("{other:?}"),
             }
         }
+        if faults.contains(&KillCommand) || faults.contains(&KillSupervisor) {
+            killed.push(leader.pids[0]);
+        }
         finish(&site.elect(&["revoke", "copy"])).await?;
         let next = claiming(&site, leader.token).await.with_context(|| format!("after {faults:?}"))?;
         // A supervisor that acts late must not harm the successor.
@@ -125,7 +128,15 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
         leader = next;
     }
     drop(machines);
-    let history = History::read_dir(site.folder.path())?;
+    let mut history = History::read_dir(site.folder.path())?;
+    // The checker lets a claim last until its deadline. Death ends it sooner, as `close` would; nothing else may.
+    for pid in killed {
+        let last = history.events.iter().rposition(|event| event.pid == pid).context("no event")?;
+        let before = history.events[last].clone();
+        history
+            .events
+            .insert(last + 1, Event { op: Op::Close, phase: Phase::Invoke, seq: before.seq + 1, ..before });
+    }
     let report = checker::check(&history, &RunMetadata::new(&election, Bounds::for_ttl(site.service.ttl())));
     assert!(
         !report.violations.iter().any(|found| [Law::S1, Law::S2, Law::S4].contains(&found.law)),

@@ -100,7 +100,8 @@ async fn when_elect_is_paused_its_watchdog_stops_the_command_before_the_successo
 #[tokio::test]
 async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors_are_paused() -> Result<()> {
     let site = Site::any().await?;
-    let script = r#"while "$ELECT" check; do cat "$ELECT_DEADLINE_FILE" >> seen; sleep 0.2; done; echo "no: $?"; sleep 60"#;
+    let script = r#"while "$ELECT" check; do cat "$ELECT_DEADLINE_FILE" >> seen; sleep 0.2; done
+        "$ELECT" check; echo "no: $?"; sleep 60"#;
     let run = Running::start(&shell(&site, &[], script))?;
     until("renewals for more than a TTL", PATIENCE, || async {
         let seen: Vec<u64> = lines(&site, "seen").iter().flat_map(|line| line.parse()).collect();
@@ -290,7 +291,7 @@ async fn linger_and_hold_delay_the_successor() -> Result<()> {
         let first =
             Running::start(&shell(&site, &[option, &format!("{}ms", delay.as_millis())], "echo started"))?;
         first.prints("started").await?;
-        Running::start(&shell(&site, &[], "echo started"))?.prints("started").await?;
+        assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
         assert!(Instant::now() >= before + delay, "{option}");
         assert_eq!(first.ended().await?.code, Some(0));
     }

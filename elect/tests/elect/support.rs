@@ -104,7 +104,12 @@ impl Site {
 
     /// The records of an election at this moment, the leader's first.
     pub(crate) async fn records(&self, election: &str) -> Result<Vec<Record>> {
-        self.service.records(&self.root, &election.parse()?).await
+        let election = election.parse()?;
+        // The administrator's connection may have ended with the runtime of another test.
+        until("the records", PATIENCE, || async {
+            Ok(self.service.records(&self.root, &election).await.ok())
+        })
+        .await
     }
 
     /// Waits until the election has `count` candidates, and returns their records, the leader's first.
