@@ -25,13 +25,13 @@ use crate::{
 ///
 /// In a systemd unit, the proof is that the unit's cgroup is empty: ExecStopPost=-elect revoke /run/billing/session
 ///
-/// Anywhere else, such as in a container's entry point, let it start the service: elect revoke /tmp/session -- billing
+/// Anywhere else, such as in a container's entry point, let it start the service: elect revoke /run/billing/session -- billing
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {
     /// Waits this long after the death, for requests that the service had already sent, such as 200ms
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     linger: Option<Duration>,
-    /// The session file. It names the coordination service; --url is used only if the file is another user's
+    /// The session file. It names the coordination service, and must belong to this user
     file: PathBuf,
     /// The service. When it ends, all that it started is killed, its session is ended, and its exit code is passed on
     #[arg(last = true)]
@@ -43,11 +43,10 @@ impl Revoke {
         let linger = self.linger.unwrap_or_default();
         if !self.command.is_empty() {
             let code = supervise(&self.command, global).await?;
-            dead_session::end_and_log(&self.file, Proof::NoChildren, linger, global).await;
+            dead_session::end_and_log(&self.file, Proof::NoChildren, linger).await;
             return Ok(code);
         }
-        let (code, outcome, message) = match dead_session::end(&self.file, Proof::EmptyCgroup, linger, global)
-            .await?
+        let (code, outcome, message) = match dead_session::end(&self.file, Proof::EmptyCgroup, linger).await?
         {
             Outcome::Ended => (exit::SUCCESS, "ended", "the session has ended".to_owned()),
             Outcome::NoFile => {

@@ -15,8 +15,10 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use election::{Backoff, Candidate, Coordinator, ElectionName, Leadership, clock::Instant};
+use election::{Backoff, Candidate, Coordinator, ElectionName, LeaderEvent, Leadership, clock::Instant};
 use election_core::backend::{log_due, url};
+use futures::StreamExt;
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
@@ -60,16 +62,18 @@ pub(crate) struct Run {
     grace: Option<Duration>,
     /// For cron: leads for at least this long, even if COMMAND ends sooner, so that the other machines give up
     ///
-    /// Choose more than twice the TTL, and more than twice the difference between the machines' start times.
+    /// Choose at least three times the TTL, and more than twice the difference between the machines' start times.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     hold: Option<Duration>,
     /// Gives up, with exit code 76, if another candidate leads after this long [default: half of --hold, or never]
     ///
-    /// Choose more than the TTL, so that a leader that has crashed is replaced. On PostgreSQL and Kubernetes it stays
-    /// until some process has waited that long.
+    /// Choose 1.5 times the TTL or more, so that a leader that has crashed is replaced. With less, on PostgreSQL and
+    /// Kubernetes, it watches that long before it exits, which frees the election for the next run.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
     /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
+    ///
+    /// It cannot delay a successor that takes over after the TTL: the URL's margin does that.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     linger: Option<Duration>,
     /// The election: up to 128 of A-Z a-z 0-9 . _ -
@@ -85,7 +89,7 @@ struct Supervisor {
     /// The main child is the watchdog.
     children: Children,
     orders: Orders,
-    deadline_file: PathBuf,
+    folder: TempDir,
     /// Whether routine events are logged.
     is_verbose: bool,
 }
@@ -102,24 +106,23 @@ impl Run {
         let signals = Signals::catch()?;
         let (candidate, folder) = (self.identity.candidate()?, temporary_folder()?);
         let (url, session_file) = self.complete_url(global.url()?, folder.path().join("session"))?;
-        let (children, orders, deadline_file) =
-            (Children::adopt()?, Orders::new()?, folder.path().join("deadline"));
+        let (children, orders) = (Children::adopt()?, Orders::new()?);
         // cron mails all output.
         let is_verbose = global.json || self.wait().is_none();
-        let mut supervisor = Supervisor { signals, children, orders, deadline_file, is_verbose };
+        let mut supervisor = Supervisor { signals, children, orders, folder, is_verbose };
 
         // Started ahead, so that a takeover does not wait for it.
         let linger = self.linger.unwrap_or_default();
         let mut watchdog = Watchdog::command(
             &supervisor.orders,
-            folder.path(),
+            supervisor.folder.path(),
             &session_file,
             linger,
             &self.command,
             global,
         );
         watchdog.env("ELECT_ELECTION", self.election.as_str()).env("ELECT_ID", candidate.id().as_str());
-        watchdog.env(deadline_file::VARIABLE, &supervisor.deadline_file);
+        watchdog.env(deadline_file::VARIABLE, deadline_file::path(supervisor.folder.path()));
         supervisor.children.start(&mut watchdog).context("cannot start the watchdog")?;
         supervisor.children.keep_main_running();
 
@@ -138,9 +141,7 @@ impl Run {
             Err(error) => (Err(error), None),
         };
         // A watchdog that is still there has started nothing.
-        if supervisor.children.main().is_some() {
-            supervisor.children.kill_all().await;
-        }
+        supervisor.children.kill_main().await;
         tokio::select! {
             biased;
             () = leave(leadership, coordinator) => {}
@@ -155,21 +156,15 @@ impl Run {
 
     /// Adds what the URL lacks: a TTL for the grace time, and a session file for the watchdog. Returns that file too.
     fn complete_url(&self, given: &str, own_file: PathBuf) -> Result<(String, PathBuf)> {
-        let query = given.split_once('?').map(|(_, query)| query);
-        let parameter = |name: &str| {
-            let named =
-                url::parameters(query.unwrap_or_default()).flatten().filter(|(found, _)| *found == name);
-            named.last().map(|(_, value)| value)
-        };
-        let mut added = Vec::from_iter(grace::ttl_parameter(self.grace, parameter("ttl").as_deref())?);
-        let file = match parameter("session_file").filter(|file| !file.is_empty()) {
+        let mut added = Vec::from_iter(grace::ttl_parameter(self.grace, parameter(given, "ttl").as_deref())?);
+        let file = match parameter(given, "session_file").filter(|file| !file.is_empty()) {
             Some(file) => path::absolute(file)?,
             None => {
                 added.push(format!("session_file={}", url::encode(&own_file.to_string_lossy())));
                 own_file
             }
         };
-        let separator = if query.is_some() { '&' } else { '?' };
+        let separator = if given.contains('?') { '&' } else { '?' };
         Ok((format!("{given}{separator}{}", added.join("&")), file))
     }
 
@@ -194,17 +189,36 @@ impl Run {
             }
             self.other_leader(coordinator, id).await
         };
-        tokio::select! {
+        let leader = tokio::select! {
             biased;
-            turn = self.campaign(coordinator, candidate) => turn,
-            leader = given_up => {
-                let leader = leader?;
-                if is_verbose {
-                    tracing::info!(event = "skipped", election, leader, "another candidate leads");
-                }
-                Ok(Turn::Exit(exit::ANOTHER_LEADS))
-            }
+            turn = self.campaign(coordinator, candidate) => return turn,
+            leader = given_up => leader?,
+        };
+        if is_verbose {
+            tracing::info!(event = "skipped", election, leader, "another candidate leads");
         }
+        self.expire_if_dead(coordinator, url, &leader).await?;
+        Ok(Turn::Exit(exit::ANOTHER_LEADS))
+    }
+
+    /// On some services a session expires only when another process has watched it for a TTL. If every run gave up
+    /// sooner, a leader that has crashed would keep COMMAND from running for ever.
+    async fn expire_if_dead(&self, coordinator: &dyn Coordinator, url: &str, leader: &str) -> Result<()> {
+        let default_ttl = match coordinator.backend() {
+            "postgres" => "5s",
+            "kubernetes" => "15s",
+            _ => return Ok(()),
+        };
+        let ttl = url::duration("ttl", parameter(url, "ttl").as_deref().unwrap_or(default_ttl))?;
+        let enough = ttl * 3 / 2;
+        if self.wait().is_some_and(|wait| wait < enough) {
+            let mut events = coordinator.elector(self.election.as_str())?.observe();
+            let is_same = |event: LeaderEvent| event.leader().is_some_and(|now| now.id == leader);
+            let changed =
+                async { while events.next().await.is_some_and(|event| event.is_ok_and(is_same)) {} };
+            let _ = timeout(enough, changed).await;
+        }
+        Ok(())
     }
 
     /// Campaigns until this process leads with enough time left to start COMMAND.
@@ -213,7 +227,7 @@ impl Run {
         loop {
             match elector.campaign(candidate.clone()).await {
                 Ok(leadership) => {
-                    let grace = Grace::new(self.grace, leadership.timing());
+                    let grace = log(&leadership, || Grace::new(self.grace, leadership.timing()));
                     while let Ok(deadline) = leadership.valid_until() {
                         if Instant::now() < grace.before(deadline).terminate_at() {
                             return Ok(Turn::Leading(leadership, grace));
@@ -254,15 +268,17 @@ impl Run {
 
     /// Runs COMMAND, and returns the exit code. Whatever it returns, no process of COMMAND is left.
     async fn lead(&self, supervisor: &mut Supervisor, leadership: &Leadership, grace: Grace) -> Result<u8> {
-        let Supervisor { signals, children, orders, deadline_file, is_verbose } = supervisor;
+        let Supervisor { signals, children, orders, folder, is_verbose } = supervisor;
         let (election, token, started) = (self.election.as_str(), leadership.token(), Instant::now());
         if *is_verbose {
-            tracing::info!(event = "elected", election, token = %token, "leading: starting the command");
+            log(
+                leadership,
+                || tracing::info!(event = "elected", election, token = %token, "leading: starting the command"),
+            );
         }
         // If the leadership has just ended, the watchdog finds its deadline passed, and starts nothing.
         let mut deadline = leadership.valid_until().unwrap_or(started);
-        let file =
-            deadline_file::keep(deadline_file.clone(), deadline).context("cannot write the deadline file")?;
+        let file = deadline_file::keep(folder.path(), deadline).context("cannot write the deadline file")?;
         orders.send(&Order::Start { token: token.get(), stop: grace.before(deadline) });
         let mut hold = self.hold;
         let watchdog = loop {
@@ -285,23 +301,30 @@ impl Run {
                 file.send_replace(deadline);
             }
         };
-        drop(file);
         // A watchdog that exits has no child left. One that was killed leaves its children to us.
         let code = watchdog.filter(|status| status.exited()).map(exit_code);
+        let was_late = Instant::now() >= grace.before(deadline).terminate_at();
+        if code.is_none() {
+            children.signal_all(Signal::KILL);
+        }
+        // Before the wait for their death: a process that we may not kill can only check.
+        drop(file);
+        deadline_file::remove(folder.path());
         match code {
             Some(code) if *is_verbose => {
-                tracing::info!(event = "ended", election, code, "the command has ended")
+                log(leadership, || tracing::info!(event = "ended", election, code, "the command has ended"));
             }
             Some(_) => {}
             None => {
-                let was_late = Instant::now() >= grace.before(deadline).terminate_at();
                 children.kill_all().await;
                 let reason = match leadership.check() {
                     Err(loss) => loss.to_string(),
                     Ok(_) if was_late => "no renewal was confirmed in time".to_owned(),
                     Ok(_) => "a renewal came too late, or the watchdog was killed".to_owned(),
                 };
-                tracing::warn!(event = "lost", election, reason, "the command was stopped");
+                log(leadership, || {
+                    tracing::warn!(event = "lost", election, reason, "the command was stopped")
+                });
             }
         }
         if let Some(linger) = self.linger {
@@ -316,6 +339,20 @@ impl Run {
         }
         Ok(code.unwrap_or(exit::TRY_AGAIN))
     }
+}
+
+/// The value of a parameter of the URL. As in the backends, the last one counts.
+fn parameter(url: &str, name: &str) -> Option<String> {
+    let named = url::parameters(url.split_once('?')?.1).flatten().filter(|(found, _)| *found == name);
+    named.last().map(|(_, value)| value)
+}
+
+/// Runs something that logs while no COMMAND runs. If standard error blocks, the leadership is given up after a TTL.
+fn log<T>(leadership: &Leadership, write: impl FnOnce() -> T) -> T {
+    leadership.restart_watchdog(leadership.timing().ttl);
+    let written = write();
+    leadership.restart_watchdog(Duration::MAX);
+    written
 }
 
 /// Resigns and closes the session.

@@ -1,7 +1,7 @@
 //! [`Children`]: all descendants of this process, and the proof that none is left.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     fs, io, panic,
     process::{self, Command},
     time::Duration,
@@ -33,6 +33,8 @@ pub(crate) struct Children {
     /// How it ended, once it is reaped. Its pid may then be reused.
     ended: Option<WaitStatus>,
     resumes_main: bool,
+    /// The descendants that the last search found.
+    known: Vec<ProcessId>,
 }
 
 impl Children {
@@ -50,7 +52,13 @@ impl Children {
             report(panic);
             process::abort();
         }));
-        Ok(Self { changed: unix::signal(SignalKind::child())?, main: None, ended: None, resumes_main: false })
+        Ok(Self {
+            changed: unix::signal(SignalKind::child())?,
+            main: None,
+            ended: None,
+            resumes_main: false,
+            known: Vec::new(),
+        })
     }
 
     /// Starts the main child.
@@ -87,6 +95,14 @@ impl Children {
         }
     }
 
+    /// Kills the main child only, unless it has ended.
+    pub(crate) async fn kill_main(&mut self) {
+        if let Some(main) = self.main() {
+            let _ = kill_process(main, Signal::KILL);
+            self.main_ended().await;
+        }
+    }
+
     /// Kills all descendants, and returns only when none is left.
     pub(crate) async fn kill_all(&mut self) {
         let (mut interval, mut warn_at) = (KILL_AGAIN, Some(Instant::now() + SLOW));
@@ -104,22 +120,28 @@ impl Children {
     }
 
     /// Sends a signal to all descendants, parents first, and returns their pids.
-    pub(crate) fn signal_all(&self, signal: Signal) -> Vec<u32> {
-        // Before the search, which takes milliseconds on a busy machine.
+    pub(crate) fn signal_all(&mut self, signal: Signal) -> Vec<u32> {
+        // Those that we know come first: the search takes long on a machine with many processes.
         if let Some(main) = self.main() {
             let _ = kill_process(main, signal);
         }
+        self.known.iter().for_each(|process| self.signal_other(*process, signal));
         let found = descendants();
-        for process in &found {
-            // Only our own children are safe from pid reuse, so look again.
-            if let Some(pid) =
-                Pid::from_raw(process.pid.cast_signed()).filter(|pid| Some(*pid) != self.main())
-                && ProcessId::with_parent(process.pid).is_ok_and(|(now, _)| now == *process)
-            {
-                let _ = kill_process(pid, signal);
-            }
+        let signalled: HashSet<_> = self.known.iter().map(|process| (process.pid, process.started)).collect();
+        for process in found.iter().filter(|process| !signalled.contains(&(process.pid, process.started))) {
+            self.signal_other(*process, signal);
         }
-        found.iter().map(|process| process.pid).collect()
+        self.known = found;
+        self.known.iter().map(|process| process.pid).collect()
+    }
+
+    /// Signals a descendant other than the main child. Its pid may have been reused, so this looks again.
+    fn signal_other(&self, process: ProcessId, signal: Signal) {
+        if let Some(pid) = Pid::from_raw(process.pid.cast_signed()).filter(|pid| Some(*pid) != self.main())
+            && ProcessId::with_parent(process.pid).is_ok_and(|(now, _)| now == process)
+        {
+            let _ = kill_process(pid, signal);
+        }
     }
 
     /// Reaps the children that have ended. Returns `false` only if the kernel says that no child is left.

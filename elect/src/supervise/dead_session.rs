@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use election::session_file::{Contents, Owner, ProcessId};
 use rustix::{
     fs::{Mode, OFlags},
@@ -17,7 +17,6 @@ use rustix::{
 };
 
 use super::cgroup;
-use crate::options::Global;
 
 /// What shows that the owner of a session, and all that it started, are dead.
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +64,7 @@ pub(crate) enum Outcome {
 }
 
 /// Checks the proof, waits for `linger`, ends the session and removes the file.
-pub(crate) async fn end(path: &Path, proof: Proof, linger: Duration, global: &Global) -> Result<Outcome> {
+pub(crate) async fn end(path: &Path, proof: Proof, linger: Duration) -> Result<Outcome> {
     let path = std::path::absolute(path)?;
     let unreadable = || format!("cannot read the session file {}", path.display());
     // A named pipe must not block us.
@@ -76,22 +75,19 @@ pub(crate) async fn end(path: &Path, proof: Proof, linger: Duration, global: &Gl
     };
     // Read it once, before the proof: a new process may replace it at any time.
     let (metadata, contents) = (file.metadata()?, Contents::read_from(&file).with_context(unreadable)?);
+    // Its writer chooses the session, the process to prove dead, and the key files that we would use.
+    if metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
+        return Ok(Outcome::Refused(anyhow!("another user can write the file: run as the service's user")));
+    }
     if let Err(why) = proof.check(&contents.owner, &Owner::current()?) {
         return Ok(Outcome::Refused(why));
     }
-    // A URL can name key files, so one that another user wrote must not be used with our rights.
-    let url = if metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o022 == 0 {
-        // If the directory has gone, only relative paths fail, with an error that names them.
-        let _ = env::set_current_dir(&contents.directory);
-        contents.url.as_str()
-    } else {
-        let why = "another user can write the session file, so its URL is not trusted: run as that user";
-        global.url().context(why)?
-    };
+    // If the directory has gone, only relative paths in the URL fail, with an error that names them.
+    let _ = env::set_current_dir(&contents.directory);
     if !linger.is_zero() {
         tokio::time::sleep(linger).await;
     }
-    election::end_session(url, &contents.session).await?;
+    election::end_session(&contents.url, &contents.session).await?;
     if fs::symlink_metadata(&path).is_ok_and(|now| now.ino() == metadata.ino()) {
         let _ = fs::remove_file(&path);
     }
@@ -99,8 +95,8 @@ pub(crate) async fn end(path: &Path, proof: Proof, linger: Duration, global: &Gl
 }
 
 /// Like [`end`], for a supervisor whose exit code is its command's: the outcome is only logged.
-pub(crate) async fn end_and_log(path: &Path, proof: Proof, linger: Duration, global: &Global) {
-    match end(path, proof, linger, global).await {
+pub(crate) async fn end_and_log(path: &Path, proof: Proof, linger: Duration) {
+    match end(path, proof, linger).await {
         Ok(Outcome::Ended) => tracing::info!(event = "revoked", "ended the session of the dead process"),
         Ok(Outcome::NoFile) => {}
         Ok(Outcome::Refused(why)) | Err(why) => tracing::warn!("the session is left to expire: {why:#}"),

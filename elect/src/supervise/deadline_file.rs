@@ -13,8 +13,21 @@ use tokio::{sync::watch, task::spawn_blocking};
 /// The variable that holds the file's path.
 pub(crate) const VARIABLE: &str = "ELECT_DEADLINE_FILE";
 
+/// The file's path in the temporary folder of `elect run`.
+pub(crate) fn path(folder: &Path) -> PathBuf {
+    folder.join("leading/deadline")
+}
+
+/// Makes every later check fail. It moves the file's own folder away, so a write in progress cannot bring it back.
+pub(crate) fn remove(folder: &Path) {
+    let _ = fs::rename(folder.join("leading"), folder.join("ended"));
+}
+
 /// Writes the file now, and again for each deadline that is sent. A slow disk delays only the file.
-pub(crate) fn keep(path: PathBuf, first: Instant) -> io::Result<watch::Sender<Instant>> {
+pub(crate) fn keep(folder: &Path, first: Instant) -> io::Result<watch::Sender<Instant>> {
+    let (path, own_folder) = (path(folder), folder.join("leading"));
+    fs::create_dir(&own_folder)?;
+    fs::set_permissions(own_folder, Permissions::from_mode(0o711))?;
     write(&path, first)?;
     let (sender, mut deadlines) = watch::channel(first);
     tokio::spawn(async move {

@@ -32,6 +32,7 @@ use tokio::{
 use super::{
     children::{Children, exit_code},
     dead_session::{self, Proof},
+    deadline_file,
     exec::{Exec, own_program},
     signals::{Received, Signals},
 };
@@ -158,8 +159,8 @@ impl Watchdog {
         children.kill_all().await;
 
         if matches!(end, End::ParentDied) || parent_id() != self.parent {
-            dead_session::end_and_log(&self.session_file, Proof::WatchdogOf(parent), self.linger, global)
-                .await;
+            deadline_file::remove(&self.folder);
+            dead_session::end_and_log(&self.session_file, Proof::WatchdogOf(parent), self.linger).await;
             let _ = fs::remove_dir_all(&self.folder);
         } else if let End::Exited(code) = end {
             return Ok(code);

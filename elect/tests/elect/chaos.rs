@@ -1,5 +1,7 @@
 //! Never two leaders, while the supervisors of three candidates are killed, paused, cut off and restarted.
 
+use std::{io::Write, os::unix::fs::OpenOptionsExt};
+
 use anyhow::{Context, Result};
 use history::{
     Event, History, Op, Phase,
@@ -104,7 +106,9 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
         // With a URL that is not cut off.
         let copy = std::fs::read_to_string(site.folder.path().join(file(machine.id)))?;
         let direct = copy.replace(&machine.link.endpoint(), &site.service.endpoints()[0]);
-        std::fs::write(site.folder.path().join("copy"), direct)?;
+        let mut options = std::fs::File::options();
+        let options = options.write(true).create(true).truncate(true).mode(0o600);
+        options.open(site.folder.path().join("copy"))?.write_all(direct.as_bytes())?;
         for fault in faults {
             match fault {
                 CutOff => machine.link.sever(),

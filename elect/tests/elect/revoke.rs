@@ -199,7 +199,8 @@ async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> R
 }
 
 #[tokio::test]
-async fn it_needs_a_visible_cgroup_a_trusted_url_and_a_reachable_service_and_lingers() -> Result<()> {
+async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_service_and_lingers() -> Result<()>
+{
     let site = Site::any().await?;
     let Some(unit) = Unit::create(&site)? else { return Ok(()) };
     let (link, url) = site.proxied().await?;
@@ -219,15 +220,18 @@ async fn it_needs_a_visible_cgroup_a_trusted_url_and_a_reachable_service_and_lin
         .await
     };
     assert_says(&with_mount("tmpfs", "").await?, 1, "no cgroup2 file system");
-    link.sever();
+    let file = site.folder.path().join("a.session");
+    chown(&file, Some(65534), None)?;
+    assert_says(&unit.stop_post(&site, ".control").await?, 1, "another user can write");
+    chown(&file, Some(0), None)?;
+    link.cut().await?;
     assert_says(&unit.stop_post(&site, ".control").await?, 75, "raft");
-    chown(site.folder.path().join("a.session"), Some(65534), None)?;
-    assert_says(&unit.stop_post(&site, ".control").await?, 125, "not trusted");
     assert_eq!(site.records(&site.election("e")).await?.len(), 1);
+    link.heal().await?;
 
     // The layout without version 1.
     let (before, linger) = (Instant::now(), slowed(Duration::from_secs(1)));
-    let options = format!("--url '{}' --linger {}ms", site.url(), linger.as_millis());
+    let options = format!("--linger {}ms", linger.as_millis());
     assert_says(&with_mount("cgroup2", &options).await?, 0, "the session has ended");
     assert!(Instant::now() >= before + linger);
     assert!(site.records(&site.election("e")).await?.is_empty());

@@ -7,6 +7,7 @@ use election::clock::Instant;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::{
+    Backend,
     need::{self, Tool},
     service::slowed,
     until,
@@ -122,7 +123,7 @@ async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors
 #[tokio::test]
 async fn the_kernel_kills_the_command_when_both_supervisors_are_killed() -> Result<()> {
     let site = Site::any().await?;
-    let run = Running::start(shell(&site, &[], UNTIL_GO).env("TMPDIR", site.folder.path()))?;
+    let run = Running::start(&shell(&site, &[], UNTIL_GO))?;
     run.prints("started").await?;
     let watchdog = child_of(run.id())?;
     let command = child_of(watchdog)?;
@@ -171,7 +172,7 @@ async fn the_command_gets_its_flags_input_and_variables_and_gives_its_exit_code(
     let [waiting, elected, last] = events[..] else { panic!("{ended:?}") };
     assert!(waiting["event"] == "waiting" && elected["token"] == token && last["code"] == 42, "{ended:?}");
 
-    assert!(!fs::exists(std::path::Path::new(file).parent().context("a folder")?)?);
+    assert!(!fs::exists(std::path::Path::new(file).ancestors().nth(2).context("a folder")?)?);
     assert_eq!(finish(elect(&["check"]).env("ELECT_DEADLINE_FILE", file)).await?.code, Some(1));
     Ok(())
 }
@@ -280,6 +281,46 @@ async fn with_hold_a_short_job_runs_on_one_of_five_and_silently() -> Result<()> 
     assert_eq!(first.ended().await?.code, Some(0));
     assert_eq!(lines(&site, "ran"), ["a"]);
     assert_eq!(start("e", "0s")?.ended().await?.code, Some(0), "without a rival, no wait is too short");
+    Ok(())
+}
+
+#[tokio::test]
+async fn on_postgres_a_run_that_gives_up_early_still_removes_a_dead_leader() -> Result<()> {
+    let Some(site) = Site::on(Backend::Postgres).await? else { return Ok(()) };
+    let crashed = Running::start(&shell(&site, &["--id", "a"], UNTIL_GO))?;
+    crashed.prints("started").await?;
+    crashed.pause()?;
+    send(child_of(crashed.id())?, Signal::KILL)?;
+    crashed.kill()?;
+    let run = shell(&site, &["--id", "b", "--wait", "0s"], "true");
+    assert_eq!(finish(&run).await?.code, Some(76));
+    assert_eq!(finish(&run).await?.code, Some(0));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_log_that_nobody_reads_does_not_keep_the_leadership() -> Result<()> {
+    let site = Site::any().await?;
+    let unread = ["sh", "-c", r#"mkfifo log && exec "$@" 2<>log"#, "sh"];
+    let blocked =
+        Running::start(&wrapped(&unread, &shell(&site, &[], "echo started; timeout 1 cat /dev/zero >&2")))?;
+    blocked.prints("started").await?;
+    assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
+    Ok(())
+}
+
+/// `--linger` keeps `elect run` and its folder alive.
+#[tokio::test]
+async fn check_fails_as_soon_as_the_loss_is_known() -> Result<()> {
+    let (site, script) = (Site::any().await?, r#"echo "$ELECT_DEADLINE_FILE"; sleep 60"#);
+    let (election, url) = (site.election("e"), format!("{}&ttl=5m", site.url()));
+    let run = Running::start(&shell(&site, &["--url", &url, "--linger", "5m"], script))?;
+    let mut check = elect(&["check"]);
+    check.env("ELECT_DEADLINE_FILE", run.prints("deadline").await?);
+    assert_eq!(finish(&check).await?.code, Some(0));
+    site.service.delete(&election.parse()?, &site.candidates(&election, 1).await?[0]).await?;
+    run.logs("the command was stopped").await?;
+    assert_eq!(finish(&check).await?.code, Some(1));
     Ok(())
 }
 

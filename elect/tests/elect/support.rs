@@ -98,7 +98,10 @@ impl Site {
     /// `elect` with these arguments and the URL in its environment, in the test's folder.
     pub(crate) fn elect(&self, arguments: &[&str]) -> Command {
         let mut command = elect(arguments);
-        command.env("ELECT_URL", self.url()).current_dir(self.folder.path());
+        command
+            .env("ELECT_URL", self.url())
+            .env("TMPDIR", self.folder.path())
+            .current_dir(self.folder.path());
         command
     }
 
