@@ -2,15 +2,19 @@
 //!
 //! This library has no API: it exists so that the benches can build the same program. In Rust, use the crate `election`.
 
+mod check;
 mod clock;
 mod exit;
 mod manual;
 mod observe;
 mod options;
 mod output;
+mod revoke;
+mod run;
 mod serve;
 mod state;
 mod status;
+mod supervise;
 
 use std::process::ExitCode;
 
@@ -32,17 +36,29 @@ struct Arguments {
 // The help of a command is the doc comment of its arguments.
 #[derive(Subcommand)]
 enum Command {
+    Run(run::Run),
+    Check(check::Check),
+    Revoke(revoke::Revoke),
     Observe(observe::Observe),
     Status(status::Status),
     Serve(serve::Serve),
     Completions(manual::Completions),
     Man(manual::Man),
+    #[command(hide = true, name = "_watchdog")]
+    Watchdog(supervise::watchdog::Watchdog),
+    #[command(hide = true, name = "_exec")]
+    Exec(supervise::exec::Exec),
 }
 
 impl Command {
     /// Returns the exit code.
     async fn execute(self, global: &Global) -> Result<u8> {
         match self {
+            Self::Run(run) => run.execute(global).await,
+            Self::Check(check) => check.execute(global),
+            Self::Revoke(revoke) => revoke.execute(global).await,
+            Self::Watchdog(watchdog) => watchdog.execute(global).await,
+            Self::Exec(exec) => exec.execute(global),
             Self::Observe(observe) => observe.execute(global).await,
             Self::Status(status) => status.execute(global).await,
             Self::Serve(serve) => serve.execute(global).await,

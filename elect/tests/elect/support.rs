@@ -98,8 +98,21 @@ impl Site {
     /// `elect` with these arguments and the URL in its environment, in the test's folder.
     pub(crate) fn elect(&self, arguments: &[&str]) -> Command {
         let mut command = elect(arguments);
-        command.env("ELECT_URL", self.url()).current_dir(self.folder.path());
         command
+            .env("ELECT_URL", self.url())
+            .env("TMPDIR", self.folder.path())
+            .current_dir(self.folder.path());
+        command
+    }
+
+    /// The records of an election at this moment, the leader's first.
+    pub(crate) async fn records(&self, election: &str) -> Result<Vec<Record>> {
+        let election = election.parse()?;
+        // The administrator's connection may have ended with the runtime of another test.
+        until("the records", PATIENCE, || async {
+            Ok(self.service.records(&self.root, &election).await.ok())
+        })
+        .await
     }
 
     /// Waits until the election has `count` candidates, and returns their records, the leader's first.
