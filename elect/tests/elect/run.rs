@@ -114,6 +114,7 @@ async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors
     run.pause()?;
     send(watchdog, Signal::STOP)?;
     let said = run.prints("no: ").await;
+    send(watchdog, Signal::CONT)?;
     run.resume()?;
     assert_eq!(said?, "no: 1");
     assert_eq!(run.ended().await?.code, Some(75));
