@@ -76,7 +76,7 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
         return;
     }
     let zks = [single().await, single().await];
-    let servers = zks.each_ref().map(Zk::authority);
+    let servers = zks.each_ref().map(|zk| zk.authority());
     let names = servers.each_ref().map(String::as_str);
     let mut leaders = Vec::new();
     for (up, down) in [(0, 1), (1, 0)] {

@@ -6,7 +6,6 @@ mod admin;
 use std::{net::SocketAddr, ops::Deref, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use futures::future::try_join_all;
 
 #[cfg(feature = "etcd")]
 pub use admin::EtcdAdmin;
@@ -15,7 +14,8 @@ use crate::{
     READY_WITHIN, ask, need,
     net::Host,
     ports::Port,
-    server::{Extra, Launch, Servers},
+    probed_servers::{Probe, ProbedServers},
+    server::{Extra, Launch},
     tls::Certificates,
     until,
 };
@@ -109,10 +109,10 @@ impl EtcdOptions {
     }
 }
 
-/// Running servers, ended when dropped. Kill, pause and restart them as [`Servers`].
+/// Running servers, ended when dropped. Kill, pause and restart them as [`ProbedServers`].
 #[derive(Debug)]
 pub struct Etcd {
-    servers: Servers,
+    servers: ProbedServers,
     ports: Vec<Ports>,
     options: EtcdOptions,
 }
@@ -150,9 +150,13 @@ impl Etcd {
             Ok(Ports { client: host.port(2379)?, peer: host.port(2380)?, metrics: host.port(2381)? })
         };
         let ports = options.hosts.iter().map(ports).collect::<Result<Vec<_>>>()?;
-        let mut etcd = Self { servers: Servers::in_folder("etcd-")?, ports, options };
+        let mut etcd = Self { servers: ProbedServers::in_folder("etcd-")?, ports, options };
         for i in 0..etcd.ports.len() {
-            etcd.servers.start(etcd.launch(i)?)?;
+            let Ports { client, metrics, .. } = &etcd.ports[i];
+            // etcd answers "healthy" only after a read through its Raft log.
+            let (request, ready) = ("GET /health HTTP/1.0\r\nHost: etcd\r\n\r\n", r#""health":"true""#);
+            let probe = Probe { address: metrics.address(), request, ready };
+            etcd.servers.start(etcd.launch(i)?, client.address(), probe)?;
         }
         etcd.wait_ready().await?;
         Ok(etcd)
@@ -205,51 +209,10 @@ impl Etcd {
         })
     }
 
-    /// The servers' client addresses, as `<ip>:<port>`.
-    #[must_use]
-    pub fn endpoints(&self) -> Vec<String> {
-        self.ports.iter().map(|ports| ports.client.address().to_string()).collect()
-    }
-
-    /// The comma-separated endpoints: the authority of an `etcd://…` URL.
-    #[must_use]
-    pub fn authority(&self) -> String {
-        self.endpoints().join(",")
-    }
-
     /// The settings it was started with.
     #[must_use]
     pub fn options(&self) -> &EtcdOptions {
         &self.options
-    }
-
-    /// Starts a server again with its data and ports, after a kill if it still runs, and waits until it is ready; with a
-    /// majority still down, use [`restart_unready`](Servers::restart_unready).
-    ///
-    /// # Errors
-    /// When it is not ready in time.
-    pub async fn restart(&self, i: usize) -> Result<()> {
-        self.restart_unready(i)?;
-        self.wait_ready_of(i).await
-    }
-
-    /// Waits until every server has served a linearizable read.
-    ///
-    /// # Errors
-    /// When one has ended, or is not ready in time.
-    pub async fn wait_ready(&self) -> Result<()> {
-        try_join_all((0..self.nodes()).map(|i| self.wait_ready_of(i))).await.map(drop)
-    }
-
-    async fn wait_ready_of(&self, i: usize) -> Result<()> {
-        let node = self.node(i);
-        let ready = until(format!("{} to be ready", node.name()), READY_WITHIN, || async move {
-            node.expect_running()?;
-            // etcd answers "healthy" only after a read through its Raft log.
-            let health = self.get(i, "/health").await.unwrap_or_default();
-            Ok(health.contains(r#""health":"true""#).then_some(()))
-        });
-        ready.await.with_context(|| format!("the end of its log:\n{}", node.log_tail()))
     }
 
     /// The number of the server that leads the cluster.
@@ -273,7 +236,10 @@ impl Etcd {
     /// # Errors
     /// When the server does not answer.
     pub async fn metrics(&self, i: usize) -> Result<String> {
-        self.get(i, "/metrics").await
+        // The metrics port needs neither TLS nor a password. With HTTP/1.0 the server closes it at the end of the body.
+        let answer =
+            ask(self.ports[i].metrics.address(), "GET /metrics HTTP/1.0\r\nHost: etcd\r\n\r\n").await?;
+        Ok(answer.split_once("\r\n\r\n").context("not an HTTP answer")?.1.to_owned())
     }
 
     /// The sum of one server's metrics of that name, over all labels: e.g. `grpc_server_handled_total`.
@@ -288,20 +254,12 @@ impl Etcd {
         });
         values.reduce(|sum, value| sum + value).with_context(|| format!("etcd has no metric {name}"))
     }
-
-    /// Fetches a page from the metrics port, which needs neither TLS nor a password.
-    async fn get(&self, i: usize, page: &str) -> Result<String> {
-        let address = self.ports[i].metrics.address();
-        // HTTP/1.0: the server closes the connection at the end of the body.
-        let answer = ask(address, &format!("GET {page} HTTP/1.0\r\nHost: {address}\r\n\r\n")).await?;
-        Ok(answer.split_once("\r\n\r\n").context("not an HTTP answer")?.1.to_owned())
-    }
 }
 
 impl Deref for Etcd {
-    type Target = Servers;
+    type Target = ProbedServers;
 
-    fn deref(&self) -> &Servers {
+    fn deref(&self) -> &ProbedServers {
         &self.servers
     }
 }

@@ -42,6 +42,7 @@ pub mod need;
 pub mod net;
 pub mod ports;
 pub mod postgres;
+mod probed_servers;
 pub mod process;
 pub mod proxy;
 pub mod raft;
@@ -63,6 +64,7 @@ use tokio::{
 };
 
 pub use backend::{Backend, Tuning};
+pub use probed_servers::ProbedServers;
 pub use server::{Launch, Node, Servers};
 pub use work_dir::WorkDir;
 

@@ -15,7 +15,6 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use futures::future::try_join_all;
 
 #[cfg(feature = "zk")]
 pub use admin::ZkAdmin;
@@ -24,7 +23,8 @@ use crate::{
     READY_WITHIN, ask, need,
     net::Host,
     ports::Port,
-    server::{Extra, Launch, Servers},
+    probed_servers::{Probe, ProbedServers},
+    server::{Extra, Launch},
     tls::Certificates,
     until,
 };
@@ -193,10 +193,10 @@ impl ZkOptions {
     }
 }
 
-/// Running servers, ended when dropped. Kill, pause and restart them as [`Servers`]; ZooKeeper's own ids are from 1.
+/// Running servers, ended when dropped. Kill, pause and restart them as [`ProbedServers`]; ZooKeeper's own ids are from 1.
 #[derive(Debug)]
 pub struct Zk {
-    servers: Servers,
+    servers: ProbedServers,
     ports: Vec<Ports>,
     options: ZkOptions,
 }
@@ -237,9 +237,11 @@ impl Zk {
             Ok(Ports { client, secure, quorum: host.port(2888)?, election: host.port(3888)? })
         };
         let ports = options.hosts.iter().map(ports).collect::<Result<Vec<_>>>()?;
-        let mut zk = Self { servers: Servers::in_folder("zk-")?, ports, options };
+        let mut zk = Self { servers: ProbedServers::in_folder("zk-")?, ports, options };
         for i in 0..zk.ports.len() {
-            zk.servers.start(zk.launch(i)?)?;
+            // A server without a quorum answers too, but has no mode.
+            let probe = Probe { address: zk.address(i), request: "srvr", ready: "\nMode: " };
+            zk.servers.start(zk.launch(i)?, probe.address, probe)?;
         }
         zk.wait_ready().await?;
         Ok(zk)
@@ -320,56 +322,16 @@ impl Zk {
         lines.join("\n") + "\n"
     }
 
-    /// The servers' client addresses, as `<ip>:<port>`.
-    #[must_use]
-    pub fn endpoints(&self) -> Vec<String> {
-        (0..self.nodes()).map(|i| self.address(i).to_string()).collect()
-    }
-
     /// The addresses of the TLS ports, open only when started with [`ZkOptions::tls`].
     #[must_use]
     pub fn secure_endpoints(&self) -> Vec<String> {
         self.ports.iter().map(|ports| ports.secure.address().to_string()).collect()
     }
 
-    /// The comma-separated [`endpoints`](Self::endpoints): a connect string, and the authority of a `zk://…` URL.
-    #[must_use]
-    pub fn authority(&self) -> String {
-        self.endpoints().join(",")
-    }
-
     /// The settings it was started with.
     #[must_use]
     pub fn options(&self) -> &ZkOptions {
         &self.options
-    }
-
-    /// Starts a server again with its data and ports, after a kill if it still runs, and waits until it is ready; with a
-    /// majority still down, use [`restart_unready`](Servers::restart_unready).
-    ///
-    /// # Errors
-    /// When it is not ready in time.
-    pub async fn restart(&self, i: usize) -> Result<()> {
-        self.restart_unready(i)?;
-        self.wait_ready_of(i).await
-    }
-
-    /// Waits until every server serves clients.
-    ///
-    /// # Errors
-    /// When one has ended, or is not ready in time.
-    pub async fn wait_ready(&self) -> Result<()> {
-        try_join_all((0..self.nodes()).map(|i| self.wait_ready_of(i))).await.map(drop)
-    }
-
-    async fn wait_ready_of(&self, i: usize) -> Result<()> {
-        let node = self.node(i);
-        let ready = until(format!("{} to be ready", node.name()), READY_WITHIN, || async move {
-            node.expect_running()?;
-            // A server without a quorum answers too, but has no mode.
-            Ok(self.mode(i).await.ok().map(drop))
-        });
-        ready.await.with_context(|| format!("the end of its log:\n{}", node.log_tail()))
     }
 
     /// The number of the server that leads the ensemble (or stands alone).
@@ -408,9 +370,9 @@ impl Zk {
 }
 
 impl Deref for Zk {
-    type Target = Servers;
+    type Target = ProbedServers;
 
-    fn deref(&self) -> &Servers {
+    fn deref(&self) -> &ProbedServers {
         &self.servers
     }
 }

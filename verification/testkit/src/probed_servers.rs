@@ -1,0 +1,90 @@
+//! [`ProbedServers`]: servers that report their readiness in answer to one plain-text request, as etcd and ZooKeeper do.
+
+use std::{net::SocketAddr, ops::Deref};
+
+use anyhow::{Context, Result};
+use futures::future::try_join_all;
+
+use crate::{
+    READY_WITHIN, ask,
+    server::{Launch, Servers},
+    until,
+};
+
+/// How to find out whether a server serves clients.
+#[derive(Debug)]
+pub(crate) struct Probe {
+    pub(crate) address: SocketAddr,
+    pub(crate) request: &'static str,
+    /// A part of the answer that only a ready server gives.
+    pub(crate) ready: &'static str,
+}
+
+/// [`Servers`] that know their client addresses, and can be awaited until they serve.
+#[derive(Debug)]
+pub struct ProbedServers {
+    servers: Servers,
+    endpoints: Vec<SocketAddr>,
+    probes: Vec<Probe>,
+}
+
+impl ProbedServers {
+    pub(crate) fn in_folder(prefix: &str) -> Result<Self> {
+        Ok(Self { servers: Servers::in_folder(prefix)?, endpoints: Vec::new(), probes: Vec::new() })
+    }
+
+    pub(crate) fn start(&mut self, launch: Launch, endpoint: SocketAddr, probe: Probe) -> Result<()> {
+        self.servers.start(launch)?;
+        self.endpoints.push(endpoint);
+        self.probes.push(probe);
+        Ok(())
+    }
+
+    /// The servers' client addresses, as `<ip>:<port>`.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<String> {
+        self.endpoints.iter().map(ToString::to_string).collect()
+    }
+
+    /// The comma-separated [`endpoints`](Self::endpoints): the authority of a URL.
+    #[must_use]
+    pub fn authority(&self) -> String {
+        self.endpoints().join(",")
+    }
+
+    /// Starts a server again with its data and ports, after a kill if it still runs, and waits until it is ready; with a
+    /// majority still down, use [`restart_unready`](Servers::restart_unready).
+    ///
+    /// # Errors
+    /// When it is not ready in time.
+    pub async fn restart(&self, i: usize) -> Result<()> {
+        self.restart_unready(i)?;
+        self.wait_ready_of(i).await
+    }
+
+    /// Waits until every server serves clients.
+    ///
+    /// # Errors
+    /// When one has ended, or is not ready in time.
+    pub async fn wait_ready(&self) -> Result<()> {
+        try_join_all((0..self.nodes()).map(|i| self.wait_ready_of(i))).await.map(drop)
+    }
+
+    async fn wait_ready_of(&self, i: usize) -> Result<()> {
+        let (node, probe) = (self.node(i), &self.probes[i]);
+        let ready = until(format!("{} to be ready", node.name()), READY_WITHIN, || async move {
+            node.expect_running()?;
+            let answer = ask(probe.address, probe.request).await.unwrap_or_default();
+            Ok(answer.contains(probe.ready).then_some(()))
+        });
+        ready.await.with_context(|| format!("the end of its log:\n{}", node.log_tail()))
+    }
+}
+
+impl Deref for ProbedServers {
+    type Target = Servers;
+
+    fn deref(&self) -> &Servers {
+        &self.servers
+    }
+}
