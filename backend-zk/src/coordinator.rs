@@ -13,9 +13,10 @@ use futures::future::BoxFuture;
 use zookeeper_client as zk;
 
 use crate::config::Config;
-use crate::connect::{ClientSource, SessionFactory, ZkSessions};
+use crate::connect::{ClientSource, SessionFactory};
 use crate::ensemble_check::Clients;
 use crate::error::{BACKEND, invalid};
+use crate::session_service::ZkSessions;
 
 /// The connection of one process to a ZooKeeper ensemble: one session for all its elections.
 ///

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use zookeeper_client as zk;
 
 use crate::config::Config;
-use crate::connect::connect_timeout_error;
+use crate::diagnosis::connect_timeout_error;
 use crate::ensemble_check::connector;
 use crate::error::{BACKEND, ClientError, is_transient};
 use crate::record;

@@ -76,6 +76,7 @@ mod campaign;
 mod config;
 mod connect;
 mod coordinator;
+mod diagnosis;
 mod end_session;
 mod ensemble_check;
 mod error;
@@ -84,6 +85,7 @@ mod observe;
 mod own_records;
 mod record;
 mod session;
+mod session_service;
 mod watch_budget;
 
 use std::sync::Arc;
