@@ -37,7 +37,8 @@ pub struct Config {
     /// begins with `/` is the directory of a Unix socket.
     ///
     /// List only physical standbys. Unrelated servers or logical replicas each elect their own leader, with the same
-    /// tokens. A running process refuses to move to another cluster, but a new one cannot tell which is the right one.
+    /// tokens. So a new process asks all servers, waits up to a quarter of [`timeout`](Self::timeout) for them, and
+    /// rejects the list if two answers differ. A running process refuses to move to another cluster.
     pub servers: Vec<(String, u16)>,
     /// The user, password, database and other connection settings. It must name no host or port.
     pub connection: tokio_postgres::Config,

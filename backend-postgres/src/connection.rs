@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use election_core::clock::rounded;
 use election_core::{Error, Kind, Operation, Result};
+use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, broadcast};
@@ -16,8 +18,33 @@ use tokio_postgres::{AsyncMessage, Client, NoTls, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::config::{Config, quoted};
-use crate::error::from_client;
+use crate::error::{ClientError, from_client, invalid};
 use crate::pool::{Pool, Rows};
+
+/// The time that a request has left.
+#[derive(Clone, Copy)]
+pub(crate) struct TimeLimit {
+    operation: Operation,
+    timeout: Duration,
+    deadline: Instant,
+}
+
+impl TimeLimit {
+    pub(crate) fn start(operation: Operation, timeout: Duration) -> Self {
+        Self { operation, timeout, deadline: Instant::now() + timeout }
+    }
+
+    /// Awaits one step of the request, and translates its error.
+    pub(crate) async fn wait<T>(self, step: impl Future<Output = Result<T, ClientError>>) -> Result<T> {
+        let outcome = timeout_at(self.deadline, step).await.map_err(|_| {
+            Error::new(Kind::Timeout, self.operation).message(format!(
+                "no answer within {:?}: check that the primary and its synchronous standbys are reachable",
+                rounded(self.timeout)
+            ))
+        })?;
+        outcome.map_err(|error| from_client(error, self.operation))
+    }
+}
 
 /// One pipelined connection, opened on first use.
 pub(crate) struct Connection {
@@ -49,31 +76,16 @@ impl Connection {
         Self { config, notifications, current: Mutex::default(), preferred: AtomicUsize::new(0) }
     }
 
-    /// Runs `sql`. Returns `None` on a timeout.
-    pub(crate) async fn run(
-        &self,
-        sql: &str,
-        within: Duration,
-        operation: Operation,
-    ) -> Option<Result<Rows>> {
-        let deadline = Instant::now() + within;
-        let open = match timeout_at(deadline, self.get(within)).await.ok()? {
-            Ok(open) => open,
-            Err(error) => return Some(Err(error.during(operation))),
-        };
-        let response = timeout_at(deadline, open.client.run(sql)).await.ok();
-        let mut response = response.map(|rows| rows.map_err(|error| from_client(error, operation)));
+    pub(crate) async fn run(&self, sql: &str, limit: TimeLimit) -> Result<Rows> {
+        let open = self.get(limit).await?;
+        let mut response = limit.wait(open.client.run(sql)).await;
         if open.unreplicated.load(Ordering::SeqCst) {
             let why = "the wait for a synchronous standby was cancelled, so a failover may lose the commit";
-            response = Some(Err(Error::new(Kind::Unavailable, operation).message(why)));
+            response = Err(Error::new(Kind::Unavailable, limit.operation).message(why));
         }
         // A former primary may accept connections and answer reads, so prefer the next server after any of these.
-        let is_useless = match &response {
-            Some(Ok(_)) => false,
-            Some(Err(error)) => matches!(error.kind(), Kind::Unavailable | Kind::Timeout),
-            None => true,
-        };
-        if is_useless && !open.driver.is_finished() {
+        let is_useless = |error: &Error| matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
+        if response.as_ref().is_err_and(is_useless) && !open.driver.is_finished() {
             self.preferred.store(open.server + 1, Ordering::Relaxed);
             open.driver.abort();
         }
@@ -90,43 +102,93 @@ impl Connection {
         }
     }
 
-    async fn get(&self, within: Duration) -> Result<Arc<Open>> {
-        let mut current = self.current.lock().await;
+    /// Asks every server which cluster it belongs to. Fails if two differ, or if one rejects us and no primary answers.
+    pub(crate) async fn check_servers(&self) -> Result<()> {
+        let limit = TimeLimit::start(Operation::Connect, self.config.timeout / 4);
+        let identify = |server| async move {
+            let sql = "SELECT system_identifier, pg_is_in_recovery() FROM pg_control_system()";
+            Ok(self.open(server, TargetSessionAttrs::Any, limit).await?.client.run(sql).await?.concat())
+        };
+        let answers = (0..self.config.servers.len()).map(|server| limit.wait(identify(server)));
+        let (mut first, mut has_primary, mut rejection) = (None, false, None);
+        for (server, answer) in join_all(answers).await.into_iter().enumerate() {
+            match answer.as_deref() {
+                Ok([system, in_recovery]) => {
+                    let (other, others_system) = first.get_or_insert((server, system.clone()));
+                    if system != others_system {
+                        let (a, b) = (self.name(*other), self.name(server));
+                        return Err(invalid(format!(
+                            "{a} and {b} are different clusters: list one primary and its physical standbys"
+                        )));
+                    }
+                    has_primary |= in_recovery.as_deref() == Some("f");
+                }
+                Err(error) if !error.is_retryable() => {
+                    rejection =
+                        Some(Error::new(error.kind(), limit.operation).message(self.quote(server, error)));
+                }
+                _ => {}
+            }
+        }
+        rejection.filter(|_| !has_primary).map_or(Ok(()), Err)
+    }
+
+    fn name(&self, server: usize) -> String {
+        let (host, port) = &self.config.servers[server];
+        format!("{host}:{port}")
+    }
+
+    fn quote(&self, server: usize, error: &Error) -> String {
+        format!("{}: {}", self.name(server), error.reason())
+    }
+
+    async fn get(&self, limit: TimeLimit) -> Result<Arc<Open>> {
+        let mut current = limit.wait(async { Ok(self.current.lock().await) }).await?;
         if let Some(open) = current.as_ref().filter(|open| !open.client.is_closed()) {
             return Ok(open.clone());
         }
         // Staggered attempts, as in Happy Eyeballs: a silent server does not use up the time of the others.
         let (count, first) = (self.config.servers.len(), self.preferred.load(Ordering::Relaxed));
-        let stagger = (within / 2 / u32::try_from(count).unwrap_or(u32::MAX)).min(Duration::from_millis(100));
+        let stagger =
+            (limit.timeout / 2 / u32::try_from(count).unwrap_or(u32::MAX)).min(Duration::from_millis(100));
         let attempt = |(i, turn): (usize, u32)| async move {
             if turn > 0 {
                 sleep(stagger * turn).await;
             }
-            self.open((first + i) % count, within).await
+            let server = (first + i) % count;
+            (server, limit.wait(self.open(server, TargetSessionAttrs::ReadWrite, limit)).await)
         };
         let mut attempts: FuturesUnordered<_> = (0..count).zip(0..).map(attempt).collect();
         let mut errors = Vec::new();
-        while let Some(opened) = attempts.next().await {
+        while let Some((server, opened)) = attempts.next().await {
             match opened {
                 Ok(open) => {
-                    self.preferred.store(open.server, Ordering::Relaxed);
+                    self.preferred.store(server, Ordering::Relaxed);
                     return Ok(current.insert(Arc::new(open)).clone());
                 }
-                Err(error) => errors.push(from_client(error.into(), Operation::Connect)),
+                Err(error) => errors.push((server, error)),
             }
         }
         // One standby's refusal is not final while the primary is merely down.
-        let reasons = errors.iter().map(Error::reason).collect::<Vec<_>>().join("; ");
-        let error = errors.into_iter().max_by_key(Error::is_retryable).expect("there is at least one server");
-        Err(if count > 1 { Error::new(error.kind(), Operation::Connect).message(reasons) } else { error })
+        let reasons: Vec<_> = errors.iter().map(|(server, error)| self.quote(*server, error)).collect();
+        let errors = errors.into_iter().map(|(_, error)| error);
+        let error = errors.max_by_key(Error::is_retryable).expect("there is at least one server");
+        // A single server's error keeps its source.
+        let all = Error::new(error.kind(), limit.operation).message(reasons.join("; "));
+        Err(if count > 1 { all } else { error })
     }
 
-    async fn open(&self, server: usize, within: Duration) -> Result<Open, tokio_postgres::Error> {
+    async fn open(
+        &self,
+        server: usize,
+        role: TargetSessionAttrs,
+        limit: TimeLimit,
+    ) -> Result<Open, ClientError> {
         let (mut settings, (host, port)) = (self.config.connection.clone(), &self.config.servers[server]);
-        settings.host(host).port(*port).target_session_attrs(TargetSessionAttrs::ReadWrite);
+        settings.host(host).port(*port).target_session_attrs(role);
         // The limit is per address, so a name whose first address is silent leaves time for the next.
         if settings.get_connect_timeout().is_none() {
-            settings.connect_timeout(within / 3);
+            settings.connect_timeout(limit.timeout / 3);
         }
         if settings.get_application_name().is_none() {
             settings.application_name("election");

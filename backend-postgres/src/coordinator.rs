@@ -40,7 +40,8 @@ impl PostgresCoordinator {
     ///
     /// # Errors
     /// Only errors that are not retryable: [`InvalidConfig`](election_core::Kind::InvalidConfig), also if the schema is
-    /// missing or the TTL exceeds its `max_ttl`; [`PermissionDenied`](election_core::Kind::PermissionDenied).
+    /// missing, the TTL exceeds its `max_ttl`, or two servers are unrelated;
+    /// [`PermissionDenied`](election_core::Kind::PermissionDenied) if a server rejects us and no primary answers.
     ///
     /// # Cancel safety
     /// Cancel safe: other processes expire a session that was being opened.

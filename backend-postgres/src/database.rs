@@ -4,14 +4,12 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::clock::rounded;
 use election_core::{Error, Kind, Operation, Result};
 use tokio::sync::broadcast;
-use tokio::time::timeout;
 
 use crate::config::{Config, millis, quoted};
-use crate::connection::Connection;
-use crate::error::{from_client, invalid};
+use crate::connection::{Connection, TimeLimit};
+use crate::error::invalid;
 use crate::pool::Pool;
 
 /// How many notifications may wait to be handled. If more arrive, everything is polled.
@@ -63,29 +61,30 @@ impl Database {
     }
 
     pub(crate) async fn run(&self, operation: Operation, sql: &str) -> Result<Vec<Row>> {
-        let within = self.timeout(operation);
-        let response = match (&self.transport, operation) {
+        let limit = TimeLimit::start(operation, self.timeout(operation));
+        let rows = match (&self.transport, operation) {
             (Transport::Own { sessions, requests }, Operation::Connect | Operation::Renew) => {
-                let response = sessions.run(sql, within, operation).await;
+                let rows = sessions.run(sql, limit).await?;
                 // If two servers accept writes, the new session exists only on this one.
-                if operation == Operation::Connect && matches!(response, Some(Ok(_))) {
+                if operation == Operation::Connect {
                     requests.follow(sessions);
                 }
-                response
+                rows
             }
-            (Transport::Own { requests, .. }, _) => requests.run(sql, within, operation).await,
-            (Transport::Pool(pool), _) => {
-                let response = timeout(within, pool.run(sql)).await.ok();
-                response.map(|rows| rows.map_err(|error| from_client(error, operation)))
-            }
+            (Transport::Own { requests, .. }, _) => requests.run(sql, limit).await?,
+            (Transport::Pool(pool), _) => limit.wait(pool.run(sql)).await?,
         };
-        let rows = response.ok_or_else(|| {
-            Error::new(Kind::Timeout, operation).message(format!(
-                "no primary answered within {:?}: check that it and its synchronous standbys are reachable",
-                rounded(within)
-            ))
-        })??;
         Ok(rows.into_iter().map(Row).collect())
+    }
+
+    /// If there are several servers, checks that they are one cluster and accept our credentials.
+    pub(crate) async fn check_servers(&self) -> Result<()> {
+        match &self.transport {
+            Transport::Own { sessions, .. } if self.config.servers.len() > 1 => {
+                sessions.check_servers().await
+            }
+            _ => Ok(()),
+        }
     }
 
     fn timeout(&self, operation: Operation) -> Duration {

@@ -73,8 +73,13 @@ impl SessionService for PostgresSessions {
     type Session = Session;
 
     async fn open(&self) -> Result<Session> {
-        // Only before the first session: a schema that was dropped later would start its tokens again.
-        let may_create = self.database.config.create && self.epoch().is_none();
+        // Only before the first session. Later, `open_session` rejects another cluster, and a schema that was dropped
+        // would start its tokens again.
+        let is_first = self.epoch().is_none();
+        if is_first {
+            self.database.check_servers().await?;
+        }
+        let may_create = self.database.config.create && is_first;
         match self.try_open().await {
             Err(error) if may_create && has_code(&error, &NO_SCHEMA) => {
                 let created = self.database.run(Operation::Connect, &self.database.config.migration()?).await;

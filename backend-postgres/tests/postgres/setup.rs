@@ -5,9 +5,11 @@ use election_core::{Candidate, Coordinator, Kind};
 use election_postgres::{Config, Pool, PostgresCoordinator};
 use futures::future::try_join_all;
 use testkit::postgres::PostgresOptions;
+use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
+use testkit::until;
 
-use crate::support::{Campaign, LONG, client, connect, lead, start, start_with};
+use crate::support::{Campaign, HANG, LONG, client, connect, lead, start, start_with, ttl};
 
 async fn refusal(url: &str) -> (Kind, String) {
     let error = election_postgres::connect(url).await.expect_err(url);
@@ -117,4 +119,55 @@ async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Resul
     let error = downgraded.candidates("e").await.unwrap_err();
     ensure!(error.to_string().contains("does not support TLS"), "{error}");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_url_with_unrelated_servers_is_refused() -> Result<()> {
+    let related = start_with(PostgresOptions::default().nodes(2)).await?;
+    let (Some(related), Some(unrelated)) = (related, start().await?) else { return Ok(()) };
+    let (servers, other) = (related.endpoints(), &unrelated.endpoints()[0]);
+    // A standby gives its cluster away as well as a primary.
+    for server in &servers {
+        let (kind, text) =
+            refusal(&format!("postgres://postgres@{server},{other}/postgres?{LONG}&create=yes")).await;
+        ensure!(
+            kind == Kind::InvalidConfig && text.contains(&format!("{server} and {other} are different")),
+            "{text}"
+        );
+    }
+    lead(&connect(&servers, LONG).await?, "e").await.map(drop)
+}
+
+#[tokio::test]
+async fn a_silent_server_does_not_hide_that_another_rejects_the_password() -> Result<()> {
+    let options = PostgresOptions::default().rule("host all app all scram-sha-256");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    connect(&postgres.endpoints(), LONG).await?.close().await?;
+    postgres
+        .sql(0, "CREATE ROLE app LOGIN PASSWORD 'secret' IN ROLE pg_read_all_data, pg_write_all_data")
+        .await?;
+    let server = &postgres.endpoints()[0];
+    let silent = Proxy::to(server).await?;
+    silent.sever();
+    let (servers, millis) = (format!("{},{server}", silent.endpoint()), ttl().as_millis());
+    let url = |password: &str, timeout: u128| {
+        format!("postgres://app:{password}@{servers}/postgres?ttl={millis}ms&timeout={timeout}ms")
+    };
+    let rejection = format!("{server}: password authentication failed");
+    let (kind, text) = refusal(&url("wrong", millis * 8)).await;
+    ensure!(kind == Kind::PermissionDenied && text.contains(&rejection), "{text}");
+
+    // A running process keeps trying, because the silent server may be a primary that accepts it.
+    let coordinator = election_postgres::connect(&url("secret", millis)).await?;
+    lead(&coordinator, "e").await?.resign().await?;
+    postgres.sql(0, "ALTER ROLE app PASSWORD 'changed'").await?;
+    postgres
+        .sql(0, "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'app'")
+        .await?;
+    let named = until("an error that names the rejection", HANG, || async {
+        Ok(coordinator.candidates("e").await.err().filter(|error| error.to_string().contains(&rejection)))
+    });
+    ensure!(named.await?.is_retryable());
+    postgres.sql(0, "ALTER ROLE app PASSWORD 'secret'").await?;
+    lead(&coordinator, "e").await.map(drop)
 }
