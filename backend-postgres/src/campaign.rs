@@ -27,17 +27,18 @@ pub(crate) async fn campaign(
         session: session.clone(),
         shared: shared.clone(),
         serial,
-        join_pending: false.into(),
+        join_pending: true.into(),
         withdrawn: false.into(),
         version: 0.into(),
     };
     let permit = session.state.campaign(shared.limiter.acquire(timeout)).await?;
+    // Connect first: a join that cannot be sent needs no withdrawal, whose tombstone would stay as long as the session.
+    session.state.campaign(session.database.connect(Operation::Campaign)).await?;
     let candidacy = Candidacy::new(session.state.clone(), timeout, record);
     let token = session.state.campaign(async {
         // A join is never sent twice: a late copy could recreate the row after its removal.
         let (id, value) = (candidate.id(), bytea(candidate.value()));
         let arguments = format!("{serial}, '{election}', '{id}', {value}");
-        candidacy.record().join_pending.store(true, Ordering::SeqCst);
         let joined = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
         candidacy.record().join_pending.store(false, Ordering::SeqCst);
         permit.answered();
@@ -63,7 +64,7 @@ struct Record {
     session: Arc<Session>,
     serial: u64,
     watch: WatchGuard,
-    /// Whether the join was sent and not answered, so that it may still take effect.
+    /// Whether the join has not been answered, so that it may still take effect.
     join_pending: AtomicBool,
     /// Whether an earlier attempt may have removed the row.
     withdrawn: AtomicBool,

@@ -92,6 +92,10 @@ impl Connection {
         response
     }
 
+    pub(crate) async fn connect(&self, limit: TimeLimit) -> Result<()> {
+        self.get(limit).await.map(drop)
+    }
+
     /// Makes this connection prefer the server that `other` is connected to.
     pub(crate) fn follow(&self, other: &Self) {
         let server = other.preferred.load(Ordering::Relaxed);

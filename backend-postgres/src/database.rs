@@ -77,6 +77,12 @@ impl Database {
         Ok(rows.into_iter().map(Row).collect())
     }
 
+    /// Opens the connection for requests, unless it is open or the application's.
+    pub(crate) async fn connect(&self, operation: Operation) -> Result<()> {
+        let Transport::Own { requests, .. } = &self.transport else { return Ok(()) };
+        requests.connect(TimeLimit::start(operation, self.timeout(operation))).await
+    }
+
     /// If there are several servers, checks that they are one cluster and accept our credentials.
     pub(crate) async fn check_servers(&self) -> Result<()> {
         match &self.transport {

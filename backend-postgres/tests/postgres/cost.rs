@@ -3,11 +3,14 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use election_core::{Candidate, Coordinator};
 use futures::future::try_join_all;
 use testkit::postgres::{Postgres, PostgresOptions};
+use testkit::proxy::Proxy;
+use testkit::until;
 use tokio::time::sleep;
 
-use crate::support::{Campaign, connect, lead, shows, start_with, ttl};
+use crate::support::{Campaign, HANG, LONG, connect, lead, shows, start_with, ttl};
 
 /// Starts a server that logs every request with its duration.
 async fn logging() -> Result<Option<Postgres>> {
@@ -57,6 +60,24 @@ async fn a_campaign_and_a_resignation_take_one_request_each_and_wake_only_the_su
     let _successor = queue.remove(0).wins().await?;
     let made = calls(&postgres, before).await?;
     ensure!(made == ["poll", "withdraw"], "{made:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_join_that_was_never_sent_is_not_withdrawn() -> Result<()> {
+    let Some(postgres) = logging().await? else { return Ok(()) };
+    let link = Proxy::to(&postgres.endpoints()[0]).await?;
+    let coordinator = connect(&[link.endpoint()], LONG).await?;
+    link.cut().await?;
+    until("the loss of the connection to be noticed", HANG, || async {
+        Ok(coordinator.candidates("e").await.err().filter(|error| error.to_string().contains("refused")))
+    })
+    .await?;
+    ensure!(coordinator.elector("e")?.campaign(Candidate::new("a")?).await.is_err());
+    link.heal().await?;
+    let _leader = lead(&coordinator, "e").await?;
+    let made = calls(&postgres, 0).await?;
+    ensure!(!made.iter().any(|function| function == "withdraw"), "{made:?}");
     Ok(())
 }
 
