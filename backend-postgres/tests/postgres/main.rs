@@ -6,6 +6,7 @@ mod cost;
 mod failover;
 mod fence;
 mod pgbouncer;
+mod pool_faults;
 mod races;
 mod server_faults;
 mod setup;

@@ -8,6 +8,8 @@ use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
 use testkit::until;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{Campaign, HANG, LONG, client, connect, lead, start, start_with, ttl};
 
@@ -118,6 +120,41 @@ async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Resul
         connect(&postgres.endpoints(), &format!("sslrootcert={}", ours.authority().display())).await?;
     let error = downgraded.candidates("e").await.unwrap_err();
     ensure!(error.to_string().contains("does not support TLS"), "{error}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn tls_verifies_the_servers_name_in_every_mode() -> Result<()> {
+    let certificates = Certificates::new("app")?;
+    let Some(postgres) = start_with(PostgresOptions::default().tls(&certificates)).await? else {
+        return Ok(());
+    };
+    let server = postgres.endpoints().remove(0);
+    let url = |server: &str, mode: &str| {
+        let authority = certificates.authority();
+        format!(
+            "postgres://postgres@{server}/postgres?{LONG}&create=yes&sslrootcert={}{mode}",
+            authority.display()
+        )
+    };
+    let named = election_postgres::connect(&url(&server.replace("127.0.0.1", "localhost"), "")).await?;
+    lead(&named, "e").await?.resign().await?;
+
+    // The same server, at an address that its certificate does not name.
+    let listener = TcpListener::bind("127.0.0.2:0").await?;
+    let unnamed = listener.local_addr()?.to_string();
+    tokio::spawn(async move {
+        while let (Ok((mut near, _)), Ok(mut far)) =
+            (listener.accept().await, TcpStream::connect(&server).await)
+        {
+            tokio::spawn(async move { copy_bidirectional(&mut near, &mut far).await });
+        }
+    });
+    // libpq checks no name with `require` and `verify-ca`.
+    for mode in ["", "&sslmode=require", "&sslmode=verify-ca", "&sslmode=verify-full"] {
+        let (kind, text) = refusal(&url(&unnamed, mode)).await;
+        ensure!(kind == Kind::PermissionDenied && text.contains("not valid for name"), "{mode}: {text}");
+    }
     Ok(())
 }
 
