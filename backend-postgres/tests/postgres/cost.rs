@@ -1,16 +1,19 @@
 //! What elections cost the server, counted in its log and its statistics.
 
 use std::fs;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator};
 use futures::future::try_join_all;
 use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
+use testkit::service::slowed;
 use testkit::until;
 use tokio::time::sleep;
 
-use crate::support::{Campaign, HANG, LONG, connect, lead, shows, start_with, ttl};
+use crate::support::{Campaign, HANG, LONG, connect, lead, renewed, shows, start_with, ttl};
 
 /// Starts a server that logs every request with its duration.
 async fn logging() -> Result<Option<Postgres>> {
@@ -18,6 +21,13 @@ async fn logging() -> Result<Option<Postgres>> {
         PostgresOptions::default().setting("log_min_duration_statement = 0").setting("autovacuum = off"),
     )
     .await
+}
+
+const WAL: &str = "SELECT pg_current_wal_insert_lsn() - '0/0'";
+const SIZE: &str = "SELECT pg_total_relation_size('election.candidates')";
+
+async fn number(postgres: &Postgres, query: &str) -> Result<u64> {
+    Ok(postgres.sql(0, query).await?.parse()?)
 }
 
 /// Returns the function and the milliseconds of each request so far.
@@ -89,19 +99,63 @@ async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holdi
     let names: Vec<String> = (0..1000).map(|i| format!("election-{i}")).collect();
     let led = try_join_all(names.iter().map(|name| lead(&coordinator, name))).await?;
     shows(&postgres, "SELECT count(*) FROM election.candidates", "1000").await?;
-    let number = async |query: &str| anyhow::Ok(postgres.sql(0, query).await?.parse::<u64>()?);
-    let (wal, size) =
-        ("SELECT pg_current_wal_lsn() - '0/0'", "SELECT pg_total_relation_size('election.candidates')");
-    let (bytes, written, before) = (number(size).await?, number(wal).await?, requests(&postgres)?.len());
-    sleep(std::time::Duration::from_secs(5)).await;
-    let (made, written) = (requests(&postgres)?.split_off(before), number(wal).await? - written);
+    let (bytes, written, before) =
+        (number(&postgres, SIZE).await?, number(&postgres, WAL).await?, requests(&postgres)?.len());
+    sleep(Duration::from_secs(5)).await;
+    let (made, written) = (requests(&postgres)?.split_off(before), number(&postgres, WAL).await? - written);
     let busy: f64 = made.iter().map(|(_, milliseconds)| milliseconds).sum();
     println!(
         "in 5 s: {} requests, {busy:.0} ms in the server, {written} bytes of WAL; {bytes} bytes of rows",
         made.len()
     );
     // Three renewals and ten polls.
-    ensure!(made.len() <= 16 && written < 20_000 && number(size).await? == bytes, "{made:?}");
+    ensure!(made.len() <= 16 && written < 20_000 && number(&postgres, SIZE).await? == bytes, "{made:?}");
     ensure!(led.iter().all(|leader| leader.check().is_ok()));
+    Ok(())
+}
+
+/// `docs/choosing.md` quotes what this prints.
+#[tokio::test]
+async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_waiting_in_one() -> Result<()> {
+    let Some(postgres) = logging().await? else { return Ok(()) };
+    let ttl = slowed(Duration::from_secs(5));
+    let parameters = format!("ttl={}ms&timeout=20s", ttl.as_millis());
+    let (first, second) = (
+        connect(&postgres.endpoints(), &parameters).await?,
+        connect(&postgres.endpoints(), &parameters).await?,
+    );
+    let names: Vec<String> = (0..1000).map(|i| format!("election-{i}")).collect();
+    let empty = number(&postgres, WAL).await?;
+    let led = try_join_all(names.iter().map(|name| lead(&first, name))).await?;
+    let waiting: Vec<_> = names.iter().map(|name| Campaign::start(&second, name)).collect();
+    shows(&postgres, "SELECT count(*) FROM election.candidates", "2000").await?;
+    // By then every new candidate has had its first poll.
+    renewed(&led[0]).await?;
+    let (bytes, joined) = (number(&postgres, SIZE).await?, number(&postgres, WAL).await?);
+    println!("2,000 campaigns: {} bytes of WAL, {bytes} bytes of rows and indexes", joined - empty);
+
+    let (begun, before) = (Instant::now(), requests(&postgres)?.len());
+    sleep(ttl).await;
+    let (made, idled) = (requests(&postgres)?.split_off(before), number(&postgres, WAL).await?);
+    let ttls = Instant::now().saturating_duration_since(begun).div_duration_f64(ttl);
+    let busy: f64 = made.iter().map(|(_, milliseconds)| milliseconds).sum();
+    println!(
+        "in one TTL: {} requests, {busy:.0} ms in the server, {} bytes of WAL",
+        made.len(),
+        idled - joined
+    );
+    // Each process: three renewals and ten polls per TTL, and one of each at the edges.
+    ensure!(f64::from(u32::try_from(made.len())?) <= 2.0 * (13.0 * ttls + 4.0), "{made:?}");
+    ensure!(idled - joined < 20_000 && number(&postgres, SIZE).await? == bytes);
+
+    let before = requests(&postgres)?.len();
+    first.close().await?;
+    let mut successors = Vec::new();
+    for (waiting, leader) in waiting.into_iter().zip(&led) {
+        successors.push(waiting.succeeds(leader).await?);
+    }
+    let (made, written) = (requests(&postgres)?.split_off(before), number(&postgres, WAL).await? - idled);
+    println!("1,000 handovers at once: {} requests, {written} bytes of WAL", made.len());
+    ensure!(made.len() < 100, "{made:?}");
     Ok(())
 }

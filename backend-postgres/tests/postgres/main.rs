@@ -5,6 +5,7 @@ mod advisory_locks;
 mod cost;
 mod failover;
 mod fence;
+mod many_elections;
 mod pgbouncer;
 mod pool_faults;
 mod races;

@@ -1,0 +1,57 @@
+//! Thousands of elections on one session.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use election_core::Leadership;
+use futures::future::try_join_all;
+use testkit::proxy::Proxy;
+use testkit::service::slowed;
+use testkit::until;
+
+use crate::support::{Campaign, HANG, connect, renewed, start};
+
+const ELECTIONS: usize = 5000;
+
+#[tokio::test]
+async fn one_session_leads_five_thousand_elections_and_another_takes_them_all_over() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let link = Proxy::to(&postgres.endpoints()[0]).await?;
+    let parameters = format!("ttl={}ms&timeout=20s", slowed(Duration::from_secs(8)).as_millis());
+    let (first, second) =
+        (connect(&[link.endpoint()], &parameters).await?, connect(&postgres.endpoints(), &parameters).await?);
+    let campaigns = |coordinator| -> Vec<_> {
+        (0..ELECTIONS).map(|i| Campaign::start(coordinator, &format!("election-{i}"))).collect()
+    };
+    let mut led = Vec::new();
+    for campaign in campaigns(&first) {
+        led.push(campaign.wins().await?);
+    }
+    let mut waiting = campaigns(&second).into_iter();
+    let (rows, expected) =
+        ("SELECT count(*), count(DISTINCT session) FROM election.candidates", 2 * ELECTIONS);
+    until("all candidates to have joined", slowed(HANG), || async {
+        Ok((postgres.sql(0, rows).await? == format!("{expected}|2")).then_some(()))
+    })
+    .await?;
+    renewed(&led[0]).await?;
+    ensure!(led.iter().all(|leader| leader.check().is_ok()));
+
+    // A fifth are handed over by resignations, the others when the session expires.
+    let (kept, mut successors) = (led.split_off(ELECTIONS / 5), Vec::new());
+    let tokens: Vec<_> = led.iter().map(|leader| leader.token()).collect();
+    try_join_all(led.into_iter().map(Leadership::resign)).await?;
+    for (token, campaign) in tokens.into_iter().zip(&mut waiting) {
+        let successor = campaign.wins().await?;
+        ensure!(successor.token() > token, "SAFETY BROKEN: {successor:?} after {token}");
+        successors.push(successor);
+    }
+    ensure!(kept.iter().all(|leader| leader.check().is_ok()));
+    link.sever();
+    for (leader, campaign) in kept.iter().zip(waiting) {
+        successors.push(campaign.succeeds(leader).await?);
+    }
+    ensure!(successors.len() == ELECTIONS && successors.iter().all(|leader| leader.check().is_ok()));
+    ensure!(postgres.sql(0, rows).await? == format!("{ELECTIONS}|1"));
+    Ok(())
+}
