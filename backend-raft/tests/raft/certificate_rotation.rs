@@ -4,40 +4,47 @@ use std::time::Duration;
 
 use crate::common::workloads::MonitoredLeadership;
 use crate::common::{Cluster, elapsed, eventually, secured, soon};
-use election_embedded::testing::certificates::{Authority, VALID, Validity};
+use election_embedded::testing::certificates::{Authority, Files, VALID, Validity};
 
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator, Loss};
 use election_raft::RaftCoordinator;
 use futures::StreamExt;
+use testkit::log;
 
 const TTL: Duration = Duration::from_secs(8);
 /// How long the first certificates last.
 const FIRST: Duration = Duration::from_secs(45);
 
-/// Waits until every node has reloaded its certificate files `sets` times.
+/// The client whose certificate rotates. No other test uses this name, because they all share this process's log.
+const CLIENT: &str = "rotating.client.election";
+const RELOADED: &str = "new certificate files are in use";
+
+/// Waits until every node and the client have reloaded their certificate files `sets` times.
 async fn wait_for_reloads(cluster: &mut Cluster, sets: usize) {
     for id in 1..=3 {
-        let reloads = |log: String| log.matches("new certificate files are in use").count();
+        let reloads = |log: String| log.matches(RELOADED).count();
         eventually("a reload", async || (reloads(cluster.node(id).log()) >= sets).then_some(())).await;
     }
-    // The client reloads at the same interval, but has no log to wait for.
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    let reloads = || log::lines(&[RELOADED, "own=rotating.client"]).len();
+    eventually("the client's reload", async || (reloads() >= sets).then_some(())).await;
 }
 
-fn issue(authority: &Authority, validity: Validity) {
+/// Issues all certificates, and returns the client's files.
+fn issue(authority: &Authority, validity: Validity) -> Files {
     for id in 1..=3 {
         authority.issue(&format!("node-{id}.election"), &[&format!("node-{id}.election")], validity);
     }
-    authority.issue("test.client.election", &["test.client.election"], validity);
+    authority.issue(CLIENT, &[CLIENT], validity)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_and_their_authority_rotate_without_disruption() {
     let mut cluster = Cluster::prepare_secure("profile=wan");
-    let config = cluster.client_config().with_ttl(TTL);
+    log::record();
     let begun = Instant::now();
-    issue(cluster.authority(), Validity(-60, FIRST.as_secs().cast_signed()));
+    let files = issue(cluster.authority(), Validity(-60, FIRST.as_secs().cast_signed()));
+    let config = secured(cluster.client_config().with_ttl(TTL), &files);
     cluster.form();
     let ca = cluster.authority().ca.clone();
     let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();

@@ -128,16 +128,12 @@ async fn invalid_membership_changes_are_refused_with_advice() {
 
     // A removal that would leave no majority up.
     let dead = (1..=3).find(|id| *id != leader && *id != follower).unwrap();
+    // A member counts as up until the Raft leader reports it.
+    let report = format!("a member does not answer the Raft leader node={dead}");
+    let reports = cluster.count(&report);
     cluster.kill(dead);
-    // A member counts as up for two election timeouts after its last response.
-    let error = soon("refused", async {
-        let status =
-            async || admin.status().await.members.into_iter().find(|member| member.id == dead).unwrap();
-        while status().await.state.is_ok() {}
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        admin.remove_member(follower, false).await.unwrap_err()
-    })
-    .await;
+    cluster.logs_more(&report, reports).await;
+    let error = soon("refused", admin.remove_member(follower, false)).await.unwrap_err();
     assert!(error.to_string().contains("which is not a majority"), "{error}");
     let left = soon("removed", admin.remove_member(dead, false)).await.unwrap();
     assert_eq!(left.len(), 2);

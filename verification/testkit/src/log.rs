@@ -39,9 +39,15 @@ pub fn record() {
 /// When there is none within a minute.
 pub async fn line(parts: &[&str]) -> Result<String> {
     until(&format!("a line with {parts:?} in the log"), READY_WITHIN, || async {
-        let log = LOG.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let log = String::from_utf8_lossy(&log);
-        Ok(log.lines().find(|line| parts.iter().all(|part| line.contains(part))).map(str::to_owned))
+        Ok(lines(parts).into_iter().next())
     })
     .await
+}
+
+/// The lines so far that contain all of `parts`.
+#[must_use]
+pub fn lines(parts: &[&str]) -> Vec<String> {
+    let log = LOG.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let log = String::from_utf8_lossy(&log);
+    log.lines().filter(|line| parts.iter().all(|part| line.contains(part))).map(str::to_owned).collect()
 }
