@@ -153,6 +153,11 @@ async fn zookeeper_survives_three_faults_at_once() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn postgres_survives_three_faults_at_once() -> anyhow::Result<()> {
+    three_faults_at_once(Backend::Postgres).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn raft_survives_three_faults_at_once() -> anyhow::Result<()> {
     three_faults_at_once(Backend::Raft).await
 }

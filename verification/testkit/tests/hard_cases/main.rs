@@ -36,6 +36,11 @@ async fn hard(backend: Backend, faults: &[&str], adapt: fn(Settings) -> Settings
     support::run(backend, faults, trials()?, None, adapt).await.map(drop)
 }
 
+/// PostgreSQL's standbys do not replace a paused primary. It goes on as if it still led after one of them is promoted.
+fn on_postgres(fault: &str) -> &str {
+    if fault == "pause-server-leader" { "failover" } else { fault }
+}
+
 /// Leaders never resign, so that the fault cannot miss them.
 fn steadfast(settings: Settings) -> Settings {
     Settings { steadfast: true, ..settings }
@@ -68,6 +73,12 @@ macro_rules! cases {
             $(#[$long])?
             async fn raft() -> Result<()> {
                 hard(Backend::Raft, &$faults, $leaders).await
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            $(#[$long])?
+            async fn postgres() -> Result<()> {
+                hard(Backend::Postgres, &$faults.map(on_postgres), $leaders).await
             }
         }
     )*};
