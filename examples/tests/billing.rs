@@ -3,16 +3,22 @@
 
 use tokio::process::Command;
 
+fn billing(args: &[&str]) -> Command {
+    let mut billing = Command::new(env!("CARGO_BIN_EXE_billing"));
+    billing.args(args);
+    billing
+}
+
 /// Runs the demo, and returns its exit code and output.
-async fn billing(args: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_billing")).args(args).output().await.unwrap();
+async fn run(billing: &mut Command) -> (Option<i32>, String) {
+    let output = billing.output().await.unwrap();
     let text = [output.stdout, output.stderr].concat();
     (output.status.code(), String::from_utf8(text).unwrap())
 }
 
 /// Six leaders are killed or paused with a charge in flight, and all six late charges must be rejected.
-async fn every_invoice_is_charged_once(args: &[&str]) {
-    let (code, output) = billing(args).await;
+async fn every_invoice_is_charged_once(billing: &mut Command) {
+    let (code, output) = run(billing).await;
     assert_eq!(code, Some(0), "{output}");
     assert!(output.contains("Every invoice was charged exactly once"), "{output}");
     assert_eq!(
@@ -25,8 +31,8 @@ async fn every_invoice_is_charged_once(args: &[&str]) {
 #[cfg(feature = "raft")]
 #[tokio::test]
 async fn the_fence_keeps_late_charges_out() {
-    every_invoice_is_charged_once(&[]).await;
-    let (code, output) = billing(&["--no-fence"]).await;
+    every_invoice_is_charged_once(&mut billing(&[])).await;
+    let (code, output) = run(&mut billing(&["--no-fence"])).await;
     assert_eq!(code, Some(1), "{output}");
     assert_eq!(output.matches("is charged twice").count(), 6, "{output}");
 }
@@ -36,7 +42,7 @@ async fn the_fence_keeps_late_charges_out() {
 async fn on_etcd() {
     if testkit::need::has(testkit::need::Tool::Etcd) {
         let etcd = testkit::etcd::Etcd::single().await.unwrap();
-        every_invoice_is_charged_once(&[&format!("etcd://{}?ttl=2s", etcd.authority())]).await;
+        every_invoice_is_charged_once(&mut billing(&[&format!("etcd://{}?ttl=2s", etcd.authority())])).await;
     }
 }
 
@@ -45,7 +51,7 @@ async fn on_etcd() {
 async fn on_zookeeper() {
     if testkit::need::has(testkit::need::Tool::ZooKeeper) {
         let zk = testkit::zk::Zk::single().await.unwrap();
-        every_invoice_is_charged_once(&[&format!("zk://{}?ttl=4s", zk.authority())]).await;
+        every_invoice_is_charged_once(&mut billing(&[&format!("zk://{}?ttl=4s", zk.authority())])).await;
     }
 }
 
@@ -54,12 +60,13 @@ async fn on_zookeeper() {
 async fn on_postgres_with_the_row_lock() {
     if testkit::need::has(testkit::need::Tool::Postgres) {
         let postgres = testkit::postgres::Postgres::start().await.unwrap();
-        every_invoice_is_charged_once(&[&format!("{}?ttl=2s&create=yes", postgres.url())]).await;
+        let url = format!("{}?ttl=2s", postgres.url());
+        every_invoice_is_charged_once(billing(&["--backend", "postgres"]).env("DATABASE_URL", url)).await;
     }
 }
 
 #[tokio::test]
 async fn unknown_arguments_print_the_usage() {
-    let (code, output) = billing(&["--workers", "5"]).await;
+    let (code, output) = run(&mut billing(&["--workers", "5"])).await;
     assert!(code == Some(2) && output.contains("usage: billing"), "{output}");
 }

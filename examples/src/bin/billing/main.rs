@@ -43,13 +43,15 @@ const FAULTS: [Fault; 9] = {
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 const USAGE: &str = "\
-usage: billing [--no-fence] [URL]
+usage: billing [--no-fence] [URL | --backend NAME]
 
 Three workers elect a leader, which charges 300 invoices. Meanwhile leaders are killed, paused and stopped.
 
   URL         where to elect: etcd://127.0.0.1:2379 (build with --features etcd), zk://127.0.0.1:2181 (--features zk) or
               postgres://user@127.0.0.1/database?create=yes (--features postgres), where the fence is a row lock;
               by default the workers are a Raft group
+  --backend   raft, or etcd, zk or postgres on their usual port of 127.0.0.1; postgres takes DATABASE_URL if that is set,
+              and creates the schema `election` there
   --no-fence  the bank ignores fencing tokens, and customers are charged twice
 
 The exit code is 0 if every invoice was charged once.";
@@ -58,13 +60,15 @@ The exit code is 0 if every invoice was charged once.";
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let fence = !args.iter().any(|arg| arg == "--no-fence");
+    let args: Vec<&str> = args.iter().map(String::as_str).filter(|arg| *arg != "--no-fence").collect();
     let done = match args[..] {
         ["worker", name, url, bank] => run_worker(name, url, bank).await,
-        [] => run(None, true).await,
-        ["--no-fence"] => run(None, false).await,
-        ["--no-fence", url] | [url, "--no-fence"] => run(Some(url), false).await,
-        [url] if url.contains("://") => run(Some(url), true).await,
+        [] | ["--backend", "raft"] => run(None, fence).await,
+        ["--backend", "etcd"] => run(Some("etcd://127.0.0.1:2379"), fence).await,
+        ["--backend", "zk"] => run(Some("zk://127.0.0.1:2181"), fence).await,
+        ["--backend", "postgres"] => run(Some(&database_url()), fence).await,
+        [url] if url.contains("://") => run(Some(url), fence).await,
         _ => {
             println!("{USAGE}");
             return if args == ["--help"] { ExitCode::SUCCESS } else { ExitCode::from(2) };
@@ -78,6 +82,13 @@ async fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// The URL for `--backend postgres`.
+fn database_url() -> String {
+    let url =
+        std::env::var("DATABASE_URL").unwrap_or_else(|_| "postgres://postgres@127.0.0.1/postgres".into());
+    format!("{url}{}create=yes", if url.contains('?') { '&' } else { '?' })
 }
 
 async fn run_worker(name: &str, url: &str, bank: &str) -> anyhow::Result<bool> {
