@@ -48,6 +48,11 @@ fn zk_holds_elections_in_two_kibibytes_each_and_leaks_nothing() {
 }
 
 #[test]
+fn postgres_holds_elections_in_two_kibibytes_each_and_leaks_nothing() {
+    check(Backend::Postgres);
+}
+
+#[test]
 fn raft_holds_elections_in_two_kibibytes_each_and_leaks_nothing() {
     check(Backend::Raft);
 }
