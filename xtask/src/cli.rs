@@ -57,6 +57,8 @@ pub(crate) enum Task {
     /// `cargo xtask sim --help` lists the options and has examples.
     #[command(disable_help_flag = true)]
     Sim(RunnerArguments),
+    /// Build `elect` as a static program and as a Debian package, in target/package
+    Package(PackageArguments),
     /// Check licences, bans and sources of all dependencies (installs cargo-deny when missing)
     Deny,
 }
@@ -112,6 +114,17 @@ pub(crate) struct ReportArguments {
     /// Where to write the report; target/report, if not given
     #[arg(long, value_name = "FOLDER")]
     pub(crate) output: Option<std::path::PathBuf>,
+}
+
+/// How to build `elect`.
+#[derive(Debug, Args)]
+pub(crate) struct PackageArguments {
+    /// Cargo's profile
+    #[arg(long, default_value = "release")]
+    pub(crate) profile: String,
+    /// Every backend, and not only the default ones; installs protoc for etcd
+    #[arg(long)]
+    pub(crate) all_features: bool,
 }
 
 /// The arguments of another program.

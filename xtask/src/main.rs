@@ -8,6 +8,7 @@ mod clock;
 mod machine;
 mod metadata;
 mod mutants;
+mod package;
 mod report;
 mod run;
 mod runner;
@@ -47,6 +48,7 @@ fn perform(task: Task) -> Result<ExitCode> {
         Task::Soak(arguments) => return Ok(runner::code(runner::soak(&arguments))),
         Task::Report(arguments) => steps.run("report", || report::all(&arguments)),
         Task::Sim(arguments) => return Ok(runner::code(runner::sim(&arguments))),
+        Task::Package(arguments) => steps.run("package", || package::all(&arguments)),
         Task::Deny => steps.run("licences, bans, sources", check::deny),
     }
     steps.finish().map(|()| ExitCode::SUCCESS)

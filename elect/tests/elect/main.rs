@@ -2,6 +2,8 @@
 
 mod chaos;
 mod command_line;
+mod examples;
+mod machine;
 mod observe;
 mod page;
 mod revoke;

@@ -1,0 +1,38 @@
+#!/usr/bin/env python3
+"""A worker that works only while its machine leads. Start it on every machine:
+
+    elect run billing -- python3 worker.py
+"""
+
+import os
+import signal
+import time
+
+stopping = False
+
+
+def stop(signum, frame):
+    """SIGTERM: a shutdown, or the leadership is about to be lost. In the second case SIGKILL follows after --grace."""
+    global stopping
+    stopping = True
+
+
+def leading():
+    """The same as `elect check`, without starting a process. It is right even if this process was just paused."""
+    try:
+        with open(os.environ["ELECT_DEADLINE_FILE"]) as deadline:
+            return time.clock_gettime_ns(time.CLOCK_BOOTTIME) < int(deadline.read())
+    except OSError:
+        return False
+
+
+def charge_next_invoice(token):
+    """Your work. Store the token with what you write, and reject lower ones there: see docs/fencing.md."""
+    print(f"{os.environ['ELECT_ID']} charges an invoice with token {token}", flush=True)
+    time.sleep(0.2)
+
+
+signal.signal(signal.SIGTERM, stop)
+while not stopping and leading():
+    charge_next_invoice(int(os.environ["ELECT_TOKEN"]))
+print("stopped between two invoices", flush=True)

@@ -1,0 +1,182 @@
+//! The files in `examples`, run as they are. Only the URL is replaced.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result};
+use testkit::{
+    need::{self, Tool},
+    until,
+};
+
+use crate::{
+    machine::{Machine, Systemd, UNITS},
+    support::{ELECT, PATIENCE, Running, Site, finish},
+};
+
+const WORKER: &str = include_str!("../../examples/worker.py");
+
+/// Waits until the file contains `text`, and returns all of it.
+async fn appears(file: &Path, text: &str) -> Result<String> {
+    let read = || fs::read_to_string(file).unwrap_or_default();
+    let found =
+        until(format!("{text:?}"), PATIENCE, || async { Ok(Some(read()).filter(|all| all.contains(text))) });
+    found.await.with_context(read)
+}
+
+/// The tokens in the output of worker.py.
+fn tokens(output: &str) -> Vec<u64> {
+    output.lines().filter_map(|line| line.split_once("an invoice with token ")?.1.parse().ok()).collect()
+}
+
+#[tokio::test]
+async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
+    if !need::has(Tool::Python) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let (election, (link, url)) = (site.election("billing"), site.proxied().await?);
+    let worker = |id| site.elect(&["run", "--id", id, &election, "--", "python3", "-c", WORKER]);
+    let first = Running::start(worker("first").env("ELECT_URL", url))?;
+    first.prints("first charges an invoice").await?;
+    let second = Running::start(&worker("second"))?;
+    site.candidates(&election, 2).await?;
+    assert_eq!(second.stdout(), "");
+
+    link.sever();
+    second.prints("second charges an invoice").await?;
+    let before = first.stdout();
+    assert_eq!(first.ended().await?.stdout, before, "the old leader worked after the new one had started");
+    assert!(tokens(&before)[0] < tokens(&second.stdout())[0]);
+
+    // Without `elect run`'s signals, its own check stops it.
+    let expired = site.folder.path().join("deadline");
+    fs::write(&expired, "1")?;
+    let alone = finish(
+        std::process::Command::new("python3").args(["-c", WORKER]).env("ELECT_DEADLINE_FILE", expired),
+    )
+    .await?;
+    assert_eq!((alone.code, alone.stdout.as_str()), (Some(0), "stopped between two invoices\n"));
+    Ok(())
+}
+
+/// Boots a machine and starts `unit` on it as billing.service. What that prints is added to the file `output`.
+async fn start_unit(name: &str, unit: &str, program: &str, url: &str, output: &Path) -> Result<Systemd> {
+    let machine = Machine::new(name)?;
+    machine.install(&format!("{UNITS}/billing.service"), unit)?;
+    let no_journal = format!("[Service]\nStandardOutput=append:{}\n", output.display());
+    machine.install(&format!("{UNITS}/billing.service.d/output.conf"), &no_journal)?;
+    machine.install("/etc/default/billing", &format!("ELECT_URL={url}\n"))?;
+    machine.install("/usr/local/bin/billing", program)?;
+    let systemd = machine.boot().await?;
+    systemd.systemctl(&["start", "billing"]).await?;
+    Ok(systemd)
+}
+
+#[tokio::test]
+async fn the_systemd_unit_runs_its_program_on_one_of_two_machines() -> Result<()> {
+    if !need::has(Tool::Systemd) || !need::has(Tool::Python) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let (election, output) = (site.election("billing"), site.folder.path().join("output"));
+    let unit =
+        include_str!("../../examples/billing.service").replace("run billing", &format!("run {election}"));
+    let first = start_unit("first", &unit, WORKER, &site.url(), &output).await?;
+    appears(&output, "first charges").await?;
+    let second = start_unit("second", &unit, WORKER, &site.url(), &output).await?;
+    site.candidates(&election, 2).await?;
+    assert_eq!(second.systemctl(&["is-active", "billing"]).await?, "active");
+
+    // Stopped while it waits, and while it leads: neither is a failure.
+    for machine in [&second, &first] {
+        site.candidates(&election, 2).await?;
+        machine.systemctl(&["stop", "billing"]).await?;
+        assert_eq!(machine.systemctl(&["show", "--value", "--property=Result", "billing"]).await?, "success");
+        site.candidates(&election, 1).await?;
+        machine.systemctl(&["start", "billing"]).await?;
+    }
+    let all = appears(&output, "second charges").await?;
+    let (before, after) = all.split_once("stopped between two invoices").with_context(|| all.clone())?;
+    assert!(!before.contains("second charges") && !after.contains("first charges"), "{all}");
+    assert!(tokens(&all).is_sorted(), "{all}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_systemd_unit_of_a_library_service_ends_its_session_after_a_crash() -> Result<()> {
+    if !need::has(Tool::Systemd) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let (election, output) = (site.election("billing"), site.folder.path().join("output"));
+    // The session would outlast the test's patience.
+    let ttl = format!("ttl={}ms", site.service.ttl().as_millis());
+    let url = site.url().replace(&ttl, "ttl=10m") + "&session_file=/run/billing/session";
+    // `elect serve` stands for any program that uses the library.
+    let program = format!("#!/bin/sh\nexec elect serve --campaign --listen 127.0.0.1:0 {election}\n");
+    let unit = include_str!("../../examples/billing-library.service");
+    let machine = start_unit("first", unit, &program, &url, &output).await?;
+    site.candidates(&election, 1).await.with_context(|| fs::read_to_string(&output).unwrap_or_default())?;
+    let next = Running::start(&site.elect(&["run", &election, "--", "echo", "the next leader"]))?;
+    site.candidates(&election, 2).await?;
+
+    machine.systemctl(&["kill", "--signal=KILL", "--kill-who=main", "billing"]).await?;
+    next.prints("the next leader").await.with_context(|| fs::read_to_string(&output).unwrap_or_default())?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
+    if !need::has(Tool::Cron) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let (election, output) = (site.election("nightly-report"), site.folder.path().join("output"));
+    let table = include_str!("../../examples/nightly-report.cron")
+        .replace("postgres://reports:PASSWORD@db/reports", &site.url())
+        .replace("nightly-report --", &format!("{election} --"));
+    let preload = format!("LD_PRELOAD={}", need::faketime().context("no libfaketime")?.display());
+    let mut machines = Vec::new();
+    for i in 0..5 {
+        let machine = Machine::new(&format!("host-{i}"))?;
+        machine.install("/etc/cron.d/nightly-report", &table)?;
+        // It ends at once, so without --hold each machine would find the election vacant.
+        let job = format!("#!/bin/sh\nuname -n >> {}\n", output.display());
+        machine.install("/usr/local/bin/nightly-report", &job)?;
+        // Shortly before three, on clocks that are a second apart. The job does not inherit the faked clock.
+        let clock = format!("FAKETIME=@2030-01-01 02:59:{}", 57 - i);
+        let cron = Running::start(&machine.command(&["env", &preload, &clock, "cron", "-f"]))?;
+        machines.push((cron, machine));
+    }
+    site.candidates(&election, 5).await.with_context(|| machines[0].0.stderr())?;
+    // The four that waited give up, while the first still holds the leadership.
+    site.candidates(&election, 1).await?;
+    let ran = appears(&output, "host-").await?;
+    assert_eq!(ran.lines().count(), 1, "{ran}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_debian_package_can_be_installed_run_and_removed() -> Result<()> {
+    if !need::has(Tool::Dpkg) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let script = r#"set -eux
+        package=$(COMPRESSION_LEVEL=0 "$1/packaging/make-deb" "$2" /run/package)
+        # The images of containers tell dpkg to leave out manuals.
+        dpkg --path-include '/*' --install "$package"
+        dpkg --verify elect
+        elect run "$3" -- echo it runs
+        zgrep -q 'hold' /usr/share/man/man1/elect-run.1.gz
+        test -s /usr/share/bash-completion/completions/elect -a -s /usr/share/doc/elect/examples/billing.service
+        dpkg --remove elect
+        test ! -e /usr/bin/elect -a ! -e /usr/share/doc/elect"#;
+    let arguments = ["sh", "-c", script, "sh", env!("CARGO_MANIFEST_DIR"), ELECT, &site.election("billing")];
+    let machine = Machine::new("debian")?.without_elect();
+    // Other packages' triggers, such as man-db's, would take most of the time.
+    machine.install("/etc/dpkg/dpkg.cfg.d/test", "no-triggers\n")?;
+    let ended = finish(machine.command(&arguments).env("ELECT_URL", site.url())).await?;
+    assert!(ended.code == Some(0) && ended.stdout.contains("\nit runs\n"), "{ended:?}");
+    Ok(())
+}

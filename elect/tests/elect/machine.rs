@@ -1,0 +1,172 @@
+//! [`Machine`]: a stand-in for a server, made of namespaces, on which a test can install things and boot systemd.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use testkit::{WorkDir, process::children, until};
+
+use crate::support::{ELECT, PATIENCE, Running, finish};
+
+/// Runs in new mount and UTS namespaces. What is written to /etc, /usr, /var and /run stays in memory.
+const ENTER: &str = r#"set -eu
+echo "$NAME" > /proc/sys/kernel/hostname
+mount -t tmpfs -o mode=755 none /run
+# The tests' folders may be in /var/tmp, so that stays shared.
+mkdir /run/tmp && mount --bind /var/tmp /run/tmp
+for folder in etc usr var; do
+    own=/run/overlay/$folder && mkdir -p $own/upper $own/work
+    mount -t overlay -o lowerdir=/$folder,upperdir=$own/upper,workdir=$own/work none /$folder
+done
+mount --bind /run/tmp /var/tmp
+# The real machine's jobs must not run here.
+rm -rf /etc/crontab /etc/cron.d/* /var/spool/cron/crontabs/* /usr/bin/elect
+cp -r "$FILES"/. /
+echo "$NAME" > /etc/hostname
+if [ -n "$ELECT" ]; then touch /usr/bin/elect && mount --bind "$ELECT" /usr/bin/elect; fi
+exec "$@""#;
+
+/// Runs as process 1 of new PID and cgroup namespaces, and becomes systemd. That knows only the units in [`UNITS`], and
+/// cannot change the real machine's kernel settings, cgroups or console.
+const BOOT: &str = r#"set -eu
+mount --bind -o ro /proc/sys /proc/sys
+mount -o remount,bind,ro /sys
+mount -t tmpfs none /sys/fs/cgroup && mount -t cgroup2 none /sys/fs/cgroup
+if [ -e /dev/console ]; then mount --bind /dev/null /dev/console; fi
+for target in sysinit basic; do printf '[Unit]\nDefaultDependencies=no\n' > $UNITS/$target.target; done
+exec setpriv --bounding-set -sys_module,-sys_time,-net_admin \
+    env -i container=other SYSTEMD_UNIT_PATH=$UNITS SYSTEMD_GENERATOR_PATH=/none \
+    /lib/systemd/systemd --system --unit=basic.target --log-target=null"#;
+
+/// Where a test installs its units.
+pub(crate) const UNITS: &str = "/etc/test-units";
+
+/// A host name, and the files that the machine has besides those of the real one.
+pub(crate) struct Machine {
+    name: String,
+    files: WorkDir,
+    has_elect: bool,
+}
+
+impl Machine {
+    /// A machine with `/usr/bin/elect`.
+    pub(crate) fn new(name: &str) -> Result<Self> {
+        Ok(Self { name: name.to_owned(), files: WorkDir::new("machine-")?, has_elect: true })
+    }
+
+    pub(crate) fn without_elect(self) -> Self {
+        Self { has_elect: false, ..self }
+    }
+
+    /// Adds a file below /etc or /usr. One that starts with `#!` is executable.
+    pub(crate) fn install(&self, path: &str, text: &str) -> Result<()> {
+        let path = self.files.path().join(path.trim_start_matches('/'));
+        fs::create_dir_all(path.parent().context("a file in no folder")?)?;
+        fs::write(&path, text)?;
+        let mode = if text.starts_with("#!") { 0o755 } else { 0o644 };
+        Ok(fs::set_permissions(path, fs::Permissions::from_mode(mode))?)
+    }
+
+    /// A command that starts the machine afresh and runs `arguments` as its process 1. All its processes end with it.
+    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--uts", "--cgroup", "--pid", "--kill-child", "--mount-proc"]);
+        command.args(["sh", "-c", ENTER, "sh"]).args(arguments);
+        command.env("NAME", &self.name).env("FILES", self.files.path());
+        command.env("ELECT", if self.has_elect { ELECT } else { "" });
+        command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        command
+    }
+
+    pub(crate) async fn boot(self) -> Result<Systemd> {
+        let cgroup = Cgroup::new(self.files.path())?;
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"echo 0 > "$0/cgroup.procs" && exec "$@""#]).arg(&cgroup.0);
+        let command = around(command, self.command(&["sh", "-c", BOOT]).env("UNITS", UNITS));
+        let systemd = Systemd { process: Running::start(&command)?, _cgroup: cgroup, _machine: self };
+        until("systemd to boot", PATIENCE, || async {
+            ensure!(systemd.process.exit_status()?.is_none(), "no systemd: {}", systemd.process.stderr());
+            // Until process 1 is systemd, its /run may still be the real machine's, with the socket of the real systemd.
+            let name = systemd.pid().and_then(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).ok());
+            if name.as_deref() != Some("systemd\n") {
+                return Ok(None);
+            }
+            Ok(systemd.systemctl(&["is-active", "basic.target"]).await.ok())
+        })
+        .await?;
+        Ok(systemd)
+    }
+}
+
+/// Makes `inner` the last arguments of `outer`, and hands on its environment.
+pub(crate) fn around(mut outer: Command, inner: &Command) -> Command {
+    outer.arg(inner.get_program()).args(inner.get_args());
+    for (name, value) in inner.get_envs() {
+        match value {
+            Some(value) => outer.env(name, value),
+            None => outer.env_remove(name),
+        };
+    }
+    outer
+}
+
+/// A machine that runs systemd, until this is dropped.
+pub(crate) struct Systemd {
+    process: Running,
+    _cgroup: Cgroup,
+    _machine: Machine,
+}
+
+impl Systemd {
+    fn pid(&self) -> Option<u32> {
+        children(self.process.id()).first().copied()
+    }
+
+    /// Returns what it prints.
+    pub(crate) async fn systemctl(&self, arguments: &[&str]) -> Result<String> {
+        let pid = self.pid().context("systemd has ended")?.to_string();
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &pid, "--mount", "--pid", "--cgroup", "systemctl"]).args(arguments);
+        let ended = finish(&command).await?;
+        ensure!(ended.code == Some(0), "systemctl {arguments:?}: {ended:?}");
+        Ok(ended.stdout.trim().to_owned())
+    }
+}
+
+/// A cgroup below that of this process. It is removed when dropped, with those in it.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    fn new(named_after: &Path) -> Result<Self> {
+        let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
+        let root =
+            roots.iter().find(|root| root.join("cgroup.controllers").exists()).context("no cgroup2")?;
+        let own = fs::read_to_string("/proc/self/cgroup")?;
+        let own = own.lines().find_map(|line| line.strip_prefix("0::/")).context("in no cgroup2")?;
+        let folder = root.join(own).join(named_after.file_name().context("a folder without a name")?);
+        fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        Ok(Self(folder))
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        fn remove(folder: &Path) -> bool {
+            let mut inner = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+            inner.all(|path| !path.is_dir() || remove(&path)) && fs::remove_dir(folder).is_ok()
+        }
+        // Its processes have been killed, and take a moment to end.
+        for _ in 0..1000 {
+            if remove(&self.0) {
+                return;
+            }
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+}

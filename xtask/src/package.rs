@@ -1,0 +1,41 @@
+//! `cargo xtask package`: `elect` as a static program and as a Debian package.
+
+use anyhow::{Result, ensure};
+
+use crate::{
+    cli::PackageArguments,
+    machine::{self, Provided},
+    run::{Run, on_path, target_dir},
+};
+
+pub(crate) fn all(PackageArguments { profile, all_features }: &PackageArguments) -> Result<()> {
+    let provided = if *all_features { machine::provide(machine::BUILD)? } else { Provided::default() };
+    let build = Run::cargo().args([
+        "rustc",
+        "--locked",
+        "--package",
+        "elect",
+        "--bin",
+        "elect",
+        "--profile",
+        profile,
+    ]);
+    // The flag concerns only the final link, so the libraries are shared with other builds of this profile.
+    let build =
+        build.args(all_features.then_some("--all-features")).args(["--", "-Ctarget-feature=+crt-static"]);
+    provided.to(build).succeed()?;
+
+    let built = target_dir().join(if profile == "dev" { "debug" } else { profile }).join("elect");
+    let folder = target_dir().join("package");
+    let program = folder.join("elect");
+    Run::new("install").args(["-D", "--strip"]).args([&built, &program]).succeed()?;
+    let headers = Run::new("readelf").args(["--program-headers"]).args([&program]).output()?;
+    ensure!(!headers.contains("INTERP"), "{} is not static", program.display());
+    println!("{}", program.display());
+
+    if on_path("dpkg-deb").is_none() {
+        println!("no Debian package: dpkg-deb is not installed");
+        return Ok(());
+    }
+    Run::new("elect/packaging/make-deb").args([program, folder]).succeed()
+}
