@@ -1,17 +1,43 @@
 //! The time from a failure of the leader's process until another process leads.
 //!
 //! One iteration is one failover, after which the process is replaced. The faults are spread evenly over the session's
-//! TTL, and so over the renewal interval and the servers' expiry scan.
+//! TTL, and so over the renewal interval and the servers' expiry scan. Under a supervisor the TTL plays no part.
 
 use std::time::Duration;
 
 use bench::environment::{Setting, settings};
 use bench::suite::{Figure, Goal, Pace, Suite, run};
+use bench::supervised::{Supervised, Supervisor};
 use bench::takeover::{Candidates, Fault};
 use testkit::{Backend, Tuning};
 
+const ELECT: &str = env!("CARGO_BIN_EXE_bench-elect");
+
 fn main() {
-    run("failover", env!("CARGO_BIN_EXE_driver"), failover);
+    run("failover", env!("CARGO_BIN_EXE_driver"), |suite| {
+        failover(suite);
+        supervised(suite);
+    });
+}
+
+/// Only on the largest number of servers, because the 99th percentile takes a hundred takeovers.
+fn supervised(suite: &mut Suite) {
+    let most = suite.servers().into_iter().max();
+    for setting in settings(most.as_slice()).into_iter().filter(|setting| setting.backend != Backend::Memory)
+    {
+        let environment = suite.environment(setting, true);
+        for supervisor in [Supervisor::Run, Supervisor::Revoke] {
+            let goal = Goal::Percentiles(Duration::from_millis(20), Duration::from_millis(100));
+            let mut figure = Figure::new(setting, supervisor, goal);
+            // Less time per sample than one takeover needs with its preparation, so no sample is a mean of several.
+            (figure.samples, figure.time) = (100, Duration::from_secs(10));
+            suite.measure_each(
+                &figure,
+                async || Supervised::start(environment.get().await?, supervisor, ELECT).await,
+                async |candidates| candidates.takeover(environment.get().await?).await,
+            );
+        }
+    }
 }
 
 fn failover(suite: &mut Suite) {

@@ -193,15 +193,27 @@ impl Environment {
     }
 
     async fn connect(&self, server: &str) -> Result<Arc<dyn Coordinator>> {
+        match &self.servers {
+            Running::Memory(service) => Ok(service.connect()),
+            _ => Ok(election::connect(&self.url_at(server)?).await?),
+        }
+    }
+
+    /// The URL of a [remote](Self::remote) coordinator. It has a query.
+    pub(crate) fn url(&self) -> Result<String> {
+        self.url_at(&self.leader)
+    }
+
+    fn url_at(&self, server: &str) -> Result<String> {
         let ttl = self.ttl().as_millis();
         let url = match &self.servers {
-            Running::Memory(service) => return Ok(service.connect()),
+            Running::Memory(_) => bail!("memory has no URL"),
             Running::Etcd(_) => format!("etcd://{server}?ttl={ttl}ms"),
             Running::Zk(_) => format!("zk://{server}?ttl={ttl}ms"),
             Running::Postgres(_) => format!("postgres://postgres@{server}/postgres?ttl={ttl}ms&create=yes"),
             Running::Raft(group) => group.url(self.ttl),
         };
-        Ok(election::connect(&url).await?)
+        Ok(url)
     }
 
     /// The baseline on the same servers.

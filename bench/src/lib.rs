@@ -17,4 +17,5 @@ pub mod fsync_counter;
 pub mod handover;
 pub mod soak;
 pub mod suite;
+pub mod supervised;
 pub mod takeover;

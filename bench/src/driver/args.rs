@@ -18,6 +18,9 @@ pub struct Args {
     /// The servers (for raft: the members), as `host:port,host:port`.
     #[arg(long, value_delimiter = ',')]
     pub endpoints: Vec<String>,
+    /// The URL to connect to, instead of one made of the other arguments.
+    #[arg(long, conflicts_with_all = ["endpoints", "ttl_ms", "data_dir", "tls_dir"])]
+    pub url: Option<String>,
     /// The election; `cycle` and `idle` append `-0`, `-1`, ….
     #[arg(long)]
     pub election: String,
@@ -77,7 +80,8 @@ impl Args {
             !raft || self.verb == Verb::Candidate,
             "raft has the verb candidate only (and `cycle C S W` on its input)"
         );
-        ensure!(self.backend == Backend::Memory || !self.endpoints.is_empty(), "--endpoints is missing");
+        let has_servers = self.url.is_some() || !self.endpoints.is_empty();
+        ensure!(self.backend == Backend::Memory || has_servers, "--endpoints is missing");
         ensure!(self.candidates > 0, "--candidates is 0: give at least 1");
         seconds("--seconds", self.seconds)?;
         seconds("--warmup", self.warmup)?;

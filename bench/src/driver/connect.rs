@@ -23,7 +23,7 @@ pub(super) async fn connect(args: &Args) -> Result<Arc<dyn Coordinator>> {
     if args.backend == Backend::Memory {
         return Ok(election::memory::Service::default().connect());
     }
-    let url = url(args)?;
+    let url = args.url.clone().map_or_else(|| url(args), Ok)?;
     let start = clock::now_ns();
     let mut backoff = Backoff::default();
     loop {

@@ -57,6 +57,8 @@ pub enum Goal {
     Within(Duration),
     /// A limit on the time of every sample.
     EachWithin(Duration),
+    /// Limits on the median time and on the 99th percentile.
+    Percentiles(Duration, Duration),
 }
 
 /// The result of a figure, with the conditions it was measured under.
@@ -212,6 +214,16 @@ impl<'a> Record<'a> {
             }
             Goal::Within(limit) => time("", limit, self.median),
             Goal::EachWithin(limit) => time("each ", limit, self.slowest),
+            Goal::Percentiles(median, p99) => {
+                let median = time("", median, self.median);
+                let p99 = time("99 % ", p99, self.p99_ns.unwrap_or(self.slowest));
+                Verdict {
+                    aim: format!("{}, {}", median.aim, p99.aim),
+                    measured: format!("{}, {}", median.measured, p99.measured),
+                    at: median.at,
+                    reached: median.reached.min(p99.reached),
+                }
+            }
         }
     }
 

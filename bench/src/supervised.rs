@@ -1,0 +1,119 @@
+//! [`Supervised`]: two candidates under `elect`, whose leader is killed, to time a takeover that does not wait for the TTL.
+
+use std::{fmt, path::PathBuf, process::Command, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use election::Coordinator;
+use election_core::backend::url::encode;
+use rustix::process::{Pid, Signal, kill_process};
+use testkit::{READY_WITHIN, WorkDir, process::LineProcess, until};
+
+use crate::{clock, environment::Environment};
+
+const ELECTION: &str = "supervised";
+
+/// How long the waiting candidate gets to set its watch, after its record has appeared.
+const SETTLE: Duration = Duration::from_millis(100);
+
+/// Prints its process id, and becomes the program in its arguments.
+const TELL_PID: [&str; 4] = ["sh", "-c", r#"echo $$; exec "$@""#, "sh"];
+
+/// What ends the session of the process that is killed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Supervisor {
+    /// `elect run`, whose COMMAND is killed. The time ends when the next COMMAND, a shell, has printed a line.
+    Run,
+    /// `elect revoke FILE -- SERVICE`, around a `driver` with a session file. The time ends when the next `driver` has
+    /// printed that it leads.
+    Revoke,
+}
+
+impl fmt::Display for Supervisor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Run => "crash under elect run",
+            Self::Revoke => "crash under elect revoke",
+        })
+    }
+}
+
+/// The leader. On embedded Raft the candidates are clients, so the Raft leader survives.
+pub struct Supervised {
+    leader: Option<Candidate>,
+    supervisor: Supervisor,
+    elect: PathBuf,
+    local: Arc<dyn Coordinator>,
+}
+
+struct Candidate {
+    elect: LineProcess,
+    /// The supervised process, once it runs.
+    pid: Option<Pid>,
+    _folder: WorkDir,
+}
+
+impl Supervised {
+    /// Starts the first leader. `elect` is the path of that program.
+    ///
+    /// # Errors
+    /// When it cannot be started, or does not lead.
+    pub async fn start(environment: &Environment, supervisor: Supervisor, elect: &str) -> Result<Self> {
+        let mut this =
+            Self { leader: None, supervisor, elect: elect.into(), local: environment.local().await? };
+        let mut leader = this.candidate(environment).await?;
+        leader.leads().await?;
+        this.leader = Some(leader);
+        Ok(this)
+    }
+
+    /// One takeover: from SIGKILL until this process hears that the next candidate leads.
+    ///
+    /// # Errors
+    /// If no candidate takes over, or one does before the kill.
+    pub async fn takeover(&mut self, environment: &Environment) -> Result<Duration> {
+        let mut next = self.candidate(environment).await?;
+        let queued = || async { Ok((self.local.candidates(ELECTION).await?.len() == 2).then_some(())) };
+        until("a second candidate", READY_WITHIN, queued).await?;
+        tokio::time::sleep(SETTLE).await;
+        let leader = self.leader.take().context("no leader")?;
+        ensure!(leader.elect.exit_status()?.is_none(), "the leadership was lost before the kill");
+        let killed = clock::now_ns();
+        kill_process(leader.pid.context("a leader without a process")?, Signal::KILL)?;
+        next.leads().await?;
+        let took = clock::since(killed);
+        until("the supervisor to end", READY_WITHIN, || async { leader.elect.exit_status() }).await?;
+        self.leader = Some(next);
+        Ok(took)
+    }
+
+    async fn candidate(&self, environment: &Environment) -> Result<Candidate> {
+        let (url, folder) = (environment.url()?, WorkDir::new("supervised-")?);
+        let mut command = Command::new(&self.elect);
+        if self.supervisor == Supervisor::Run {
+            command.args(["run", "--url", &url, ELECTION, "--"]).args(TELL_PID).args(["sleep", "1d"]);
+            return Ok(Candidate { elect: LineProcess::start(&command)?, pid: None, _folder: folder });
+        }
+        let file = folder.path().join("session").display().to_string();
+        let (url, backend) = (format!("{url}&session_file={}", encode(&file)), environment.setting().backend);
+        command.args(["revoke", &file, "--"]).args(TELL_PID).arg(environment.driver());
+        command.args([backend.name(), "candidate", "--election", ELECTION, "--url", &url]);
+        let mut elect = LineProcess::start(&command)?;
+        let pid = read_pid(&mut elect).await?;
+        elect.write("campaign supervised")?;
+        Ok(Candidate { elect, pid: Some(pid), _folder: folder })
+    }
+}
+
+impl Candidate {
+    async fn leads(&mut self) -> Result<()> {
+        if self.pid.is_none() {
+            self.pid = Some(read_pid(&mut self.elect).await?);
+            return Ok(());
+        }
+        self.elect.find(READY_WITHIN, |line| Ok(line.contains(r#""ev":"leader""#).then_some(()))).await
+    }
+}
+
+async fn read_pid(elect: &mut LineProcess) -> Result<Pid> {
+    Pid::from_raw(elect.read(READY_WITHIN).await?.parse()?).context("process 0")
+}
