@@ -42,8 +42,7 @@ impl Global {
     pub(crate) async fn connect(&self, role: Role) -> Result<Arc<dyn Coordinator>> {
         let url = match role {
             Role::Candidate => self.url()?.to_owned(),
-            // It may have been given a service's URL, and must not overwrite that service's file.
-            Role::Observer => url::without(self.url()?, "session_file"),
+            Role::Observer => for_observer(self.url()?),
         };
         Ok(election::connect(&url).await?)
     }
@@ -67,6 +66,19 @@ impl Global {
         }
         done
     }
+}
+
+/// An observer may have been given a service's URL. It must not overwrite that service's session file, nor start its member
+/// of an embedded group.
+fn for_observer(given: &str) -> String {
+    const OF_A_MEMBER: [&str; 8] =
+        ["node", "data", "listen", "join", "replaces", "epoch", "snapshot_every", "keep_entries"];
+    let client = url::without(given, "session_file");
+    // `listen` has another meaning on PostgreSQL.
+    if url::without(&client, "node") == client {
+        return client;
+    }
+    OF_A_MEMBER.iter().fold(client, |rest, name| url::without(&rest, name))
 }
 
 /// What others learn about this candidate.

@@ -8,9 +8,9 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use anyhow::{Context, Result};
 use clap::Args;
 use election::{Coordinator, ElectionName};
-use futures::future::try_join_all;
+use futures::future::{FutureExt, TryFutureExt, join_all};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     exit,
@@ -75,12 +75,23 @@ impl Serve {
         tracing::info!("listening on http://{}", listener.local_addr()?);
         tokio::spawn(axum::serve(listener, http::routes(trackers.clone(), metrics)).into_future());
         let work = async |coordinator: &dyn Coordinator, shutdown: Shutdown| {
-            let reads = trackers.iter().map(|tracker| tracker.follow(coordinator, self.refresh));
-            let campaigns = trackers.iter().map(|tracker| tracker.take_part(coordinator, shutdown.clone()));
-            tokio::select! {
-                failed = try_join_all(reads) => failed.map(drop),
-                stopped = try_join_all(campaigns) => stopped.map(drop),
-            }
+            // A failure stops all elections as a shutdown does. Dropping them would resign while answers are still valid.
+            let failed = watch::Sender::new(false);
+            let fail = |_: &anyhow::Error| failed.send_modify(|failed| *failed = true);
+            let stop = || async {
+                let mut failed = failed.subscribe();
+                tokio::select! {
+                    () = shutdown.clone() => {}
+                    _ = failed.wait_for(|failed| *failed).map(drop) => {}
+                }
+            };
+            let reads = trackers
+                .iter()
+                .map(|tracker| tracker.follow(coordinator, self.refresh, stop()).inspect_err(fail));
+            let campaigns =
+                trackers.iter().map(|tracker| tracker.take_part(coordinator, stop()).inspect_err(fail));
+            let (reads, campaigns) = tokio::join!(join_all(reads), join_all(campaigns));
+            reads.into_iter().chain(campaigns).collect()
         };
         global.until_shutdown(if self.campaign { Role::Candidate } else { Role::Observer }, work).await?;
         Ok(exit::SUCCESS)

@@ -16,6 +16,9 @@ use crate::{
 /// Prints who leads and who waits, in the order of the queue
 ///
 /// The exit code is 0 if every election has a leader, and 1 if not. This command does not campaign.
+///
+/// On PostgreSQL and Kubernetes a dead leader is listed until some process has waited or observed for a TTL. To monitor an
+/// election there, use `elect serve`.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
     /// The elections' names
@@ -44,7 +47,8 @@ impl Status {
         } else {
             table(&reports)
         };
-        output::print(&lines.join("\n"))?;
+        // The exit code must tell the answer even if nothing reads it.
+        output::print(&lines.join("\n")).or_else(|error| error.downcast::<output::Unread>().map(drop))?;
         let all_led = reports.iter().all(|report| report.queue.state.leader().is_some());
         Ok(if all_led { exit::SUCCESS } else { exit::NO })
     }

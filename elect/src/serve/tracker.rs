@@ -3,19 +3,24 @@
 use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
 use anyhow::Result;
-use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle};
+use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle, clock};
 use futures::TryStreamExt;
 use serde::Serialize;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
     clock::Timestamp,
-    options::Shutdown,
     state::{self, Leader, Queue, State},
 };
 
 /// How many changes are remembered.
 const CHANGES: usize = 20;
+
+/// How long after the next read was due the last one is still reported.
+const OVERDUE: Duration = Duration::from_secs(3);
+
+/// How often a read that hangs is compared with [`OVERDUE`], for the subscribers of `/events`.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 pub(super) struct Tracker {
     election: ElectionName,
@@ -29,6 +34,8 @@ pub(super) struct Tracker {
 struct Known {
     /// The result of the latest read.
     read: Queue,
+    /// When `read` becomes too old. That clock also counts the time in which this process or its machine was paused.
+    read_expires: Option<clock::Instant>,
     /// This process's latest leadership, which may have ended.
     own: Option<LeadershipHandle>,
     /// Until when a client may act on an answer of `/leader`.
@@ -91,22 +98,34 @@ impl Tracker {
         self.election.as_str()
     }
 
-    /// Reads the queue every `refresh`, and whenever the leader changes.
-    ///
-    /// Only reads are reported: they are linearizable, so they cannot overtake each other as a read and an event could.
+    /// Reads the queue every `refresh`, and whenever the leader changes, until `stop`.
     pub(super) async fn follow(
         &self,
         coordinator: &dyn Coordinator,
         refresh: Duration,
-    ) -> Result<Infallible> {
+        stop: impl Future<Output = ()>,
+    ) -> Result<()> {
+        tokio::select! {
+            () = stop => Ok(()),
+            failed = self.keep_reading(coordinator, refresh) => failed.map(drop),
+        }
+    }
+
+    /// Only reads are reported: they are linearizable, so they cannot overtake each other as a read and an event could.
+    async fn keep_reading(&self, coordinator: &dyn Coordinator, refresh: Duration) -> Result<Infallible> {
         let mut states = state::follow(coordinator.elector(self.election())?);
         loop {
-            let read = match coordinator.candidates(self.election()).await {
-                Ok(candidates) => candidates.into(),
-                Err(error) if error.is_retryable() => Queue::default(),
-                Err(error) => return Err(error.into()),
+            let expires = clock::Instant::now() + refresh + OVERDUE;
+            let mut reading = coordinator.candidates(self.election());
+            let read = loop {
+                match tokio::time::timeout(LOOK_EVERY, &mut reading).await {
+                    Ok(Ok(candidates)) => break candidates.into(),
+                    Ok(Err(error)) if error.is_retryable() => break Queue::default(),
+                    Ok(Err(error)) => return Err(error.into()),
+                    Err(_) => self.update(|_| {}),
+                }
             };
-            self.update(|known| known.read = read);
+            self.update(|known| (known.read, known.read_expires) = (read, Some(expires)));
             let changed = tokio::time::timeout(refresh, states.try_next()).await.unwrap_or(Ok(None))?;
             // The next read would take until its timeout to say so.
             if changed == Some(State::Unknown) {
@@ -116,7 +135,11 @@ impl Tracker {
     }
 
     /// Campaigns, if this process is a candidate. Returns after `shutdown`, when it has resigned.
-    pub(super) async fn take_part(&self, coordinator: &dyn Coordinator, shutdown: Shutdown) -> Result<()> {
+    pub(super) async fn take_part(
+        &self,
+        coordinator: &dyn Coordinator,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<()> {
         let stop = async {
             shutdown.await;
             self.update(|known| known.stopping = true);
@@ -162,7 +185,8 @@ impl Tracker {
         let leader = state.leader();
         let since = known.since.filter(|since| leader.is_some_and(|leader| leader.token == since.token));
         // If the read disagrees about the leader, its queue is out of date too.
-        let waiting = if state == known.read.state { known.read.waiting.clone() } else { Vec::new() };
+        let read = known.fresh_read();
+        let waiting = if state == read.state { read.waiting.clone() } else { Vec::new() };
         let (queue, changes) = (Queue { state, waiting }, known.changes.clone());
         Report { election: self.election.to_string(), queue, leading: left.is_some(), since, changes }
     }
@@ -178,7 +202,7 @@ impl Tracker {
             Some("shutting down")
         } else if known.state().1.is_some() {
             None
-        } else if known.read.state == State::Unknown {
+        } else if known.fresh_read().state == State::Unknown {
             Some("the coordination service cannot be reached")
         } else if !self.candidate.as_ref().is_none_or(is_queued) {
             Some("not in the queue yet")
@@ -203,17 +227,26 @@ impl Tracker {
 }
 
 impl Known {
+    fn fresh_read(&self) -> &Queue {
+        static UNKNOWN: Queue = Queue { state: State::Unknown, waiting: Vec::new() };
+        if self.read_expires.is_some_and(|expires| clock::Instant::now() < expires) {
+            &self.read
+        } else {
+            &UNKNOWN
+        }
+    }
+
     /// Who leads and, if this process does, the time until its deadline.
     ///
     /// About its own leadership this process knows better than a read, which may be from before its start or its end.
     fn state(&self) -> (State, Option<Duration>) {
-        let Some(own) = &self.own else { return (self.read.state.clone(), None) };
+        let Some(own) = &self.own else { return (self.fresh_read().state.clone(), None) };
         if let Ok(deadline) = own.valid_until() {
             let candidate = state::Candidate::new(own.candidate().id().as_str(), own.candidate().value());
             let left = deadline.saturating_duration_since(own.now());
             return (State::Elected(Leader { candidate, token: own.token() }), Some(left));
         }
-        match &self.read.state {
+        match &self.fresh_read().state {
             State::Elected(leader) if leader.token == own.token() => (State::Unknown, None),
             state => (state.clone(), None),
         }

@@ -102,9 +102,9 @@ async fn status_lists_the_queue_and_tells_the_outcome_by_its_exit_code(site: Sit
 }
 
 #[tokio::test]
-async fn an_observer_leaves_the_session_file_of_its_url_alone() -> Result<()> {
+async fn an_observer_leaves_the_session_file_and_the_member_of_its_url_alone() -> Result<()> {
     let site = Site::any().await?;
-    let url = site.url() + "&session_file=session";
+    let url = site.url() + "&session_file=session&node=1&data=data";
     let observer = Running::start(&site.elect(&["observe", "--url", &url, &site.election("billing")]))?;
     observer.prints("no leader").await?;
     assert_eq!(std::fs::read_dir(site.folder.path())?.count(), 0);

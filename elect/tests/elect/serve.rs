@@ -7,8 +7,12 @@ use election::Candidate;
 use reqwest::{Client, Response};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::until;
-use tokio::time::{Instant, timeout};
+use testkit::{
+    need::{self, Tool},
+    postgres::Postgres,
+    until,
+};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{PATIENCE, Running, Site, finish, on_backends};
 
@@ -141,26 +145,72 @@ async fn no_old_leader_is_reported_during_an_outage(site: Site) -> Result<()> {
     Ok(())
 }
 
+/// Gets an answer from the leading sidecar, lets `end` it, and checks that the next leader waits for that answer.
+async fn outlasts_its_answer(
+    sidecar: &Server,
+    url: &str,
+    election: &str,
+    end: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    sidecar.leader(200, "").await?;
+    let elector = election::connect(url).await?.elector(election)?;
+    let next =
+        tokio::spawn(async move { elector.campaign(Candidate::new("next")?).await.map(|_| Instant::now()) });
+    Events::of(sidecar).await?.next(|report| report["waiting"][0]["id"] == "next").await?;
+
+    let asked = Instant::now();
+    let valid_for =
+        Duration::from_millis(sidecar.leader(200, "").await?["valid_for_ms"].as_u64().context("no time")?);
+    assert!(valid_for < PATIENCE, "{valid_for:?} is beyond the deadline");
+    end.await?;
+    let elected = timeout(PATIENCE, next).await???;
+    assert!(elected >= asked + valid_for, "elected {:?} into an answer for {valid_for:?}", elected - asked);
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_sidecar_does_not_resign_while_its_answer_is_valid() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("billing");
-    let first = Server::start(&site, &["--campaign", "--valid-for", "1h", &election]).await?;
-    first.leader(200, "").await?;
-    let elector = election::connect(&site.url()).await?.elector(&election)?;
-    let next =
-        tokio::spawn(async move { elector.campaign(Candidate::new("next")?).await.map(|_| Instant::now()) });
-    site.candidates(&election, 2).await?;
+    let sidecar = Server::start(&site, &["--campaign", "--valid-for", "1h", &election]).await?;
+    let stop = async {
+        sidecar.process.signal(Signal::TERM)?;
+        sidecar.answers("/readyz", 503, "shutting down").await?;
+        sidecar.leader(503, "").await.map(drop)
+    };
+    outlasts_its_answer(&sidecar, &site.url(), &election, stop).await
+}
 
-    let asked = Instant::now();
-    let valid_for =
-        Duration::from_millis(first.leader(200, "").await?["valid_for_ms"].as_u64().context("no time")?);
-    assert!(valid_for < site.service.ttl(), "{valid_for:?} is beyond the deadline");
-    first.process.signal(Signal::TERM)?;
-    first.answers("/readyz", 503, "shutting down").await?;
-    first.leader(503, "").await?;
-    let elected = timeout(PATIENCE, next).await???;
-    assert!(elected >= asked + valid_for, "elected {:?} into an answer for {valid_for:?}", elected - asked);
+#[tokio::test]
+async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
+    if !need::has(Tool::Postgres) {
+        return Ok(());
+    }
+    let (site, postgres) = (Site::any().await?, Postgres::start().await?);
+    let url = format!("postgres://postgres@{}/postgres?create=yes", postgres.endpoints()[0]);
+    let arguments = ["--url", &url, "--campaign", "--valid-for", "1h", "--refresh", "100ms", "billing"];
+    let sidecar = Server::start(&site, &arguments).await?;
+    // Only reads of the queue need this function.
+    let fail = async { postgres.sql(0, "DROP FUNCTION election.list").await.map(drop) };
+    outlasts_its_answer(&sidecar, &url, "billing", fail).await?;
+    assert_eq!(sidecar.process.ended().await?.code, Some(125));
+    Ok(())
+}
+
+#[tokio::test]
+async fn what_was_read_before_a_pause_is_not_reported_after_it() -> Result<()> {
+    let site = Site::any().await?;
+    let (election, (link, url)) = (site.election("billing"), site.proxied().await?);
+    let _first =
+        election::connect(&site.url()).await?.elector(&election)?.campaign(Candidate::new("first")?).await?;
+    let server = Server::start(&site, &["--url", &url, "--refresh", "100ms", &election]).await?;
+    server.leader(503, "first").await?;
+    server.process.pause()?;
+    link.sever();
+    // The length of the pause: more than --refresh and the 3 s that a read may be overdue.
+    sleep(Duration::from_millis(3200)).await;
+    server.process.resume()?;
+    assert_eq!(server.leader(503, "").await?["state"], "unknown");
     Ok(())
 }
 

@@ -136,8 +136,10 @@ async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
             Arc::new(ZkService::over(Zk::start(ZkOptions::new().fast().tick(ttl / 10)).await?, ttl))
         }
         Backend::Raft => {
-            // With a member's URL, any command that keeps running is a member.
-            let arguments = |_, url| ["observe".into(), "--url".into(), url, "nothing".into()].into();
+            // With a member's URL, a candidate is that member.
+            let serve =
+                ["serve", "--campaign", "--listen", "127.0.0.1:0", "nothing", "--url"].map(str::to_owned);
+            let arguments = move |_, url| serve.iter().cloned().chain([url]).collect();
             let member = RaftOptions::new(ELECT).nodes(1).embedded_in(ELECT.as_ref(), arguments);
             Arc::new(RaftService::over(RaftCluster::start(member).await?, ttl)?)
         }
