@@ -33,6 +33,7 @@
 //! | feature | enables |
 //! | --- | --- |
 //! | `postgres`, `etcd`, `zk`, `raft` | a backend, and its module (`postgres`, `etcd`, `zookeeper`, `raft`) for settings that a URL cannot express |
+//! | `paxos` | a backend like `raft` that needs no disk either, and its module |
 //! | `axum` | `election::axum`: middleware that rejects, redirects or forwards requests on non-leaders |
 //! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders |
 //! | `tokio-util` | `LeadershipHandle::cancellation_token` |
@@ -53,6 +54,8 @@ pub use election_core::{
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
+#[cfg(feature = "paxos")]
+pub use election_paxos as paxos;
 #[cfg(feature = "postgres")]
 pub use election_postgres as postgres;
 #[cfg(feature = "raft")]
@@ -65,6 +68,7 @@ pub use election_zookeeper as zookeeper;
 /// | scheme | feature | service |
 /// | --- | --- | --- |
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
+/// | `paxos+tls://`, `paxos://` | `paxos` | the same on Paxos, in memory: see `election::paxos::PaxosConfig::from_url` |
 /// | `etcd://`, `etcds://` | `etcd` | an etcd cluster, plain or over TLS |
 /// | `zk://` | `zk` | a ZooKeeper ensemble |
 /// | `postgres://`, `postgresql://` | `postgres` | a PostgreSQL primary and its standbys |
@@ -90,6 +94,8 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
     match scheme {
         #[cfg(feature = "raft")]
         "raft" | "rafts" => Ok(election_raft::connect(url).await?),
+        #[cfg(feature = "paxos")]
+        "paxos" | "paxos+tls" => Ok(election_paxos::connect(url).await?),
         #[cfg(feature = "etcd")]
         "etcd" | "etcds" => Ok(election_etcd::connect(url).await?),
         #[cfg(feature = "zk")]
@@ -100,12 +106,14 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         "postgres" | "postgresql" => Err(feature_off(scheme, "postgres")),
         #[cfg(not(feature = "raft"))]
         "raft" | "rafts" => Err(feature_off(scheme, "raft")),
+        #[cfg(not(feature = "paxos"))]
+        "paxos" | "paxos+tls" => Err(feature_off(scheme, "paxos")),
         #[cfg(not(feature = "etcd"))]
         "etcd" | "etcds" => Err(feature_off(scheme, "etcd")),
         #[cfg(not(feature = "zk"))]
         "zk" => Err(feature_off(scheme, "zk")),
         _ => Err(Error::invalid_config(format!(
-            "unknown scheme {scheme:?} in the URL: expected postgres://, rafts://, raft://, etcd://, etcds:// or zk://"
+            "unknown scheme {scheme:?} in the URL: expected paxos+tls://, paxos://, postgres://, rafts://, raft://, etcd://, etcds:// or zk://"
         ))),
     }
 }
@@ -124,6 +132,8 @@ pub async fn end_session(url: &str, handle: &str) -> Result<()> {
     match url.split_once("://").map_or("", |(scheme, _)| scheme) {
         #[cfg(feature = "raft")]
         "raft" | "rafts" => election_raft::end_session(url, handle).await,
+        #[cfg(feature = "paxos")]
+        "paxos" | "paxos+tls" => election_paxos::end_session(url, handle).await,
         #[cfg(feature = "etcd")]
         "etcd" | "etcds" => election_etcd::end_session(url, handle).await,
         #[cfg(feature = "zk")]
@@ -159,7 +169,13 @@ pub async fn shutdown_signal() {
     tokio::signal::ctrl_c().await.expect("failed to install the Ctrl-C handler");
 }
 
-#[cfg(not(all(feature = "raft", feature = "etcd", feature = "zk", feature = "postgres")))]
+#[cfg(not(all(
+    feature = "paxos",
+    feature = "raft",
+    feature = "etcd",
+    feature = "zk",
+    feature = "postgres"
+)))]
 fn feature_off(scheme: &str, feature: &str) -> Error {
     Error::invalid_config(format!(
         "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: \

@@ -21,6 +21,16 @@ async fn raft_requires_tls_or_an_explicit_opt_out() {
     }
 }
 
+#[cfg(feature = "paxos")]
+#[tokio::test]
+async fn paxos_requires_tls_or_an_explicit_opt_out() {
+    for (url, says) in [("paxos+tls://h1:1", "paxos+tls:// needs ca"), ("paxos://h1:1", "plaintext=yes")] {
+        let error = connect(url).await.unwrap_err();
+        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert!(error.to_string().contains(says), "{error}");
+    }
+}
+
 #[cfg(not(feature = "etcd"))]
 #[tokio::test]
 async fn a_scheme_whose_feature_is_off_names_the_feature() {

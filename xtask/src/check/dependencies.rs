@@ -15,9 +15,17 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("election-postgres", &["election-core"]),
     ("election-embedded", &["election-core"]),
     ("election-raft", &["election-core", "election-embedded"]),
+    ("election-paxos", &["election-core", "election-embedded"]),
     (
         "election",
-        &["election-core", "election-etcd", "election-zookeeper", "election-raft", "election-postgres"],
+        &[
+            "election-core",
+            "election-paxos",
+            "election-etcd",
+            "election-zookeeper",
+            "election-raft",
+            "election-postgres",
+        ],
     ),
     ("elect", &["election"]),
     ("history", &["election-core"]),
@@ -26,7 +34,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "history"],
     ),
     ("models", &[]),
-    ("sim", &["election-core", "election-embedded", "election-raft", "history"]),
+    ("sim", &["election-core", "election-embedded", "election-paxos", "election-raft", "history"]),
     (
         "bench",
         &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "testkit"],

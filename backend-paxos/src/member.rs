@@ -1,0 +1,159 @@
+//! [`PaxosMember`]: starts and stops one member of the group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use election_core::clock::Instant;
+use election_core::{Error, Kind, Operation, Result};
+use election_embedded::host::{MemberRuntime, host};
+use election_embedded::network::{
+    ConnectionLimiter, ConnectionLimits, LocalNode, Security, ServerContext, serve,
+};
+use election_embedded::spawn;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::config::{BACKEND, MAX_TTL, NodeConfig, PaxosConfig, invalid};
+use crate::context::Context;
+use crate::engine::PaxosEngine;
+use crate::service::PaxosService;
+use crate::{metrics, takeover};
+
+const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A member of the group that does not campaign: it only votes, holds the state and answers requests.
+///
+/// In a process that also campaigns, use [`PaxosCoordinator`](crate::PaxosCoordinator), which embeds a member. Dropping
+/// the member stops it. If it was the proposer, another one takes over as soon as the connections close.
+pub struct PaxosMember {
+    pub(crate) service: Arc<PaxosService>,
+    stop: DropGuard,
+    task: JoinHandle<()>,
+    /// Declared last, so that it is dropped last.
+    _runtime: MemberRuntime,
+}
+
+impl PaxosMember {
+    /// Starts the member that [`PaxosConfig::node`] describes, without waiting for the others. If its name does not
+    /// resolve, its address is not assigned or its port is in use, it logs why and keeps trying, after
+    /// [`PaxosConfig::timeout`] in the background.
+    ///
+    /// # Errors
+    /// `InvalidConfig` if the configuration or a certificate file is invalid, or if it may not listen at its address.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops what was started.
+    pub async fn start(config: &PaxosConfig) -> Result<Self> {
+        config.validate()?;
+        let Some(own) = &config.node else {
+            return invalid("node is missing: give the id of the member to start".into());
+        };
+        Self::start_with(config.clone(), own.clone(), config.security()?).await
+    }
+
+    pub(crate) async fn start_with(config: PaxosConfig, own: NodeConfig, security: Security) -> Result<Self> {
+        let failed = |error: std::io::Error| {
+            let why = format!("cannot start the member: {error}");
+            Error::new(Kind::Unavailable, Operation::Connect).backend(BACKEND).message(why)
+        };
+        let runtime = host().member_runtime("paxos").map_err(failed)?;
+        let (stop, (refused, listening)) = (CancellationToken::new(), oneshot::channel());
+        let (guard, within) = (stop.clone().drop_guard(), config.timeout);
+        let start = async move {
+            let ctx = Arc::new(Context::new(config, &own, &security));
+            let engine = Arc::new(PaxosEngine::new(ctx.clone()));
+            let service = Arc::new(PaxosService::new(ctx, engine.clone(), &security));
+            let running = run(service.clone(), engine, security, refused);
+            (service, spawn(async move { stop.run_until_cancelled(running).await.unwrap_or_default() }))
+        };
+        let (service, task) = runtime.run(start).await.map_err(failed)?;
+        match timeout(within, listening).await {
+            Ok(Ok(why)) => invalid(why),
+            _ => Ok(Self { service, stop: guard, task, _runtime: runtime }),
+        }
+    }
+
+    /// The id of the proposer that this member follows; `None` if there is none, or if this member has no seat yet.
+    #[must_use]
+    pub fn leader(&self) -> Option<u64> {
+        self.service.leader()
+    }
+
+    /// Waits until a majority confirms a proposer, and this member has its seat and the current state. Returns the
+    /// proposer's id. In a rolling restart, wait for this before you stop the next member.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it holds no state.
+    pub async fn ready(&self) -> u64 {
+        loop {
+            if let (Ok(_), Some(leader)) = (self.service.confirm().await, self.leader()) {
+                return leader;
+            }
+            sleep(self.service.ctx.config.heartbeat / 2).await;
+        }
+    }
+
+    /// Stops the member, and waits until its port is free.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the member still stops.
+    pub async fn shutdown(self) {
+        drop(self.stop);
+        self.task.await.ok();
+    }
+}
+
+/// Listens, serves and takes part in the protocol. Drops `refused` once it listens, or sends why it never will.
+async fn run(
+    service: Arc<PaxosService>,
+    engine: Arc<PaxosEngine>,
+    security: Security,
+    refused: oneshot::Sender<String>,
+) {
+    let ctx = service.ctx.clone();
+    let listener = match ctx.config.group().listen().await {
+        Ok(listener) => listener,
+        Err(error) => {
+            if let Err(error) = refused.send(error.to_string()) {
+                tracing::error!(error, "the member has failed permanently: this process goes on as a client");
+            }
+            return;
+        }
+    };
+    drop(refused);
+    // The previous process may have held the port until now.
+    ctx.acceptor().assume_vote(Instant::now());
+    tracing::info!(
+        node = ctx.id,
+        "this member joins its group, or founds one in {MAX_TTL:?} if there is none"
+    );
+    let limiter = ConnectionLimiter::new(ConnectionLimits::fitting());
+    let context = Arc::new(ServerContext { handler: service.clone(), security, limiter: limiter.clone() });
+    tokio::join!(
+        serve(listener, context, CancellationToken::new()),
+        takeover::run(ctx, engine),
+        report_gauges(&service, &limiter)
+    );
+}
+
+async fn report_gauges(service: &PaxosService, limiter: &ConnectionLimiter) {
+    metrics::describe();
+    loop {
+        let totals = service.ctx.replica.totals();
+        metrics::set(metrics::SESSIONS, totals.sessions);
+        metrics::set(metrics::ELECTIONS, totals.elections);
+        metrics::set(metrics::CANDIDACIES, totals.candidacies);
+        metrics::set(metrics::CONNECTIONS, limiter.clients() as u64);
+        metrics::set(metrics::LEADER_ID, service.leader().unwrap_or(0));
+        metrics::set(metrics::IS_LEADER, service.is_serving().into());
+        sleep(GAUGE_INTERVAL).await;
+    }
+}
+
+impl std::fmt::Debug for PaxosMember {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PaxosMember").field("leader", &self.leader()).finish()
+    }
+}

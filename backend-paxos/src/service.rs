@@ -1,0 +1,223 @@
+//! [`PaxosService`]: a member's request handler. It passes the messages of other members to the acceptor, and requests
+//! about sessions and elections to the [`ClientService`].
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use election_core::backend::log_due;
+use election_embedded::client_service::ClientService;
+use election_embedded::network::{
+    Answer, BootInfo, ConnectionInfo, Failure, Handler, HandshakeError, Hello, LocalNode, Principal, Request,
+    Response, Security, Sender, Status, authenticate,
+};
+use election_embedded::read_index::ReadIndex;
+use election_embedded::state_machine::NodeId;
+use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{self, BoxStream, StreamExt};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::context::Context;
+use crate::engine::{PaxosEngine, Role};
+use crate::messages::{Envelope, Message, decode, encode};
+use crate::state_transfer;
+
+/// How long a [`Message::Follow`] is held. The server does not learn when a follower gives up on one.
+const FOLLOW_PERIOD: Duration = Duration::from_secs(1);
+
+pub(crate) struct PaxosService {
+    pub(crate) ctx: Arc<Context>,
+    engine: Arc<PaxosEngine>,
+    clients: ClientService,
+    reads: ReadIndex,
+    snapshots: state_transfer::Receiver,
+    /// The last two processes that have spoken for each id, the latest first.
+    processes: Mutex<BTreeMap<NodeId, [u64; 2]>>,
+    local_caller: ConnectionInfo,
+    /// The member's runtime, on which in-process requests are served.
+    runtime: Handle,
+}
+
+impl PaxosService {
+    /// Must be called on the member's runtime.
+    pub(crate) fn new(ctx: Arc<Context>, engine: Arc<PaxosEngine>, security: &Security) -> Self {
+        let patience = ctx.config.request_timeout();
+        let reads = ReadIndex::start(engine.clone(), ctx.replica.clone(), patience);
+        Self {
+            clients: ClientService::new(engine.clone(), ctx.replica.clone(), reads.clone(), patience),
+            ctx,
+            engine,
+            reads,
+            snapshots: state_transfer::Receiver::default(),
+            processes: Mutex::default(),
+            local_caller: ConnectionInfo::local(security),
+            runtime: Handle::current(),
+        }
+    }
+
+    async fn serve_client(&self, caller: &ConnectionInfo, request: Request) -> Answer {
+        if !self.is_serving() {
+            // A takeover ends within round trips, so waiting for it is faster than redirecting the client.
+            let decided = self.engine.role(|role| !matches!(role, Role::Candidate));
+            timeout(self.ctx.config.heartbeat, decided).await.ok();
+        }
+        Answer::Once(match request {
+            Request::Status => Ok(Response::Status(self.clients.run_expensive(|| self.status()).await)),
+            Request::Confirm => self.confirm().await.map(Response::Confirmed),
+            Request::ChangeMembership(_) => Err(Failure::InvalidChange {
+                why: "the members of a Paxos group are fixed: a new host takes the id of the old one".into(),
+            }),
+            request => match self.clients.serve(caller, request).await {
+                Ok(answer) => return answer,
+                Err(failure) => Err(failure),
+            },
+        })
+    }
+
+    async fn serve_member(&self, id: NodeId, boot: BootInfo, request: Request) -> Result<Response, Failure> {
+        self.detect_duplicate(id, boot.nonce);
+        match request {
+            Request::Peer(envelope) => self.serve_message(id, decode(&envelope)?).await.map(Response::Peer),
+            Request::Confirm => self.read_index().await.map(Response::Confirmed),
+            _ => Err(Failure::Forbidden { why: "not a request between members".into() }),
+        }
+    }
+
+    async fn serve_message(&self, sender: NodeId, (ids, message): Envelope) -> Result<Bytes, Failure> {
+        let Context { id, ids: own, .. } = &*self.ctx;
+        if ids != *own {
+            let why = format!(
+                "node {sender} lists the ids {ids:?}, node {id} lists {own:?}: stop all members, and start them \
+                 with one list"
+            );
+            return Err(Failure::Forbidden { why });
+        }
+        match message {
+            Message::Paxos(request) => encode(&self.ctx.handle(&request)),
+            Message::State(chunk) => encode(&self.snapshots.receive(&self.ctx, chunk).await?),
+            Message::Follow => {
+                let stepped_down = self.engine.role(|role| matches!(role, Role::Follower));
+                encode(&timeout(FOLLOW_PERIOD, stepped_down).await.is_err())
+            }
+        }
+    }
+
+    /// Logs when a process speaks again after another one has spoken under its id. A living group counts only one of
+    /// the two, but each could take part in a founding.
+    fn detect_duplicate(&self, node: NodeId, process: u64) {
+        let mut processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
+        let [latest, previous] = processes.entry(node).or_insert([process; 2]);
+        if process == *latest {
+            return;
+        }
+        if process == *previous && log_due("paxos duplicate") {
+            tracing::error!(
+                node,
+                "two processes run as one member: stop one, or a partition can give two leaders"
+            );
+        }
+        *previous = std::mem::replace(latest, process);
+    }
+
+    /// Has a majority confirm this member as the proposer, and returns its index.
+    async fn read_index(&self) -> Result<u64, Failure> {
+        self.reads.confirm().await?;
+        Ok(self.ctx.acceptor().index().unwrap_or(0))
+    }
+
+    /// The readiness check: a majority confirms the proposer, this member has applied everything chosen before, and it
+    /// has its seat. The group can then lose another member.
+    pub(crate) async fn confirm(&self) -> Result<u64, Failure> {
+        let (ctx, within) = (&self.ctx, self.ctx.config.request_timeout());
+        let fail = |why: &str| Failure::Unconfirmed { why: format!("node {} is not ready: {why}", ctx.id) };
+        let leader = self.leader().ok_or_else(|| fail("it has no seat in a group that has a proposer"))?;
+        let index = match ctx.peers.get(&leader) {
+            None => self.read_index().await.ok(),
+            Some(peer) => match peer.call(Request::Confirm, within).await {
+                Ok(Response::Confirmed(index)) => Some(index),
+                _ => None,
+            },
+        };
+        let index = index.ok_or_else(|| fail("no majority confirms its proposer"))?;
+        timeout(within, ctx.replica.applied(index)).await.map_err(|_| fail("it lags behind the proposer"))?;
+        Ok(index)
+    }
+
+    /// The proposer that this member follows, if it has a seat.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        let acceptor = self.ctx.acceptor();
+        acceptor.leader().filter(|_| acceptor.is_seated()).map(|ballot| ballot.node)
+    }
+
+    fn status(&self) -> Status {
+        let (leader, replica) = (self.leader(), &self.ctx.replica);
+        let (totals, observers, members) =
+            (replica.totals(), replica.observers(), replica.members().borrow().clone());
+        let acceptor = self.ctx.acceptor();
+        let (promised, index) = (acceptor.promised(), acceptor.index().unwrap_or(0));
+        Status {
+            formed: acceptor.index().is_some(),
+            incarnation: acceptor.incarnation(),
+            nonce: self.ctx.boot.nonce,
+            list: self.ctx.config.group().by_id(),
+            members,
+            leader,
+            term: promised.round,
+            last: acceptor.accepted_under(promised).map_or(index, |batch| batch.end()),
+            committed: index,
+            applied: index,
+            sessions: totals.sessions,
+            elections: totals.elections,
+            observers,
+            ..Status::default()
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl Handler for PaxosService {
+    async fn authenticate(
+        &self,
+        hello: &Hello,
+        origin: &Result<Principal, String>,
+    ) -> Result<Principal, HandshakeError> {
+        authenticate(hello, origin, &self.ctx.config.cluster, self.ctx.id)
+    }
+
+    fn boot(&self) -> BootInfo {
+        self.ctx.boot
+    }
+
+    async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer {
+        match caller.sender {
+            Sender::Member { id, boot } => Answer::Once(self.serve_member(id, boot, request).await),
+            Sender::Client => self.serve_client(&caller, request).await,
+        }
+    }
+}
+
+impl LocalNode for PaxosService {
+    fn is_serving(&self) -> bool {
+        self.ctx.replica.serving().is_some()
+    }
+
+    fn leaders(&self) -> BoxStream<'static, NodeId> {
+        let changes = stream::unfold(self.ctx.acceptor().watch_leader(), |mut leader| async {
+            leader.changed().await.ok()?;
+            let node = leader.borrow_and_update().map(|ballot| ballot.node);
+            Some((node, leader))
+        });
+        changes.filter_map(std::future::ready).chain(stream::pending()).boxed()
+    }
+
+    fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer> {
+        let runtime = self.runtime.clone();
+        let served = runtime.spawn(async move { self.serve_client(&self.local_caller, request).await });
+        let stopped =
+            |error: tokio::task::JoinError| Answer::Once(Err(Failure::Stopped { why: error.to_string() }));
+        AbortOnDropHandle::new(served).map(move |answer| answer.unwrap_or_else(stopped)).boxed()
+    }
+}

@@ -1,0 +1,75 @@
+//! Sends the whole state to an acceptor that has none, or lags by more than the log holds. It travels in chunks,
+//! because it may be larger than a frame, and is encoded and decoded off the thread that answers heartbeats.
+
+use std::io;
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+use election_core::clock::Instant;
+use election_embedded::blocking;
+use election_embedded::network::Failure;
+use election_embedded::state_machine::{NodeId, Replica, State};
+
+use crate::acceptor::Acceptor;
+use crate::context::Context;
+use crate::messages::{Ballot, Chunk, Index, MAX_BYTES, Message, Seats, malformed};
+
+/// A proposer's state at one index.
+pub(crate) struct Snapshot {
+    ballot: Ballot,
+    index: Index,
+    seats: Seats,
+    state: State,
+}
+
+impl Snapshot {
+    /// The replica changes only under the acceptor's lock, so the parts fit together.
+    pub(crate) fn of(acceptor: &Acceptor, replica: &Replica) -> Option<Self> {
+        let (ballot, index, seats) = (acceptor.promised(), acceptor.index()?, acceptor.seats().clone());
+        Some(Self { ballot, index, seats, state: replica.state() })
+    }
+
+    /// Returns the snapshot's index if `node` has taken it.
+    pub(crate) async fn send(self, ctx: &Context, node: NodeId) -> Option<Index> {
+        let Self { ballot, index, seats, state } = self;
+        let encoded = blocking::run(move || state.encode().map_err(io::Error::other)).await;
+        let mut rest = Bytes::from(encoded.ok()?);
+        tracing::info!(node, index, bytes = rest.len(), "sending the state to a member");
+        let mut offset = 0;
+        while !rest.is_empty() {
+            let bytes = rest.split_to(rest.len().min(MAX_BYTES));
+            let chunk =
+                Chunk { ballot, index, seats: seats.clone(), offset, bytes, is_last: rest.is_empty() };
+            ctx.send::<bool>(node, &Message::State(chunk)).await.ok()?.then_some(())?;
+            offset += MAX_BYTES;
+        }
+        Some(index)
+    }
+}
+
+/// Assembles one snapshot at a time, identified by its ballot and index.
+#[derive(Default)]
+pub(crate) struct Receiver(Mutex<((Ballot, Index), Vec<u8>)>);
+
+impl Receiver {
+    /// Takes a chunk, and installs the state after the last one. False if the sender must start again.
+    pub(crate) async fn receive(&self, ctx: &Context, chunk: Chunk) -> Result<bool, Failure> {
+        let Chunk { ballot, index, seats, offset, bytes, is_last } = chunk;
+        let encoded = {
+            let (snapshot, received) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if offset == 0 {
+                (*snapshot, *received) = ((ballot, index), Vec::new());
+            }
+            if *snapshot != (ballot, index) || offset != received.len() {
+                return Ok(false);
+            }
+            received.extend_from_slice(&bytes);
+            if !is_last {
+                return Ok(true);
+            }
+            std::mem::take(received)
+        };
+        let state = blocking::run(move || State::decode(&encoded).map_err(io::Error::other)).await;
+        Ok(ctx.acceptor().install(ballot, index, seats, state.map_err(malformed)?, Instant::now()))
+    }
+}
