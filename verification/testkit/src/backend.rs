@@ -19,6 +19,8 @@ pub enum Backend {
     Zk,
     /// An embedded Raft group
     Raft,
+    /// An embedded Paxos group
+    Paxos,
     /// A PostgreSQL primary with synchronous standbys
     Postgres,
     /// In memory: needs no servers, and shows the overhead of the trait itself
@@ -56,9 +58,16 @@ impl Backend {
             Self::Etcd => "etcd",
             Self::Zk => "zk",
             Self::Raft => "raft",
+            Self::Paxos => "paxos",
             Self::Postgres => "postgres",
             Self::Memory => "memory",
         }
+    }
+
+    /// Whether its servers are members that an application can embed.
+    #[must_use]
+    pub fn is_embedded(self) -> bool {
+        matches!(self, Self::Raft | Self::Paxos)
     }
 
     /// Whether its servers are installed. If not, prints a message.
@@ -71,7 +80,7 @@ impl Backend {
             Self::Etcd => need::has(Tool::Etcd),
             Self::Zk => need::has(Tool::ZooKeeper),
             Self::Postgres => need::has(Tool::Postgres),
-            Self::Raft | Self::Memory => true,
+            Self::Raft | Self::Paxos | Self::Memory => true,
         }
     }
 
@@ -82,12 +91,12 @@ impl Backend {
             (Self::Etcd | Self::Zk | Self::Postgres, Tuning::Harsh)
             | (Self::Etcd | Self::Postgres, Tuning::Usual) => 2000,
             // Long enough for several Raft elections on two busy cores.
-            (Self::Raft, Tuning::Harsh) => 1600,
+            (Self::Raft | Self::Paxos, Tuning::Harsh) => 1600,
             (Self::Zk, Tuning::Usual) => 4000,
-            (Self::Raft, Tuning::Usual) => 600,
+            (Self::Raft | Self::Paxos, Tuning::Usual) => 600,
             (Self::Etcd, Tuning::Fast) | (Self::Memory, _) => 1000,
             (Self::Zk | Self::Postgres, Tuning::Fast) => 200,
-            (Self::Raft, Tuning::Fast) => 100,
+            (Self::Raft | Self::Paxos, Tuning::Fast) => 100,
         })
     }
 
@@ -105,8 +114,8 @@ impl Backend {
             (Self::Zk, _) => ZK_TICK * ZK_SYNC_LIMIT,
             // A new epoch elects no leader for `max_ttl`, which the tests set to the TTL.
             (Self::Postgres, _) => self.ttl(tuning),
-            // Two elections of the default profile.
-            (Self::Raft | Self::Memory, _) => Duration::from_millis(500),
+            // Two elections of the default profile. On Paxos, a fault that forces a founding lasts until that is over.
+            (Self::Raft | Self::Paxos | Self::Memory, _) => Duration::from_millis(500),
         }
     }
 }
@@ -136,6 +145,12 @@ impl Tuning {
             Self::Usual => ZkOptions::new().measured(),
             Self::Fast => ZkOptions::new().fast().measured(),
         }
+    }
+
+    /// The heartbeat of an embedded Paxos group: that of the Raft profile.
+    #[must_use]
+    pub fn paxos_heartbeat(self) -> &'static str {
+        if self == Self::Fast { "10ms" } else { "30ms" }
     }
 
     /// The timing of an embedded Raft group.

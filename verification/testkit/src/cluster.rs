@@ -1,6 +1,6 @@
 //! A test cluster: three or five servers and some worker processes, each on its own host (a network namespace).
 //!
-//! With Raft, the members of the group can be candidates too. Everything ends with this process, even if it is killed.
+//! With Raft and Paxos, the members of the group can be candidates too. Everything ends with this process, even if it is killed.
 
 mod history_tail;
 mod worker;
@@ -30,8 +30,8 @@ use crate::{
 };
 
 pub(crate) use history_tail::last_act;
-pub(crate) use worker::SUSPEND_LIBRARY;
 pub use worker::{Clock, Worker};
+pub(crate) use worker::{SUSPEND_LIBRARY, step_wall_clock, steppable_wall_clock};
 
 /// The key prefix or parent znode of the election. Raft has neither, and makes it a prefix of the election's name.
 pub(crate) const ROOT: &str = "cluster";
@@ -46,6 +46,8 @@ pub struct Programs {
     pub worker: PathBuf,
     /// `testkit-raft-node`.
     pub raft_node: PathBuf,
+    /// `testkit-paxos-node`.
+    pub paxos_node: PathBuf,
 }
 
 impl Programs {
@@ -60,7 +62,11 @@ impl Programs {
             ensure!(path.is_file(), "{} is missing: cargo build -p testkit --bins", path.display());
             Ok(path)
         };
-        Ok(Self { worker: find("testkit-worker")?, raft_node: find("testkit-raft-node")? })
+        Ok(Self {
+            worker: find("testkit-worker")?,
+            raft_node: find("testkit-raft-node")?,
+            paxos_node: find("testkit-paxos-node")?,
+        })
     }
 }
 
@@ -79,7 +85,7 @@ pub struct Settings {
     pub candidates: usize,
     /// How many processes observe, each on a host of its own.
     pub observers: usize,
-    /// Whether the members of the Raft group campaign, too.
+    /// Whether the members of an embedded group campaign, too.
     pub members: bool,
     /// Whether leaders keep leading until they lose the leadership. Otherwise they resign every few seconds, often
     /// before a fault hits them.
@@ -182,8 +188,7 @@ impl Cluster {
         fs::create_dir_all(settings.histories())?;
         let net = Net::of(settings.family)?;
         let servers = net.hosts("server", settings.servers)?;
-        let name =
-            if settings.backend == Backend::Raft { format!("{ROOT}.chaos") } else { "chaos".to_owned() };
+        let name = if settings.backend.is_embedded() { format!("{ROOT}.chaos") } else { "chaos".to_owned() };
         let election = ElectionName::new(name)?;
         let (service, mut candidates) = start(&settings, &servers, &election).await?;
         let endpoints = service.endpoints();
@@ -324,11 +329,19 @@ async fn start(
             Box::new(EtcdService::over(Etcd::start(tuning.etcd().on(hosts.to_vec())).await?, ttl))
         }
         Backend::Zk => Box::new(ZkService::over(Zk::start(tuning.zk().on(hosts.to_vec())).await?, ttl)),
-        Backend::Raft => {
-            let options = RaftOptions::new(&settings.programs.raft_node).on(hosts.to_vec()).secure();
-            let options = options.profile(tuning.raft_profile()).disk(DISK_MIB);
-            // Take snapshots often: each is a new file, so a member notices a full disk within seconds.
-            let mut options = options.parameter("snapshot_every", "20").parameter("keep_entries", "10");
+        Backend::Raft | Backend::Paxos => {
+            let options = if settings.backend == Backend::Paxos {
+                // For libfaketime's state, as on the workers' hosts.
+                hosts.iter().try_for_each(|host| host.mount_disk(Path::new("/dev/shm"), 1))?;
+                RaftOptions::paxos(&settings.programs.paxos_node)
+                    .parameter("heartbeat", tuning.paxos_heartbeat())
+            } else {
+                let options = RaftOptions::new(&settings.programs.raft_node);
+                let options = options.profile(tuning.raft_profile()).disk(DISK_MIB);
+                // Take snapshots often: each is a new file, so a member notices a full disk within seconds.
+                options.parameter("snapshot_every", "20").parameter("keep_entries", "10")
+            };
+            let mut options = options.on(hosts.to_vec()).secure();
             if settings.members {
                 let (all, election) = (Arc::clone(settings), election.to_string());
                 options = options.parameter("ttl", &format!("{}ms", ttl.as_millis()));

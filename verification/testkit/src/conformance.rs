@@ -365,7 +365,7 @@ pub mod postgres {
     }
 }
 
-/// The laws on the embedded Raft, with TLS between all processes.
+/// The laws on the embedded groups, with TLS between all processes.
 #[cfg(feature = "raft")]
 pub mod raft {
     use std::{
@@ -417,6 +417,19 @@ pub mod raft {
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Raft group");
         Some(ServerFixture::new(RaftService::new(members, slowed(TTL)).expect("a valid configuration")))
+    }
+
+    /// The same on a Paxos group of three. `program` is the path of `testkit-paxos-node`.
+    ///
+    /// # Panics
+    /// When the group is not founded.
+    pub async fn paxos_clients(needs: Needs, program: &str) -> Option<ServerFixture<RaftService>> {
+        static GROUP: Shared<RaftCluster> = Shared::new();
+        let options = RaftOptions::paxos(program).secure();
+        let members =
+            GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Paxos group");
+        let ttl = slowed(TTL).min(election::paxos::MAX_TTL);
+        Some(ServerFixture::new(RaftService::new(members, ttl).expect("a valid configuration")))
     }
 
     /// A fixture whose first process is the embedded Raft leader; later processes are clients.

@@ -23,7 +23,7 @@ use crate::{
 };
 use Area::{Network, Servers, Store, Workers};
 use administrator::{Compaction, Removal, Removed};
-use clock::{ClockFault, FalseClock};
+use clock::{ClockFault, FalseClock, SteppedFounding};
 use network::{BadLinks, Link, Partition, Shape};
 use processes::{Act, FullDisk, Processes, RollingRestart, Target};
 use standby_promotion::Failover;
@@ -322,6 +322,9 @@ pub static KINDS: &[Kind] = &[
         |_| FalseClock::boxed(ClockFault::Slow)),
     Kind::new("clock-step", Workers, lasts(1.0, 2.0), "a leader's wall clock set an hour off, forward and back, and the leader cut off",
         |_| FalseClock::boxed(ClockFault::Steps)),
+    Kind::new("clock-founding", Servers, lasts(1.0, 1.5),
+        "a majority of a Paxos group restarted, its wall clocks set an hour forward and then back while it founds a new one",
+        |rng| Box::new(SteppedFounding { rng, servers: Vec::new() })).only(Backend::Paxos),
     Kind::new("suspend", Workers, BEYOND, "a leader's machine sleeps: its timers stand still, the boot clock does not",
         |_| FalseClock::boxed(ClockFault::Suspended)),
 ];

@@ -1,4 +1,4 @@
-//! An embedded Raft group, each member in a process of its own.
+//! An embedded group, on Raft or on Paxos, each member in a process of its own.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use futures::future::try_join_all;
 
 use crate::{
-    READY_WITHIN,
+    Backend, READY_WITHIN,
     net::Host,
     ports::Port,
     server::{Launch, Servers},
@@ -26,6 +26,7 @@ type Arguments = Arc<dyn Fn(usize, String) -> Vec<String> + Send + Sync>;
 /// How a [`RaftCluster`] is started.
 #[derive(Clone)]
 pub struct RaftOptions {
+    backend: Backend,
     program: PathBuf,
     hosts: Vec<Arc<Host>>,
     profile: String,
@@ -42,7 +43,22 @@ impl RaftOptions {
     pub fn new(program: impl Into<PathBuf>) -> Self {
         let (hosts, profile) = (vec![Host::loopback(); 3], "default".to_owned());
         let (disk, extra, secure, arguments) = (None, String::new(), false, None);
-        Self { program: program.into(), hosts, profile, disk, extra, secure, arguments }
+        Self {
+            backend: Backend::Raft,
+            program: program.into(),
+            hosts,
+            profile,
+            disk,
+            extra,
+            secure,
+            arguments,
+        }
+    }
+
+    /// Three members of a Paxos group, which has no profile and no data. `program` is `testkit-paxos-node`.
+    #[must_use]
+    pub fn paxos(program: impl Into<PathBuf>) -> Self {
+        Self { backend: Backend::Paxos, ..Self::new(program) }
     }
 
     /// That many members, on loopback.
@@ -114,7 +130,12 @@ impl RaftCluster {
     pub async fn start(options: RaftOptions) -> Result<Self> {
         let ports = options.hosts.iter().map(|host| host.port(7001)).collect::<Result<Vec<_>>>()?;
         let certificates = options.secure.then(|| RaftCertificates::new(ports.len())).transpose()?;
-        let mut cluster = Self { servers: Servers::in_folder("raft-")?, ports, options, certificates };
+        let mut cluster = Self {
+            servers: Servers::in_folder(&format!("{}-", options.backend))?,
+            ports,
+            options,
+            certificates,
+        };
         for i in 0..cluster.ports.len() {
             let data = cluster.data(i);
             fs::create_dir_all(&data)?;
@@ -133,15 +154,13 @@ impl RaftCluster {
     fn launch(&self, i: usize) -> Launch {
         let (options, id) = (&self.options, i + 1);
         let (members, data, query) = (self.authority(), self.data(i), self.query(&format!("node-{id}")));
-        let url = format!(
-            "{}://{members}?node={id}&data={}&profile={}&{query}{}",
-            self.scheme(),
-            data.display(),
-            options.profile,
-            options.extra
-        );
+        let of_raft = match options.backend {
+            Backend::Raft => format!("&data={}&profile={}", data.display(), options.profile),
+            _ => String::new(),
+        };
+        let url = format!("{}://{members}?node={id}{of_raft}&{query}{}", self.scheme(), options.extra);
         Launch {
-            name: format!("raft-node-{id}"),
+            name: format!("{}-node-{id}", options.backend),
             program: options.program.clone(),
             args: options
                 .arguments
@@ -165,10 +184,20 @@ impl RaftCluster {
         self.endpoints().join(",")
     }
 
-    /// `rafts` or `raft`, for the URL of a client.
+    /// The scheme, for the URL of a client.
     #[must_use]
     pub fn scheme(&self) -> &'static str {
-        if self.certificates.is_some() { "rafts" } else { "raft" }
+        match (self.options.backend, self.certificates.is_some()) {
+            (Backend::Paxos, true) => "paxos+tls",
+            (_, true) => "rafts",
+            (backend, false) => backend.name(),
+        }
+    }
+
+    /// Raft or Paxos.
+    #[must_use]
+    pub fn backend(&self) -> Backend {
+        self.options.backend
     }
 
     /// The parameters of a URL with the certificate of `who`: `client`, `admin`, or a member, as `node-1`.

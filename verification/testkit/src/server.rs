@@ -140,8 +140,15 @@ impl Node {
     /// # Errors
     /// When it cannot be started.
     pub fn restart(&self) -> Result<()> {
+        self.restart_with(&[])
+    }
+
+    /// Like `restart`, with more variables in its environment this once.
+    pub(crate) fn restart_with(&self, variables: &[(&str, String)]) -> Result<()> {
         self.kill()?;
-        *self.process() = Some(spawn(&self.launch)?);
+        let mut launch = self.launch.clone();
+        launch.env.extend(variables.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+        *self.process() = Some(spawn(&launch)?);
         Ok(())
     }
 

@@ -11,9 +11,11 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
+#[cfg(feature = "raft")]
+use election::paxos::{PaxosAdmin, PaxosConfig};
 use election_core::{ElectionName, conformance::Needs};
 #[cfg(feature = "raft")]
-use election_raft::{CandidateRecord, MemberStatus, Profile, RaftAdmin, RaftConfig};
+use election_raft::{Admin, CandidateRecord, MemberStatus, Profile, RaftAdmin, RaftConfig};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use crate::{READY_WITHIN, Record, server::Node, until};
@@ -368,12 +370,12 @@ pub(crate) fn raft_takeover(ttl: Duration) -> Duration {
     ttl * 2 + Profile::Default.raft().failover()
 }
 
-/// An embedded Raft group, and sessions on it.
+/// An embedded group, on Raft or on Paxos, and sessions on it.
 #[cfg(feature = "raft")]
 pub struct RaftService {
     members: Used<crate::raft::RaftCluster>,
     ttl: Duration,
-    admin: RaftAdmin,
+    admin: Admin,
 }
 
 #[cfg(feature = "raft")]
@@ -388,7 +390,10 @@ impl RaftService {
 
     pub(crate) fn new(members: Used<crate::raft::RaftCluster>, ttl: Duration) -> Result<Self> {
         let url = format!("{}://{}?{}", members.scheme(), members.authority(), members.query("admin"));
-        let admin = RaftAdmin::new(&RaftConfig::from_url(&url)?)?;
+        let admin = match members.backend() {
+            crate::Backend::Paxos => Admin::clone(&*PaxosAdmin::new(&PaxosConfig::from_url(&url)?)?),
+            _ => Admin::clone(&*RaftAdmin::new(&RaftConfig::from_url(&url)?)?),
+        };
         Ok(Self { members, ttl, admin })
     }
 }

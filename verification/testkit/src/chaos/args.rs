@@ -43,7 +43,7 @@ pub struct Args {
     /// How many servers: 3 or 5. With five, elections continue after two fail
     #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = servers)]
     pub servers: usize,
-    /// On raft: each member also runs a candidate, in addition to two clients
+    /// On raft and paxos: each member also runs a candidate, in addition to two clients
     #[arg(long)]
     pub members: bool,
     /// The servers' timeouts, and with them the sessions' TTL
@@ -80,10 +80,13 @@ impl Args {
     /// # Errors
     /// When a name is unknown, or an option makes no sense on the service.
     pub fn kinds(&self) -> Result<Vec<&'static Kind>> {
-        ensure!(self.backend != Backend::Memory, "memory has no servers: give etcd, zk, raft or postgres");
         ensure!(
-            !self.members || self.backend == Backend::Raft,
-            "--members is for raft: the others have none"
+            self.backend != Backend::Memory,
+            "memory has no servers: give etcd, zk, raft, paxos or postgres"
+        );
+        ensure!(
+            !self.members || self.backend.is_embedded(),
+            "--members is for raft and paxos: the others have none"
         );
         if self.faults.is_empty() {
             return Ok(faults::all(self.backend));

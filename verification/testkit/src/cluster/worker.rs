@@ -5,7 +5,7 @@ use std::{
     fs::{self, OpenOptions},
     io::Write,
     net::Ipv4Addr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -48,6 +48,29 @@ pub enum Clock {
     Steppable,
     /// A suspend of its machine can be simulated: see `Worker::has_slept`.
     Suspendable,
+}
+
+fn faketime() -> Result<PathBuf> {
+    need::faketime().context("there is no libfaketime: cargo xtask setup")
+}
+
+/// The variables with which a process takes the offset of its wall clock from `file`. Its other clocks stay true.
+pub(crate) fn steppable_wall_clock(file: &Path) -> Result<Vec<(&'static str, String)>> {
+    step_wall_clock(file, 0)?;
+    Ok(vec![
+        ("LD_PRELOAD", faketime()?.display().to_string()),
+        ("FAKETIME_TIMESTAMP_FILE", file.display().to_string()),
+        ("FAKETIME_CACHE_DURATION", "1".to_owned()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+    ])
+}
+
+/// Sets the offset of a [steppable](steppable_wall_clock) wall clock. Its process sees that within a second.
+pub(crate) fn step_wall_clock(file: &Path, seconds: i64) -> Result<()> {
+    // Replace the file atomically, so that libfaketime never reads half a line.
+    let new = file.with_extension("new");
+    fs::write(&new, format!("{seconds:+}\n"))?;
+    fs::rename(&new, file).with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// A proxy to each server, on the worker's host.
@@ -240,20 +263,10 @@ impl Worker {
 
     fn environment(&self, clock: Clock) -> Result<Vec<(String, String)>> {
         let file = self.clock_file().display().to_string();
-        let faketime = || need::faketime().context("there is no libfaketime: cargo xtask setup");
         let (library, variables) = match clock {
             Clock::True => (None, vec![]),
             Clock::Rate(rate) => (Some(faketime()?), vec![("FAKETIME", format!("+0 x{rate}"))]),
-            Clock::Steppable => {
-                self.step_clock(0)?;
-                // Only the wall clock can be stepped.
-                let variables = vec![
-                    ("FAKETIME_TIMESTAMP_FILE", file),
-                    ("FAKETIME_CACHE_DURATION", "1".to_owned()),
-                    ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
-                ];
-                (Some(faketime()?), variables)
-            }
+            Clock::Steppable => (None, steppable_wall_clock(&self.clock_file())?),
             Clock::Suspendable => {
                 self.has_slept(Duration::ZERO)?;
                 (Some(self.suspend_library()?), vec![("ELECTION_SUSPENDED", file)])
@@ -283,11 +296,7 @@ impl Worker {
 
     /// Offsets the wall clock of a [`Clock::Steppable`] worker by `seconds`. The worker sees that within a second.
     pub(crate) fn step_clock(&self, seconds: i64) -> Result<()> {
-        let file = self.clock_file();
-        // Replace the file atomically, so that libfaketime never reads half a line.
-        let new = file.with_extension("new");
-        fs::write(&new, format!("{seconds:+}\n"))?;
-        fs::rename(&new, &file).with_context(|| format!("cannot write {}", file.display()))
+        step_wall_clock(&self.clock_file(), seconds)
     }
 
     /// Sets the total time that a paused [`Clock::Suspendable`] worker has been suspended. Its `CLOCK_MONOTONIC`, and

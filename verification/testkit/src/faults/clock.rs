@@ -1,16 +1,17 @@
-//! Clock faults in a leading worker: wrong rates, wall-clock steps, and suspend.
+//! Clock faults in a leading worker (wrong rates, wall-clock steps, suspend), and in the founders of a Paxos group.
 
-use std::{fs, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use history::Stamp;
+use rand::{rngs::StdRng, seq::index::sample};
 use tokio::time::sleep;
 
-use super::{Aim, Exercise, Fault, Injected, Role, Victim, no_target};
+use super::{Aim, Exercise, Fault, Injected, Role, Victim, names, no_target};
 use crate::{
     Backend,
-    cluster::{Clock, Cluster, SUSPEND_LIBRARY, Worker},
+    cluster::{Clock, Cluster, SUSPEND_LIBRARY, Worker, step_wall_clock, steppable_wall_clock},
     net::{NetworkFault, Packets, Rule},
     until,
 };
@@ -154,4 +155,50 @@ async fn suspend(worker: &Worker, lasts: Duration) -> Result<Exercise> {
     sleep(lasts / 2).await;
     let why = if faked { "did not lead any more when it fell asleep" } else { "has true clocks" };
     Ok(Exercise::when(led && faked, format!("{worker} {why}")))
+}
+
+/// Restarts a majority of a Paxos group, and steps its wall clocks while it waits to found a new group. The clocks end
+/// up an hour behind, so tokens go back unless the founders learn of them from the surviving members.
+pub(super) struct SteppedFounding {
+    pub(super) rng: StdRng,
+    pub(super) servers: Vec<usize>,
+}
+
+fn founders_clock(cluster: &Cluster) -> PathBuf {
+    cluster.settings().folder.join("founders.clock")
+}
+
+#[async_trait]
+impl Fault for SteppedFounding {
+    async fn aim(&mut self, cluster: &Cluster) -> Result<Aim> {
+        let all = cluster.servers().len();
+        self.servers = sample(&mut self.rng, all, all / 2 + 1).into_vec();
+        Ok(Aim { target: names(cluster, &self.servers), ..Aim::default() })
+    }
+
+    async fn inject(&mut self, cluster: &Cluster) -> Result<()> {
+        let nodes = || self.servers.iter().map(|i| cluster.service().node(*i));
+        let variables = steppable_wall_clock(&founders_clock(cluster))?;
+        // All die before any comes back, or the group could seat the first one again in between.
+        nodes().try_for_each(|node| node.kill())?;
+        nodes().try_for_each(|node| node.restart_with(&variables))
+    }
+
+    async fn hold(&mut self, cluster: &Cluster, lasts: Duration) -> Result<()> {
+        for seconds in STEPS {
+            step_wall_clock(&founders_clock(cluster), seconds)?;
+            sleep(lasts / 2).await;
+        }
+        Ok(())
+    }
+
+    async fn heal(&mut self, cluster: &Cluster, _injected: Injected) -> Result<Exercise> {
+        cluster.service().ready().await?;
+        step_wall_clock(&founders_clock(cluster), 0)?;
+        let is_faked = |i: &usize| {
+            let pid = cluster.service().node(*i).id().unwrap_or(0);
+            fs::read_to_string(format!("/proc/{pid}/maps")).is_ok_and(|maps| maps.contains("faketime"))
+        };
+        Ok(Exercise::when(self.servers.iter().all(is_faked), "a founder had true clocks"))
+    }
 }

@@ -127,6 +127,23 @@ async fn raft_of_five_breaks_no_law() -> anyhow::Result<()> {
     support::run(Backend::Raft, &faults, 1, None, five).await.map(drop)
 }
 
+/// The members campaign too. Killing a majority makes the group forget everything, and found a new one.
+#[tokio::test(flavor = "multi_thread")]
+async fn paxos_breaks_no_law() -> anyhow::Result<()> {
+    let faults = [
+        "kill-leader",
+        "kill-majority",
+        "clock-founding",
+        "rolling-restart",
+        "bridge",
+        "cut-server-leader",
+        "pause-server-leader",
+        "pause-majority",
+        "half-open",
+    ];
+    support::run(Backend::Paxos, &faults, 1, None, Settings::with_members).await.map(drop)
+}
+
 /// Pauses the leader, rejects its packets with a firewall and restarts a server, all at once and over IPv6. Then checks
 /// that every mutation of that run's history is detected.
 async fn three_faults_at_once(backend: Backend) -> anyhow::Result<()> {

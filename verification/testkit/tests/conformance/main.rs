@@ -3,6 +3,7 @@
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
 mod etcd;
+mod paxos;
 mod postgres;
 mod raft;
 mod zk;

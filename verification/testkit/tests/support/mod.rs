@@ -52,6 +52,7 @@ pub(crate) async fn run(
     let programs = Programs {
         worker: Path::new(env!("CARGO_BIN_EXE_testkit-worker")).to_owned(),
         raft_node: Path::new(env!("CARGO_BIN_EXE_testkit-raft-node")).to_owned(),
+        paxos_node: Path::new(env!("CARGO_BIN_EXE_testkit-paxos-node")).to_owned(),
     };
     let settings = adapt(Settings::new(backend, programs, folder.path(), seed));
     let resigns = !settings.steadfast;

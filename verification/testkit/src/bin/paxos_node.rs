@@ -1,0 +1,19 @@
+//! Runs the member of a Paxos group at the URL in the first argument, and prints when it is ready, as `raft-node` does.
+#![forbid(unsafe_code)]
+
+use anyhow::{Context, Result};
+use election::paxos::{PaxosConfig, PaxosMember};
+use tracing_subscriber::EnvFilter;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let log = tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env());
+    log.with_writer(std::io::stderr).with_ansi(false).init();
+    let config = PaxosConfig::from_url(&std::env::args().nth(1).context("give the member's URL")?)?;
+    let member = PaxosMember::start(&config).await?;
+    let leader = member.ready().await;
+    println!("ready node={} leader={leader}", config.node.map_or(0, |node| node.id));
+    election::shutdown_signal().await;
+    member.shutdown().await;
+    Ok(())
+}

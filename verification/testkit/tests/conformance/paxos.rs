@@ -1,0 +1,10 @@
+//! The laws on an embedded Paxos group of three processes, with TLS between them and for their clients.
+
+use election_core::conformance::{Fixture, Needs, conformance_tests};
+use testkit::conformance::raft;
+
+async fn group(needs: Needs) -> Option<impl Fixture> {
+    raft::paxos_clients(needs, env!("CARGO_BIN_EXE_testkit-paxos-node")).await
+}
+
+conformance_tests!(group);
