@@ -26,7 +26,7 @@ fn cycle(suite: &mut Suite) {
         for &candidates in suite.cases(&[1, 8, 64, 512]) {
             let case = if setting.diskless { " without a disk" } else { "" };
             let goal = match setting.backend {
-                Backend::Memory | Backend::Postgres => None,
+                Backend::Memory | Backend::Paxos | Backend::Postgres => None,
                 Backend::Etcd | Backend::Zk => Some(Goal::AtLeastOfRaw(0.9)),
                 Backend::Raft => Some(competitor_goal(setting, candidates)),
             };
@@ -37,7 +37,7 @@ fn cycle(suite: &mut Suite) {
                 async move || environment.get().await?.raw().await
             };
             match setting.backend {
-                Backend::Memory => {}
+                Backend::Memory | Backend::Paxos => {}
                 Backend::Raft => {
                     if has_competitor {
                         let name = HashicorpRaft::subject(setting);
@@ -56,7 +56,7 @@ fn cycle(suite: &mut Suite) {
             }
             // Concurrent candidates on embedded Raft share fsyncs (group commit), so the bare disk is a baseline only
             // for a single candidate.
-            if setting.backend != Backend::Memory && !(setting.is_embedded() && candidates > 1) {
+            if setting.has_baseline() && !(setting.is_embedded() && candidates > 1) {
                 suite.compare_with(None, raw(), async move |raw, iters| {
                     raw.rounds(Create::Plain, candidates, iters).await
                 });

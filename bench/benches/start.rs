@@ -1,4 +1,5 @@
-//! The time from process start to leadership. A Raft group is bootstrapped from empty directories each time.
+//! The time from process start to leadership. An embedded group is formed anew each time. Also the time from the
+//! restart of a majority of its members to a new leadership.
 
 use std::{path::Path, time::Duration};
 
@@ -23,7 +24,8 @@ fn start(suite: &mut Suite) {
             continue;
         }
         let mut figure = Figure::new(setting, "process to leader", goal(setting));
-        figure.samples = 20;
+        // On Paxos each takes five seconds, and they hardly differ.
+        figure.samples = if setting.backend == Backend::Paxos { 10 } else { 20 };
         let environment = suite.environment(setting, false);
         if setting.backend == Backend::Etcd && has_competitor {
             let servers = environment.clone();
@@ -39,6 +41,13 @@ fn start(suite: &mut Suite) {
         }
         let servers = async || environment.get().await.map(drop);
         suite.measure_each(&figure, servers, async |()| start_one(&environment).await);
+        if setting.is_embedded() {
+            let figure = Figure { case: "restart of a majority".into(), goal: None, ..figure };
+            let group = async || Members::start(environment.get().await?).await;
+            suite.measure_each(&figure, group, async |members| {
+                members.restart(environment.get().await?).await
+            });
+        }
     }
 }
 
@@ -50,6 +59,37 @@ fn goal(setting: Setting) -> Option<Goal> {
         (Backend::Raft, 1) => Some(Goal::Within(Duration::from_millis(50))),
         (Backend::Raft, _) => Some(Goal::Within(Duration::from_millis(120 + 100))),
         _ => None,
+    }
+}
+
+/// The processes of an embedded group.
+struct Members {
+    drivers: Vec<Driver>,
+    restarts: usize,
+}
+
+impl Members {
+    async fn start(environment: &Environment) -> Result<Self> {
+        let start = |i| Driver::start(environment.driver(), &environment.candidate(i, "unused"));
+        let drivers = (0..environment.setting().servers).map(start).collect::<Result<_>>()?;
+        Ok(Self { drivers, restarts: 0 })
+    }
+
+    /// Kills a majority, and times from its new start until one of them has won a new election.
+    async fn restart(&mut self, environment: &Environment) -> Result<Duration> {
+        environment.raft_leader().await?;
+        let majority = self.drivers.len() / 2 + 1;
+        for driver in self.drivers.drain(..majority) {
+            driver.kill()?;
+        }
+        self.restarts += 1;
+        let (start, election) = (clock::now_ns(), format!("restart-{}", self.restarts));
+        for i in 0..majority {
+            self.drivers
+                .insert(i, Driver::start(environment.driver(), &environment.candidate(i, &election))?);
+        }
+        self.drivers[0].send("campaign bench")?;
+        Ok(Duration::from_nanos(self.drivers[0].leads().await?.saturating_sub(start)))
     }
 }
 

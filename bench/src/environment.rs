@@ -56,6 +56,7 @@ enum Running {
     Etcd(Etcd),
     Zk(Zk),
     Postgres(Postgres),
+    /// Also a Paxos group.
     Raft(Group),
 }
 
@@ -74,7 +75,7 @@ impl Environment {
                 let options = options.setting("fsync = on").setting("max_connections = 500");
                 Running::Postgres(Postgres::start_with(options).await?)
             }
-            Backend::Raft => Running::Raft(Group::new(setting)?),
+            Backend::Raft | Backend::Paxos => Running::Raft(Group::new(setting)?),
         };
         let leader = match &servers {
             Running::Etcd(etcd) => etcd.endpoints().swap_remove(etcd.leader().await?),
@@ -125,7 +126,9 @@ impl Environment {
     /// Uses a TTL long enough for a busy machine, for benches that do not measure session expiry.
     #[must_use]
     pub fn with_long_ttl(self) -> Self {
-        Self { ttl: Duration::from_secs(10), ..self }
+        // Five seconds are the longest that Paxos allows.
+        let seconds = if self.setting.backend == Backend::Paxos { 5 } else { 10 };
+        Self { ttl: Duration::from_secs(seconds), ..self }
     }
 
     /// The coordinator of this process: for Raft, an embedded member.
@@ -276,7 +279,10 @@ impl Environment {
             Running::Postgres(postgres) => {
                 format!("PostgreSQL {}", postgres.sql(0, "SELECT split_part(version(), ' ', 2)").await?)
             }
-            Running::Raft(_) => format!("embedded Raft {}", env!("CARGO_PKG_VERSION")),
+            Running::Raft(_) => {
+                let engine = if self.setting.backend == Backend::Paxos { "Paxos" } else { "Raft" };
+                format!("embedded {engine} {}", env!("CARGO_PKG_VERSION"))
+            }
         };
         let (flags, settings) = (self.setting.flags(), self.setting.ours(self.ttl));
         Ok(Servers { software, count: self.setting.servers, flags, settings })

@@ -232,14 +232,14 @@ impl Suite {
     }
 
     /// Compares the next figure with the baseline's time from a delete to its notification, with a pause of `rest`
-    /// before each delete. The in-memory backend has no baseline, so there the figure's goal is removed.
+    /// before each delete. Where there is no baseline, the figure's goal is removed.
     pub fn compare_with_raw_pushes(
         &mut self,
         figure: &mut Figure,
         environment: &Rc<LazyEnvironment>,
         rest: Duration,
     ) {
-        if environment.setting().backend == Backend::Memory {
+        if !environment.setting().has_baseline() {
             figure.goal = None;
             return;
         }

@@ -149,6 +149,8 @@ verbs! { etcd, Etcd: cycle candidate observer herd idle }
 verbs! { zk, Zk: cycle candidate observer herd idle }
 #[cfg(feature = "raft")]
 verbs! { raft, Raft: candidate }
+#[cfg(feature = "paxos")]
+verbs! { paxos, Paxos: candidate }
 
 /// Three members in processes of their own: cycles through one of them, notices, a crash, a restart.
 #[cfg(feature = "raft")]

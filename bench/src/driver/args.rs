@@ -11,7 +11,7 @@ use testkit::Backend;
 #[derive(Clone, Debug, Parser)]
 #[command(name = "driver")]
 pub struct Args {
-    /// The backend. With raft, the process is a member of a group or a client of one.
+    /// The backend. With raft and paxos, the process is a member of a group or a client of one.
     pub backend: Backend,
     /// What to do with it.
     pub verb: Verb,
@@ -45,6 +45,9 @@ pub struct Args {
     /// This raft member's data directory, kept across restarts. Without it the process is a client of the group.
     #[arg(long)]
     pub data_dir: Option<PathBuf>,
+    /// Makes the process a member of a paxos group. Without it the process is a client.
+    #[arg(long)]
+    pub member: bool,
     /// The directory with `ca.pem` and either a member's `node-N.pem` and `node-N.key` (N is its index plus 1) or a
     /// client's `client.pem` and `client.key`. Without it the process uses plaintext.
     #[arg(long)]
@@ -72,10 +75,10 @@ impl Args {
     /// # Errors
     /// If an argument is missing or out of range.
     pub fn validate(&self) -> Result<()> {
-        let raft = self.backend == Backend::Raft;
         ensure!(
-            !raft || self.verb == Verb::Candidate,
-            "raft has the verb candidate only (and `cycle C S W` on its input)"
+            !self.backend.is_embedded() || self.verb == Verb::Candidate,
+            "{} has the verb candidate only (and `cycle C S W` on its input)",
+            self.backend
         );
         ensure!(self.backend == Backend::Memory || !self.endpoints.is_empty(), "--endpoints is missing");
         ensure!(self.candidates > 0, "--candidates is 0: give at least 1");

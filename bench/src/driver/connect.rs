@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use election::{Backoff, Coordinator};
 use election_core::backend::url::encode;
-use testkit::Backend;
+use testkit::{Backend, Tuning};
 
 use super::args::Args;
 use crate::clock;
@@ -49,36 +49,48 @@ fn url(args: &Args) -> Result<String> {
             let query = if ttl.is_empty() { "?".to_owned() } else { ttl + "&" };
             format!("postgres://postgres@{endpoints}/postgres{query}create=yes")
         }
-        Backend::Raft => raft_url(args)?,
+        Backend::Raft | Backend::Paxos => group_url(args)?,
         Backend::Memory => unreachable!("memory has no URL"),
     })
 }
 
 /// The URL of the member at index `--id` of the endpoints, or of a client.
-fn raft_url(args: &Args) -> Result<String> {
-    let endpoints = args.endpoints.join(",");
-    let (name, member) = match &args.data_dir {
-        Some(folder) => {
+fn group_url(args: &Args) -> Result<String> {
+    let (endpoints, is_paxos) = (args.endpoints.join(","), args.backend == Backend::Paxos);
+    let data = match &args.data_dir {
+        Some(folder) if !is_paxos => Some(format!("data={}&", encoded(folder)?)),
+        _ => (is_paxos && args.member).then(String::new),
+    };
+    let (name, member) = match data {
+        Some(data) => {
             let index: usize =
-                args.id.parse().context("--id of a raft node is its index in --endpoints, from 0")?;
+                args.id.parse().context("--id of a member is its index in --endpoints, from 0")?;
             let members = args.endpoints.len();
             ensure!(index < members, "--id is {index}, but there are {members} endpoints");
             let node = index + 1;
-            (format!("node-{node}"), format!("node={node}&data={}&", encoded(folder)?))
+            (format!("node-{node}"), format!("node={node}&{data}"))
         }
         None => ("client".to_owned(), String::new()),
     };
     let mut url = match args.tls_dir.as_deref().map(encoded).transpose()? {
         Some(tls) => {
-            format!("rafts://{endpoints}?{member}ca={tls}/ca.pem&cert={tls}/{name}.pem&key={tls}/{name}.key")
+            let scheme = if is_paxos { "paxos+tls" } else { "rafts" };
+            format!(
+                "{scheme}://{endpoints}?{member}ca={tls}/ca.pem&cert={tls}/{name}.pem&key={tls}/{name}.key"
+            )
         }
         // Benchmarks are assumed to run on a trusted network.
-        None => format!("raft://{endpoints}?{member}plaintext=yes"),
+        None => format!("{}://{endpoints}?{member}plaintext=yes", args.backend),
     };
     if let Some(ttl) = args.ttl() {
-        // A shorter session would not survive a Raft election with the default profile's timeouts.
-        let profile = if ttl < DEFAULT_PROFILE_TTL { "lan" } else { "default" };
-        url += &format!("&profile={profile}&ttl={}ms", ttl.as_millis());
+        // A shorter session would not survive a failover of the group with the default timeouts.
+        let tuning = if ttl < DEFAULT_PROFILE_TTL { Tuning::Fast } else { Tuning::Usual };
+        let (key, timing) = if is_paxos {
+            ("heartbeat", tuning.paxos_heartbeat())
+        } else {
+            ("profile", tuning.raft_profile())
+        };
+        url += &format!("&{key}={timing}&ttl={}ms", ttl.as_millis());
     }
     Ok(url)
 }
@@ -113,6 +125,10 @@ mod tests {
                 "raft candidate --endpoints a:1,b:2 --id 1 --data-dir x --tls-dir t/l",
                 "rafts://a:1,b:2?node=2&data=x\
                  &ca=t/l/ca.pem&cert=t/l/node-2.pem&key=t/l/node-2.key",
+            ),
+            (
+                "paxos candidate --endpoints a:1,b:2 --id 1 --member --ttl-ms 100",
+                "paxos://a:1,b:2?node=2&plaintext=yes&heartbeat=10ms&ttl=100ms",
             ),
             ("raft candidate --endpoints a:1,b:2 --id x", "raft://a:1,b:2?plaintext=yes"),
             (

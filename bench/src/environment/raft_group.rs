@@ -1,4 +1,4 @@
-//! [`Group`]: the Raft group of a bench. Either the first member is embedded in this process and the others are
+//! [`Group`]: the Raft or Paxos group of a bench. Either the first member is embedded in this process and the others are
 //! `driver` processes, or all are `driver` processes, optionally on separate "hosts" (network namespaces).
 
 use std::{path::Path, process::Command, sync::Arc, time::Duration};
@@ -6,7 +6,7 @@ use std::{path::Path, process::Command, sync::Arc, time::Duration};
 use anyhow::{Context, Result, ensure};
 use election::Coordinator;
 use testkit::{
-    READY_WITHIN, Tuning, WorkDir,
+    Backend, READY_WITHIN, Tuning, WorkDir,
     net::{Host, Net, NetworkFault, Packets, Rule},
     ports::Port,
     tls::RaftCertificates,
@@ -21,6 +21,7 @@ use crate::{baseline::RawDisk, driver_process::Driver, fsync_counter};
 pub(super) struct Group {
     // Fields drop in order: the processes must end before their directories are removed.
     members: Mutex<Vec<Driver>>,
+    backend: Backend,
     tuning: Tuning,
     hosts: Vec<Arc<Host>>,
     ports: Vec<Port>,
@@ -42,6 +43,7 @@ impl Group {
         let folder = if setting.diskless { WorkDir::in_memory } else { WorkDir::new };
         Ok(Self {
             members: Mutex::default(),
+            backend: setting.backend,
             tuning: setting.tuning,
             hosts,
             ports,
@@ -62,8 +64,10 @@ impl Group {
         fsync_counter::install();
         let others = (1..self.ports.len()).map(|i| Driver::start(driver, &args(i)));
         *self.members.lock().await = others.collect::<Result<_>>()?;
-        let (folder, files) = (self.data(0), self.certificates.query("node-1"));
-        let own = election::connect(&format!("{}&node=1&data={folder}&{files}", self.base(ttl))).await?;
+        let data =
+            if self.backend == Backend::Raft { format!("&data={}", self.data(0)) } else { String::new() };
+        let files = self.certificates.query("node-1");
+        let own = election::connect(&format!("{}&node=1{data}&{files}", self.base(ttl))).await?;
         self.lead_from_here(driver, ttl, args).await?;
         Ok(own)
     }
@@ -101,9 +105,11 @@ impl Group {
 
     /// The URL without a certificate.
     fn base(&self, ttl: Duration) -> String {
-        let (endpoints, profile, ttl) =
-            (self.endpoints().join(","), self.tuning.raft_profile(), ttl.as_millis());
-        format!("rafts://{endpoints}?timeout=30s&profile={profile}&ttl={ttl}ms")
+        let (scheme, timing) = match self.backend {
+            Backend::Paxos => ("paxos+tls", format!("heartbeat={}", self.tuning.paxos_heartbeat())),
+            _ => ("rafts", format!("profile={}", self.tuning.raft_profile())),
+        };
+        format!("{scheme}://{}?timeout=30s&{timing}&ttl={}ms", self.endpoints().join(","), ttl.as_millis())
     }
 
     pub(super) fn endpoints(&self) -> Vec<String> {
@@ -140,6 +146,14 @@ impl Group {
 
     /// The Raft leader's id, and the total number of committed entries.
     pub(super) async fn progress(&self, ttl: Duration) -> Result<(Option<u64>, u64)> {
+        #[cfg(feature = "paxos")]
+        if self.backend == Backend::Paxos {
+            let config = election::paxos::PaxosConfig::from_url(&self.url(ttl))?;
+            let status = election::paxos::PaxosAdmin::new(&config)?.status().await;
+            // Callers stop the leader next. That would cost the majority while a restarted member has no seat yet.
+            let all_seated = status.members.iter().all(|member| status.is_ready(member.id));
+            return Ok((status.leader.filter(|_| all_seated), status.committed));
+        }
         #[cfg(feature = "raft")]
         {
             let config = election_raft::RaftConfig::from_url(&self.url(ttl))?;
@@ -150,12 +164,15 @@ impl Group {
         anyhow::bail!("the feature \"raft\" is off: {} has no group", self.url(ttl))
     }
 
-    /// The Raft-specific `driver` arguments of member `i`.
+    /// The group's `driver` arguments of member `i`.
     pub(super) fn member_args(&self, i: usize) -> Vec<String> {
         let tls = self.certificates.folder().display().to_string();
-        let args =
-            [("--endpoints", self.endpoints().join(",")), ("--data-dir", self.data(i)), ("--tls-dir", tls)];
-        args.into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect()
+        let mut args = vec!["--endpoints".into(), self.endpoints().join(","), "--tls-dir".into(), tls];
+        match self.backend {
+            Backend::Paxos => args.push("--member".into()),
+            _ => args.extend(["--data-dir".into(), self.data(i)]),
+        }
+        args
     }
 
     /// The folder of the member `i`.

@@ -32,7 +32,13 @@ impl Setting {
     /// Whether the servers are embedded in the candidates' processes.
     #[must_use]
     pub fn is_embedded(self) -> bool {
-        self.backend == Backend::Raft
+        self.backend.is_embedded()
+    }
+
+    /// Whether there is a raw limit to compare with: servers or a disk that can be measured without this library.
+    #[must_use]
+    pub fn has_baseline(self) -> bool {
+        !matches!(self.backend, Backend::Memory | Backend::Paxos)
     }
 
     /// The same, tuned for fast failovers.
@@ -41,11 +47,11 @@ impl Setting {
         Self { tuning: Tuning::Fast, ..self }
     }
 
-    /// The same on tmpfs, which shows the cost of the disk. `None` unless the backend is embedded and tmpfs is
+    /// The same on tmpfs, which shows the cost of the disk. `None` unless the backend is Raft and tmpfs is
     /// available.
     #[must_use]
     pub fn diskless(self) -> Option<Self> {
-        let possible = self.is_embedded() && WorkDir::has_memory();
+        let possible = self.backend == Backend::Raft && WorkDir::has_memory();
         possible.then_some(Self { diskless: true, ..self })
     }
 
@@ -74,6 +80,8 @@ impl Setting {
             (Backend::Postgres, _) => "shared_buffers=32MB max_connections=500, all standbys synchronous",
             (Backend::Raft, false) => "profile=default",
             (Backend::Raft, true) => "profile=lan",
+            (Backend::Paxos, false) => "heartbeat=30ms",
+            (Backend::Paxos, true) => "heartbeat=10ms",
         }
     }
 
@@ -84,7 +92,7 @@ impl Setting {
             Backend::Memory => String::new(),
             Backend::Etcd | Backend::Zk | Backend::Postgres => ttl,
             Backend::Raft if self.diskless => ttl + ", mutual TLS, data in memory (tmpfs)",
-            Backend::Raft => ttl + ", mutual TLS",
+            Backend::Raft | Backend::Paxos => ttl + ", mutual TLS",
         }
     }
 }
@@ -109,6 +117,7 @@ pub fn is_available(backend: Backend) -> bool {
         Backend::Zk => cfg!(feature = "zk"),
         Backend::Postgres => cfg!(feature = "postgres"),
         Backend::Raft => cfg!(feature = "raft"),
+        Backend::Paxos => cfg!(feature = "paxos"),
     };
     is_built && backend.is_installed()
 }
@@ -116,9 +125,10 @@ pub fn is_available(backend: Backend) -> bool {
 /// Every backend that can run here, on each of these numbers of servers.
 #[must_use]
 pub fn settings(servers: &[usize]) -> Vec<Setting> {
-    let backends = [Backend::Memory, Backend::Etcd, Backend::Zk, Backend::Raft, Backend::Postgres]
-        .into_iter()
-        .filter(|it| is_available(*it));
+    let backends =
+        [Backend::Memory, Backend::Etcd, Backend::Zk, Backend::Raft, Backend::Paxos, Backend::Postgres]
+            .into_iter()
+            .filter(|it| is_available(*it));
     let on = |backend| {
         // The in-memory backend has no servers, so it gets one setting.
         let counts = if backend == Backend::Memory { &[1] } else { servers };
