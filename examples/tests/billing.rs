@@ -1,5 +1,5 @@
 //! End-to-end tests of the billing demo.
-#![cfg(any(feature = "etcd", feature = "postgres", feature = "raft", feature = "zk"))]
+#![cfg(any(feature = "etcd", feature = "paxos", feature = "postgres", feature = "raft", feature = "zk"))]
 
 use tokio::process::Command;
 
@@ -29,6 +29,12 @@ async fn the_fence_keeps_late_charges_out() {
     let (code, output) = billing(&["--no-fence"]).await;
     assert_eq!(code, Some(1), "{output}");
     assert_eq!(output.matches("is charged twice").count(), 6, "{output}");
+}
+
+#[cfg(feature = "paxos")]
+#[tokio::test]
+async fn on_paxos() {
+    every_invoice_is_charged_once(&["--backend", "paxos"]).await;
 }
 
 #[cfg(feature = "etcd")]

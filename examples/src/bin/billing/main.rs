@@ -34,6 +34,14 @@ enum Fault {
     Stop,
 }
 
+/// Where the workers elect.
+#[derive(Clone, Copy)]
+enum Service<'a> {
+    Raft,
+    Paxos,
+    At(&'a str),
+}
+
 const FAULTS: [Fault; 9] = {
     use Fault::{Kill, Pause, Stop};
     [Kill, Pause, Stop, Kill, Pause, Stop, Kill, Pause, Stop]
@@ -43,13 +51,14 @@ const FAULTS: [Fault; 9] = {
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 const USAGE: &str = "\
-usage: billing [--no-fence] [URL]
+usage: billing [--no-fence] [URL | --backend paxos]
 
 Three workers elect a leader, which charges 300 invoices. Meanwhile leaders are killed, paused and stopped.
 
   URL         where to elect: etcd://127.0.0.1:2379 (build with --features etcd), zk://127.0.0.1:2181 (--features zk) or
               postgres://user@127.0.0.1/database?create=yes (--features postgres), where the fence is a row lock;
               by default the workers are a Raft group
+  --backend   paxos: the workers are a Paxos group, without a disk (--features paxos); it is founded after 5 s
   --no-fence  the bank ignores fencing tokens, and customers are charged twice
 
 The exit code is 0 if every invoice was charged once.";
@@ -59,12 +68,13 @@ The exit code is 0 if every invoice was charged once.";
 async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let done = match args[..] {
+    let fence = !args.contains(&"--no-fence");
+    let others: Vec<&str> = args.iter().copied().filter(|arg| *arg != "--no-fence").collect();
+    let done = match others[..] {
         ["worker", name, url, bank] => run_worker(name, url, bank).await,
-        [] => run(None, true).await,
-        ["--no-fence"] => run(None, false).await,
-        ["--no-fence", url] | [url, "--no-fence"] => run(Some(url), false).await,
-        [url] if url.contains("://") => run(Some(url), true).await,
+        [] | ["--backend", "raft"] => run(Service::Raft, fence).await,
+        ["--backend", "paxos"] if cfg!(feature = "paxos") => run(Service::Paxos, fence).await,
+        [url] if url.contains("://") => run(Service::At(url), fence).await,
         _ => {
             println!("{USAGE}");
             return if args == ["--help"] { ExitCode::SUCCESS } else { ExitCode::from(2) };
@@ -88,12 +98,13 @@ async fn run_worker(name: &str, url: &str, bank: &str) -> anyhow::Result<bool> {
 }
 
 /// Returns `true` if every invoice was charged exactly once.
-async fn run(url: Option<&str>, fence: bool) -> anyhow::Result<bool> {
+async fn run(service: Service<'_>, fence: bool) -> anyhow::Result<bool> {
+    let url = if let Service::At(url) = service { Some(url) } else { None };
     let data = tempfile::tempdir()?;
     let (address, requests) = bank::listen().await?;
     let mut demo = Demo {
         began: Instant::now(),
-        workers: workers(url, &address, data.path())?,
+        workers: workers(service, &address, data.path())?,
         bank: Bank::new(INVOICES, url, fence).await?,
         requests,
         token: 0,
@@ -120,16 +131,22 @@ struct Worker {
 }
 
 /// Configures the workers without starting them.
-fn workers(url: Option<&str>, bank: &str, data: &Path) -> anyhow::Result<Vec<Worker>> {
+fn workers(service: Service<'_>, bank: &str, data: &Path) -> anyhow::Result<Vec<Worker>> {
     // Keep all listeners open at once, so that the ports differ.
     let ports = (0..WORKERS).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
     let members = ports.iter().map(|port| Ok(port.local_addr()?.to_string()));
     let members = members.collect::<std::io::Result<Vec<_>>>()?.join(",");
     let worker = |number| {
-        let raft = format!("raft://{members}?node={number}&data={}/{number}&profile=lan", data.display());
+        let url = match service {
+            Service::Raft => {
+                format!("raft://{members}?node={number}&data={}/{number}&profile=lan", data.display())
+            }
+            Service::Paxos => format!("paxos://{members}?node={number}&heartbeat=10ms&ttl=100ms"),
+            Service::At(url) => url.to_owned(),
+        };
         Worker {
             name: format!("worker-{number}"),
-            url: url.map_or(raft, str::to_owned),
+            url,
             bank: bank.to_owned(),
             log: data.join(format!("worker-{number}.log")),
             process: None,
