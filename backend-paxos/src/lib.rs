@@ -82,3 +82,8 @@ pub async fn connect(url: &str) -> election_core::Result<std::sync::Arc<PaxosCoo
 pub async fn end_session(url: &str, handle: &str) -> election_core::Result<()> {
     Box::pin(coordinator::end_session(PaxosConfig::from_url(url)?, handle)).await
 }
+
+/// The README's Rust blocks are doc tests.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

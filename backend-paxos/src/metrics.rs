@@ -37,3 +37,17 @@ pub(crate) fn describe() {
     metrics::describe(ALL);
     metrics::describe(metrics::ALL);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_readme_lists_every_metric_and_no_other() {
+        let row = |(name, kind, _, what): &Metric| {
+            format!("| `{name}` | {} | {what} |", format!("{kind:?}").to_lowercase())
+        };
+        let listed = include_str!("../README.md").lines().filter(|line| line.starts_with("| `election_"));
+        assert_eq!(listed.collect::<Vec<_>>(), ALL.iter().map(row).collect::<Vec<_>>());
+    }
+}

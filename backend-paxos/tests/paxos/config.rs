@@ -1,0 +1,43 @@
+//! Parsing and validation of URLs.
+
+use std::time::Duration;
+
+use election_core::Kind;
+use election_paxos::{MAX_TTL, NodeConfig, PaxosConfig, Transport};
+
+#[test]
+fn a_full_url_is_read() {
+    let url = "paxos://h1:1,4@h2:2?node=4&listen=0.0.0.0:2&epoch=3&cluster=c&heartbeat=100ms&ttl=5s&drift=0.02\
+               &margin=10ms&timeout=2m&plaintext=yes";
+    let config = PaxosConfig::from_url(url).unwrap();
+    assert_eq!(config.members, ["h1:1", "4@h2:2"]);
+    assert_eq!(config.node, Some(NodeConfig { id: 4, listen: Some("0.0.0.0:2".into()), epoch: 3 }));
+    assert_eq!((&*config.cluster, config.transport), ("c", Transport::Plaintext));
+    assert_eq!((config.heartbeat, config.timeout), (Duration::from_millis(100), Duration::from_secs(120)));
+    let session = config.session;
+    assert_eq!((session.ttl, session.drift, session.margin), (MAX_TTL, 0.02, Duration::from_millis(10)));
+}
+
+#[test]
+fn a_bad_url_is_refused_with_a_remedy() {
+    for (url, says) in [
+        ("paxos://[::1]:1?ttl=5001ms", "ttl is 5.001s: give at most 5s"),
+        ("paxos://[::1]:1?heartbeat=1ms", "heartbeat is 1ms: give 2ms to 500ms"),
+        ("paxos://[::1]:1?heartbeat=1s", "heartbeat is 1s: give 2ms to 500ms"),
+        ("paxos://[::1]:1?node=1&epoch=300000", "epoch is 300000: give at most 262143"),
+        ("paxos://[::1]:1?epoch=1", "epoch is given without node"),
+        ("paxos://[::1]:1?node=2", "node is 2, which is not in the list"),
+        ("paxos://[::1]:1?node=1&data=/var/lib/x", "has the parameter \"data\": known are node, "),
+        ("paxos://[::1]:1?ca=ca.pem", "give paxos+tls:// instead of paxos://"),
+        ("paxos://h1:1", "paxos:// does not encrypt: give paxos+tls://"),
+        ("paxos://", "as in paxos://h1:7001"),
+        ("raft://[::1]:1", "does not begin with paxos:// or paxos+tls://"),
+    ] {
+        let error = PaxosConfig::from_url(url).unwrap_err();
+        assert_eq!(error.kind(), Kind::InvalidConfig, "{url}");
+        assert!(
+            error.to_string().starts_with("paxos: ") && error.to_string().contains(says),
+            "{url}: {error}"
+        );
+    }
+}

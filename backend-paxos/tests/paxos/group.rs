@@ -1,0 +1,223 @@
+//! Members that come and go. Each test waits [`MAX_TTL`] for its group to be founded.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use election_core::clock::Instant;
+use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
+use election_embedded::network::{CallError, ClusterClient, Failure, Request, Security, SessionKey};
+use election_paxos::{MAX_TTL, PaxosAdmin, PaxosConfig, PaxosCoordinator, PaxosMember};
+use tempfile::NamedTempFile;
+use testkit::ports::Port;
+use testkit::until;
+use tokio::time::timeout;
+
+/// Far above every bound.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The warnings of all tests.
+static LOG: LazyLock<NamedTempFile> = LazyLock::new(|| {
+    let file = NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let writer = Arc::new(file.reopen().unwrap());
+    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(writer).init();
+    file
+});
+
+async fn logged(text: &str) -> Result<()> {
+    until(text, PATIENCE, || async { Ok(std::fs::read_to_string(LOG.path())?.contains(text).then_some(())) })
+        .await
+}
+
+struct Group {
+    members: BTreeMap<u64, PaxosMember>,
+    ports: Vec<Port>,
+}
+
+impl Group {
+    /// Reserves the addresses.
+    fn of(size: usize) -> Result<Self> {
+        LazyLock::force(&LOG);
+        Ok(Self { members: BTreeMap::new(), ports: (0..size).map(|_| Port::lease()).collect::<Result<_>>()? })
+    }
+
+    async fn founded(size: usize) -> Result<Self> {
+        let mut group = Self::of(size)?;
+        for id in 1..=size as u64 {
+            group.start(id).await?;
+        }
+        group.ready().await?;
+        Ok(group)
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        self.ports.iter().map(|port| port.address().to_string()).collect()
+    }
+
+    /// With timings for a busy machine.
+    fn config(&self, parameters: &str) -> Result<PaxosConfig> {
+        let url =
+            format!("paxos://{}?ttl=5s&heartbeat=100ms&timeout=30s{parameters}", self.addresses().join(","));
+        Ok(PaxosConfig::from_url(&url)?)
+    }
+
+    async fn start(&mut self, id: u64) -> Result<()> {
+        self.members.insert(id, PaxosMember::start(&self.config(&format!("&node={id}"))?).await?);
+        Ok(())
+    }
+
+    async fn stop(&mut self, id: u64) -> Result<()> {
+        self.members.remove(&id).context("it does not run")?.shutdown().await;
+        Ok(())
+    }
+
+    /// Waits until every running member has its seat, and returns the proposer.
+    async fn ready(&self) -> Result<u64> {
+        let mut proposer = 0;
+        for member in self.members.values() {
+            proposer = timeout(PATIENCE, member.ready()).await?;
+        }
+        Ok(proposer)
+    }
+
+    async fn client(&self) -> Result<PaxosCoordinator> {
+        Ok(PaxosCoordinator::connect(self.config("")?).await?)
+    }
+}
+
+async fn lead(coordinator: &PaxosCoordinator, election: &str, candidate: Candidate) -> Result<Leadership> {
+    let elector = coordinator.elector(election)?;
+    let campaign = async {
+        loop {
+            match elector.campaign(candidate.clone()).await {
+                Err(error) if error.is_retryable() => {}
+                won => return won,
+            }
+        }
+    };
+    Ok(timeout(PATIENCE, campaign).await??)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_it() -> Result<()> {
+    let (mut group, started) = (Group::of(3)?, Instant::now());
+    group.start(3).await?;
+    let embedded = PaxosCoordinator::connect(group.config("&node=2")?).await?;
+    let leadership = lead(&embedded, "e", Candidate::new("a")?).await?;
+    assert!(Instant::now() >= started + MAX_TTL);
+    until("readiness", PATIENCE, || async { Ok(embedded.is_ready().await.then_some(())) }).await?;
+    group.start(1).await?;
+    group.ready().await?;
+    // Only the latecomer's vote makes a majority now.
+    group.stop(3).await?;
+    lead(&embedded, "other", Candidate::new("a")?).await?.resign().await?;
+    leadership.check()?;
+    group.stop(1).await?;
+    assert!(!embedded.is_ready().await);
+    Ok(())
+}
+
+/// In the end every process is new, and the state has travelled from one to the next, in several chunks.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_restart_ends_no_leadership() -> Result<()> {
+    let mut group = Group::founded(3).await?;
+    let (client, mut leaderships) = (group.client().await?, Vec::new());
+    let value = vec![7; MAX_VALUE_BYTES];
+    for number in 0..40 {
+        let candidate = Candidate::new("a")?.with_value(value.clone())?;
+        leaderships.push(lead(&client, &format!("e{number}"), candidate).await?);
+    }
+    for id in [1, 2, 3, 1] {
+        group.stop(id).await?;
+        group.start(id).await?;
+        group.ready().await?;
+    }
+    for (number, leadership) in leaderships.iter().enumerate() {
+        let queue = client.candidates(&format!("e{number}")).await?;
+        assert_eq!(queue.first().and_then(|leader| leader.token), Some(leadership.check()?));
+        assert!(queue[0].value == value);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn five_members_survive_the_loss_of_two_proposers_with_their_leaderships() -> Result<()> {
+    let mut group = Group::founded(5).await?;
+    let client = group.client().await?;
+    let leadership = lead(&client, "e", Candidate::new("a")?).await?;
+    for _ in 0..2 {
+        let proposer = group.ready().await?;
+        group.stop(proposer).await?;
+    }
+    let later = lead(&client, "other", Candidate::new("a")?).await?;
+    assert!(later.token() > leadership.check()?);
+    let admin = PaxosAdmin::new(&group.config("")?)?;
+    assert_eq!(admin.elections().await?.len(), 2);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_of_a_majority_ends_every_leadership_before_the_next_begins() -> Result<()> {
+    let mut group = Group::founded(3).await?;
+    let (first, second) = (group.client().await?, group.client().await?);
+    let old = lead(&first, "e", Candidate::new("a")?).await?;
+    // The proposer survives, and must not go on with two members that have forgotten their promises.
+    let proposer = group.ready().await?;
+    let others = (1..=3).filter(|id| *id != proposer);
+    for id in others.clone() {
+        group.stop(id).await?;
+    }
+    for id in others {
+        group.start(id).await?;
+    }
+    let new = lead(&second, "e", Candidate::new("b")?).await?;
+    assert!(old.check().is_err());
+    assert!(new.token() > old.token());
+    group.ready().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_higher_epoch_raises_the_tokens() -> Result<()> {
+    let (ordinary, raised) = (Group::of(1)?, Group::of(1)?);
+    let ordinary = PaxosCoordinator::connect(ordinary.config("&node=1")?).await?;
+    let raised = PaxosCoordinator::connect(raised.config("&node=1&epoch=2")?).await?;
+    let low = lead(&ordinary, "e", Candidate::new("a")?).await?.token().get();
+    let high = lead(&raised, "e", Candidate::new("a")?).await?.token().get();
+    assert!(high > low + (1 << 44), "{high} after {low}");
+    Ok(())
+}
+
+/// A client of this library checks its TTL itself, but a Raft client speaks the same protocol.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_refuses_a_session_beyond_the_longest_ttl() -> Result<()> {
+    let group = Group::founded(1).await?;
+    let members = (1..).zip(group.addresses()).collect();
+    let client = ClusterClient::new("election", &members, None, PATIENCE, &Security::Plaintext);
+    let open = |ttl_ms| client.call(Request::Open { key: SessionKey::random(), ttl_ms }, PATIENCE);
+    let longest = u64::try_from(MAX_TTL.as_millis())?;
+    open(longest).await?;
+    let refused = open(longest + 1).await.unwrap_err();
+    assert!(matches!(refused.last, CallError::Failure(Failure::Forbidden { .. })), "{refused}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_with_different_lists_refuse_each_other() -> Result<()> {
+    let mut group = Group::of(3)?;
+    group.start(1).await?;
+    let mut shorter = group.config("&node=2")?;
+    shorter.members.pop();
+    let _member = PaxosMember::start(&shorter).await?;
+    logged("stop all members, and start them with one list").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_process_under_one_id_is_reported_and_gets_no_seat() -> Result<()> {
+    let (group, elsewhere) = (Group::founded(3).await?, Port::lease()?);
+    let twin = PaxosMember::start(&group.config(&format!("&node=3&listen={}", elsewhere.address()))?).await?;
+    logged("two processes run as one member").await?;
+    group.ready().await?;
+    assert_eq!(twin.leader(), None);
+    Ok(())
+}
