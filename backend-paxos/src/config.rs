@@ -65,7 +65,7 @@ pub struct NodeConfig {
     /// The address to listen on, if it differs from the member's address in the list (behind a NAT, for example).
     pub listen: Option<String>,
     /// Adds `epoch` × 2^44 to the wall clock from which a new group's tokens start. Raise it if tokens have gone back,
-    /// because all members restarted while their clocks were set back. It must be the same on every member.
+    /// because all members restarted with clocks behind those of the previous founding. It must be the same on every member.
     pub epoch: u64,
 }
 

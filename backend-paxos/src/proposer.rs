@@ -58,6 +58,8 @@ struct Tally {
     /// Whose votes count.
     seats: Seats,
     votes: BTreeMap<NodeId, Vote>,
+    /// The acceptors that are being sent the state.
+    receiving: Seats,
 }
 
 impl Tally {
@@ -288,7 +290,10 @@ impl Proposer {
                 through = index;
             } else {
                 let snapshot = state_transfer::Snapshot::of(&*self.acceptor()?, &ctx.replica)?;
-                match snapshot.send(ctx, node).await {
+                self.tally.send_modify(|tally| tally.receiving.extend([(node, reply.incarnation)]));
+                let taken = snapshot.send(ctx, node).await;
+                self.tally.send_modify(|tally| tally.receiving.retain(|receiver, _| *receiver != node));
+                match taken {
                     Some(index) => through = index,
                     None => sleep(ctx.config.heartbeat).await,
                 }
@@ -300,17 +305,29 @@ impl Proposer {
         self.ctx.acceptor().chosen_after(index).is_some()
     }
 
-    /// Completes when no majority has voted for a while. The acceptors that this proposer still reaches must be free
-    /// to follow another one, or to fall silent for a founding.
+    /// Completes when no majority has been in contact for a while. The acceptors that this proposer still reaches must
+    /// be free to follow another one, or to fall silent for a founding.
     async fn majority_lost(&self) {
-        let (started, patience) = (Instant::now(), self.ctx.config.quorum_timeout());
+        // `excused` is the last time at which a majority could not have voted yet.
+        let (mut excused, patience) = (Instant::now(), self.ctx.config.quorum_timeout());
         loop {
             sleep(self.ctx.config.heartbeat).await;
-            let since = Instant::now() - patience;
-            let own = self.ballot.incarnation;
-            let voters = self.tally.borrow().count(|vote| vote.incarnation == own || vote.received > since);
+            let (now, tally) = (Instant::now(), self.tally.borrow());
+            let is_recent =
+                |vote: &Vote| vote.incarnation == self.ballot.incarnation || now < vote.received + patience;
+            let voters = tally.count(is_recent);
             metrics::set(metrics::VOTERS, voters as u64);
-            if started < since && !self.ctx.is_majority(voters) {
+            // A large state takes longer than that to transfer. If the majority depends on its recipient, stepping down
+            // would only start the transfer again, for ever.
+            let receiving = tally.receiving.iter().filter(|(node, incarnation)| {
+                tally.seats.get(node) == Some(incarnation) && !tally.votes.get(node).is_some_and(is_recent)
+            });
+            if self.ctx.is_majority(voters) {
+                continue;
+            }
+            if self.ctx.is_majority(voters + receiving.count()) {
+                excused = now;
+            } else if now >= excused + patience {
                 return tracing::warn!(
                     voters,
                     "the proposer steps down: no majority has voted for {patience:?}"
