@@ -175,7 +175,7 @@ impl Library {
                 let [_, jar] = need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
                 versioned(&jar)?
             }
-            Backend::Raft | Backend::Postgres | Backend::Memory => return Ok(vec![library]),
+            Backend::Raft | Backend::Paxos | Backend::Postgres | Backend::Memory => return Ok(vec![library]),
         };
         Ok(vec![library, servers + " (servers)"])
     }
