@@ -27,7 +27,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "election-postgres",
         ],
     ),
-    ("elect", &["election"]),
+    ("elect", &["election", "election-core"]),
     ("history", &["election-core"]),
     (
         "testkit",
@@ -37,7 +37,15 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("sim", &["election-core", "election-embedded", "election-paxos", "election-raft", "history"]),
     (
         "bench",
-        &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "testkit"],
+        &[
+            "elect",
+            "election",
+            "election-core",
+            "election-etcd",
+            "election-zookeeper",
+            "election-raft",
+            "testkit",
+        ],
     ),
     ("examples", &["election", "election-core"]),
     ("xtask", &[]),
