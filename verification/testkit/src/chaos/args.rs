@@ -82,7 +82,7 @@ impl Args {
     pub fn kinds(&self) -> Result<Vec<&'static Kind>> {
         ensure!(
             self.backend != Backend::Memory,
-            "memory has no servers: give etcd, zk, raft, paxos or postgres"
+            "memory has no servers: give etcd, zk, raft, paxos, postgres or kubernetes"
         );
         ensure!(
             !self.members || self.backend.is_embedded(),
