@@ -116,7 +116,7 @@ fn usual_servers(figures: &[Figure]) -> u32 {
 fn is_usual(figures: &[Figure], figure: &Figure) -> bool {
     figure.size() == usual_servers(figures)
         || figure.bench == "check"
-        || figure.bench == "failover" && figure.backend() == "raft"
+        || figure.bench == "failover" && figure.is_embedded()
 }
 
 /// `etcd 1.70 ms, ZooKeeper 1.54 ms`: each backend at its best on the usual number of servers.

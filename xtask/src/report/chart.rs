@@ -7,12 +7,13 @@ use plotters::{coord::ranged1d::SegmentValue, prelude::*, style::text_anchor::*}
 use super::figure::{Figure, Measure, show};
 
 /// Colours that `style.css` has variables for: the page follows the reader's light or dark scheme.
-const VARIABLES: [(RGBColor, &str); 9] = [
+const VARIABLES: [(RGBColor, &str); 10] = [
     (TEXT, "text"),
     (GRID, "rule"),
     (RGBColor(3, 3, 3), "etcd"),
     (RGBColor(4, 4, 4), "zk"),
     (RGBColor(5, 5, 5), "raft"),
+    (RGBColor(9, 9, 9), "paxos"),
     (RGBColor(8, 8, 8), "postgres"),
     (RGBColor(10, 10, 10), "kubernetes"),
     (OTHER, "other"),

@@ -6,10 +6,11 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
 /// The backends to choose from, and what a reader calls them.
-pub(super) const BACKENDS: [(&str, &str); 5] = [
+pub(super) const BACKENDS: [(&str, &str); 6] = [
     ("etcd", "etcd"),
     ("zk", "ZooKeeper"),
     ("raft", "Raft"),
+    ("paxos", "Paxos"),
     ("postgres", "PostgreSQL"),
     ("kubernetes", "Kubernetes"),
 ];
@@ -142,8 +143,8 @@ impl Figure {
             Measure::Processor => {
                 each(|cost| Some((cost.server_cpu_s.unwrap_or(0.0) + cost.own_cpu_s?) * 1e9))
             }
-            // On embedded Raft the request counter counts log entries, and a renewal writes none, so it would mislead.
-            Measure::HeldRequests if self.backend() == "raft" => None,
+            // In an embedded group the request counter counts log entries, and a renewal writes none, so it would mislead.
+            Measure::HeldRequests if self.is_embedded() => None,
             Measure::HeldRequests => held(|held| Some(held.requests? / held.seconds)),
             Measure::HeldProcessor => {
                 held(|held| Some((held.server_cpu_s.unwrap_or(0.0) + held.own_cpu_s?) / held.seconds * 1e9))
@@ -173,6 +174,10 @@ impl Figure {
         name.trim_end_matches("-fast")
     }
 
+    pub(super) fn is_embedded(&self) -> bool {
+        ["raft", "paxos"].contains(&self.backend())
+    }
+
     pub(super) fn is_tuned(&self) -> bool {
         self.subject.contains("-fast-")
     }
@@ -186,7 +191,7 @@ impl Figure {
     pub(super) fn title(&self) -> String {
         let backend = self.backend();
         let name = BACKENDS.iter().find(|(own, _)| *own == backend).map_or(backend, |(_, name)| name);
-        let what = if backend.ends_with("raft") { "member" } else { "server" };
+        let what = if self.is_embedded() || backend.ends_with("raft") { "member" } else { "server" };
         match (self.size(), self.subject.ends_with(|c: char| c.is_ascii_digit())) {
             (_, false) => name.to_owned(),
             (n, _) => {

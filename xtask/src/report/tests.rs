@@ -33,6 +33,7 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         json!({ "goal": goal, "raw_ns": 1e6, "times_raw": 2.0 }),
     );
     write(&folder, "failover", "raft-fast-3", "crash, ttl 100 ms", json!({ "median": 1.5e8 }));
+    write(&folder, "failover", "paxos-fast-3", "crash, ttl 100 ms", json!({ "median": 1.1e8 }));
     let held = json!({ "seconds": 10, "own_cpu_s": 0.1, "bytes_each": 1536, "tasks": 1, "threads": 0 });
     let cost = json!({ "operations": 10, "requests": 20, "own_cpu_s": 0.004, "held": held });
     write(&folder, "many", "etcd-3", "10000", json!({ "cost": cost }));
@@ -47,6 +48,7 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
     for shown in [
         "ZooKeeper, 3 servers",
         "Raft, 3 members, tuned",
+        "Paxos, 3 members, tuned",
         "2.00 ms",
         "1.90 ms – 3.00 ms",
         "10 × 10.0",
@@ -65,7 +67,7 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
     }
     assert!(!page.contains("<script") && !page.contains("https://"), "the page needs something else");
     assert!(comparison.contains("| not measured | 2.00 ms (2.00 × raw) | not measured |"), "{comparison}");
-    assert!(comparison.contains("| – | – | 150 ms (TTL 100 ms) |"), "{comparison}");
+    assert!(comparison.contains("| – | – | 150 ms (TTL 100 ms) | 110 ms (TTL 100 ms) |"), "{comparison}");
 }
 
 #[test]
