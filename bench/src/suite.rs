@@ -17,7 +17,6 @@ use anyhow::Result;
 use criterion::{
     Bencher, BenchmarkId, Criterion, PlottingBackend, SamplingMode, Throughput, measurement::WallTime,
 };
-use testkit::Backend;
 use tokio::{runtime::Runtime, sync::OnceCell};
 
 use crate::{
