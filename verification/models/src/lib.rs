@@ -6,6 +6,7 @@
 //! | `etcd_renewal`, `zk_renewal`, `raft_renewal`, `postgres_renewal` | each backend's proof of renewal: the session's record exists until the deadline, whatever the servers do |
 //! | `etcd_queue`, `zk_queue`, `postgres_queue` | each backend's queue: join, wait, win, resign and cancel, with lost responses, late requests and expiring sessions; for PostgreSQL also the fence |
 //! | `postgres_failover` | epochs, tokens and the fence across PostgreSQL failovers that lose commits |
+//! | `paxos` | Paxos without a disk: seats, leases and foundings together, with restarts, clock drift and rival founders |
 //!
 //! The renewal models have one session and a clock; the queue models have three candidates and no clock. The former
 //! prove what the latter assume: *the service does not expire a session before the client's deadline has passed*. A
@@ -27,6 +28,8 @@ mod deadline;
 mod etcd_queue;
 #[cfg(test)]
 mod etcd_renewal;
+#[cfg(test)]
+mod paxos;
 #[cfg(test)]
 mod postgres_failover;
 #[cfg(test)]
