@@ -181,7 +181,19 @@ impl Acceptor {
         while life.log_bytes > LOG_BYTES {
             life.log_bytes -= life.log.pop_front().map_or(life.log_bytes, |oldest| oldest.size());
         }
+        self.trace_state();
         outcomes
+    }
+
+    /// The state is encoded only if the event is enabled, as it is in the simulation.
+    fn trace_state(&self) {
+        tracing::trace!(
+            name: "paxos.state",
+            founding = self.life.promised.founding,
+            index = self.life.index,
+            state = self.replica.with_state(State::encode).ok().as_deref(),
+            "the state has changed"
+        );
     }
 
     /// Takes the state as of `index` from the proposer of `ballot`; false if it has promised a higher one. The state
@@ -201,6 +213,7 @@ impl Acceptor {
             let Life { incarnation, promised, .. } = self.life;
             self.life = Life { incarnation, promised, index: Some(index), seats, ..Life::default() };
             self.replica.install(state, index, self.members.clone());
+            self.trace_state();
             if self.is_seated() {
                 let (node, founding) = (self.id, ballot.founding);
                 tracing::info!(name: "paxos.seated", node, founding, "this member has its seat, and votes");

@@ -52,7 +52,7 @@ pub(crate) enum Task {
     Soak(RunnerArguments),
     /// Make a page of what `cargo bench -p bench` has measured: target/report/index.html
     Report(ReportArguments),
-    /// Simulate a Raft group, seed by seed, on simulated networks, disks and clocks, and check every law
+    /// Simulate a Raft or Paxos group, seed by seed, on simulated networks, disks and clocks, and check every law
     ///
     /// `cargo xtask sim --help` lists the options and has examples.
     #[command(disable_help_flag = true)]

@@ -263,9 +263,11 @@ fn run_test(binary: &Binary, test: &str, mutant: Option<&str>) -> Result<Outcome
 }
 
 fn simulation_finds(mutant: &str, violation: &str) -> Result<bool> {
+    let backend = if mutant.starts_with("paxos-") { "paxos" } else { "raft" };
     for first in (1..SEEDS).step_by(SEEDS_PER_BATCH) {
         let mut simulator = Command::new(copy().join("target/debug/election-sim"));
-        simulator.args(["--keep-going", &format!("--first={first}"), &format!("--seeds={SEEDS_PER_BATCH}")]);
+        simulator.args(["--backend", backend, "--keep-going"]);
+        simulator.args([format!("--first={first}"), format!("--seeds={SEEDS_PER_BATCH}")]);
         let output = simulator.env(ACTIVE, mutant).output().context("cannot start the simulator")?;
         let text = String::from_utf8_lossy(&output.stdout);
         if text.lines().any(|line| line.starts_with("seed ") && line.contains(violation)) {

@@ -62,7 +62,13 @@ pub(crate) struct Seeds(Child);
 impl Seeds {
     /// Builds and runs it in the background.
     pub(crate) fn start(provided: &Provided) -> Result<Self> {
-        let cargo = Run::cargo().args(["run", "--quiet"]).args(SIMULATION).args(["--", "--seeds", "400"]);
+        let cargo = Run::cargo().args(["run", "--quiet"]).args(SIMULATION).args([
+            "--",
+            "--backend",
+            "raft,paxos",
+            "--seeds",
+            "400",
+        ]);
         let mut command = provided.to(cargo.under("setpriv", IDLE_PRIORITY)).into_command();
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(Self(command.spawn().context("cannot start `setpriv` of util-linux")?))

@@ -53,7 +53,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     let cargo_test = || provided.to(Run::cargo().args(["test", "--all-features"]).args(&selection.packages));
     let mut seeds = None;
     if arguments.all && arguments.packages.is_empty() && arguments.filter.is_empty() {
-        steps.run("start the simulation of a Raft group", || {
+        steps.run("start the simulation of Raft and Paxos groups", || {
             seeds = Some(Seeds::start(&provided)?);
             Ok(())
         });

@@ -2,7 +2,9 @@
 
 use clap::Parser;
 
-/// Simulate a Raft group by seed: members, clients, network, disks, clocks and faults, and check every law.
+use crate::Backend;
+
+/// Simulate a Raft or Paxos group by seed: members, clients, network, disks, clocks and faults, and check every law.
 ///
 /// A run is a function of its seed: the same seed gives the same bytes. Each run is four simulated seconds of faults,
 /// followed by recovery. The faults: delay; packet loss (the segment is retransmitted, as by TCP); one-way and two-way
@@ -15,9 +17,16 @@ use clap::Parser;
 /// same state after it; no applied entry is ever undone; no member serves under another's leadership or votes right
 /// after a restart; every member restarts from its disk, and stops only if that disk fails or the member was removed;
 /// no id is reused; the fence refuses lower tokens and no others.
+///
+/// Paxos has no disks and no membership changes. Instead it gets killed majorities, rolling restarts, partitions that
+/// outlast the silence before a founding, and steps of the wall clock. Its members must choose the same batch at each
+/// index, and found a new group in time.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask sim", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {
+    /// The engines to simulate, separated by commas
+    #[arg(long, value_name = "NAME", value_delimiter = ',', default_value = "raft")]
+    pub backend: Vec<Backend>,
     /// The number of seeds to run
     #[arg(long, value_name = "N", default_value_t = 500, conflicts_with = "seed")]
     pub seeds: u64,
@@ -45,6 +54,7 @@ const EXAMPLES: &str = "\
 Examples:
   cargo xtask sim                       500 seeds
   cargo xtask sim --seeds 10000         10000 seeds
+  cargo xtask sim --backend paxos       500 seeds of Paxos
   cargo xtask sim --seed 42             replay one seed, event by event
   RUST_LOG=election_raft=debug,election_embedded=debug cargo xtask sim --seed 42
                                         the same, with the members' logs

@@ -1,4 +1,4 @@
-//! Deterministic simulation of the embedded Raft group: `cargo xtask sim`. Never published.
+//! Deterministic simulation of embedded Raft and Paxos groups: `cargo xtask sim`. Never published.
 //!
 //! Members, clients and observers run the production code, each in its own runtime, all on one thread. Their machines,
 //! disks, clocks and network are simulated. A run is a function of its seed; [`runner`] starts many runs.
@@ -8,16 +8,18 @@
 //! | file | replaces or reads |
 //! | --- | --- |
 //! | `host.rs` | threads, network and data directories, through [`election_embedded::host::Host`] |
-//! | `preload.c` | the suspend-aware clock and the system's randomness, in front of libc |
-//! | `subscriber.rs` | the members' `tracing` events whose names begin with `raft.` |
+//! | `preload.c` | the suspend-aware clock, the wall clock and the system's randomness, in front of libc |
+//! | `subscriber.rs` | the members' `tracing` events whose names begin with `raft.` or `paxos.` |
 
 pub mod args;
 mod clock;
+mod group;
 mod host;
 mod journal;
 mod machine;
 mod net;
 mod outcome;
+mod paxos_checker;
 mod raft_checker;
 mod roles;
 pub mod runner;
@@ -28,6 +30,7 @@ mod subscriber;
 mod world;
 
 pub use outcome::Outcome;
+pub use scenario::Backend;
 pub use world::steps;
 
 /// Runs one seed. With `verbose`, prints the events.
@@ -35,8 +38,8 @@ pub use world::steps;
 /// # Panics
 /// If this process was not started by [`runner`], or has run a seed before.
 #[must_use]
-pub fn run(seed: u64, verbose: bool) -> Outcome {
+pub fn run(backend: Backend, seed: u64, verbose: bool) -> Outcome {
     election_embedded::host::set_host(&host::SimulatedHost);
     subscriber::install(verbose);
-    world::World::new(seed, verbose).run()
+    world::World::new(backend, seed, verbose).run()
 }

@@ -15,7 +15,7 @@ use crate::host::ProcessContext;
 use crate::journal::Recorder;
 use crate::net::{MILLI, id_of};
 use crate::roles::{self, Exit};
-use crate::scenario::Role;
+use crate::scenario::{Engine, Role};
 use crate::shared::Shared;
 
 /// A running process.
@@ -115,6 +115,15 @@ impl Machine {
         self.rate = rate;
     }
 
+    /// How far its wall clock is ahead, in nanoseconds.
+    pub(crate) fn wall_clock_offset(&self) -> i64 {
+        self.time.wall_offset.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_wall_clock_offset(&self, offset: i64) {
+        self.time.wall_offset.store(offset, Ordering::SeqCst);
+    }
+
     pub(crate) fn disk(&self) -> &SimulatedDisk {
         &self.disk
     }
@@ -146,7 +155,10 @@ impl Machine {
         self.shared.net.boot(self.index);
         self.shared.raft.on_restart(id_of(self.index));
         self.time.set(self.next.0 as u64, self.next.1);
-        let embargo = self.shared.settings.raft.election_max.as_nanos() as u64;
+        let embargo = match &self.shared.settings.engine {
+            Engine::Raft { config, .. } => config.raft.election_max.as_nanos() as u64,
+            Engine::Paxos(_) => 0,
+        };
         let context = Arc::new(ProcessContext {
             machine: self.index,
             shared: self.shared.clone(),
@@ -241,5 +253,6 @@ impl Machine {
         self.shared.net.process_ended(self.index, powered, self.time.now());
         self.voted |= process.context.voted.load(Ordering::Relaxed);
         process.context.enter(|| drop(process.runtime));
+        self.shared.paxos.on_left(id_of(self.index));
     }
 }

@@ -9,6 +9,7 @@ use anyhow::Result;
 use clap::Parser;
 use history::checker::Verdict;
 use indicatif::{ProgressBar, ProgressStyle};
+use sim::Backend;
 use sim::args::Args;
 use sim::runner::{SeedRunner, Summary, replay_hint};
 
@@ -47,10 +48,20 @@ fn perform(args: &Args) -> Result<ExitCode> {
             std::process::abort();
         }));
         thread::spawn(watchdog);
-        println!("{}", serde_json::to_string(&sim::run(seed, args.verbose))?);
+        println!("{}", serde_json::to_string(&sim::run(args.backend[0], seed, args.verbose))?);
         return Ok(ExitCode::SUCCESS);
     }
-    let runner = SeedRunner::new(&std::env::current_exe()?)?;
+    for backend in &args.backend {
+        let code = simulate(args, *backend)?;
+        if code != ExitCode::SUCCESS {
+            return Ok(code);
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn simulate(args: &Args, backend: Backend) -> Result<ExitCode> {
+    let runner = SeedRunner::new(&std::env::current_exe()?)?.with_backend(backend);
     if let Some(seed) = args.seed {
         let outcome = runner.replay(seed)?;
         println!("\n{}", serde_json::to_string_pretty(&outcome)?);
@@ -62,12 +73,12 @@ fn perform(args: &Args) -> Result<ExitCode> {
         }));
     }
     let summary = many(args, &runner)?;
-    println!("{summary}");
+    println!("{}\n{summary}", backend.name());
     for (seed, violations) in &summary.violated {
         violations.iter().for_each(|violation| println!("seed {seed}: {violation}"));
-        println!("{}", replay_hint(*seed));
+        println!("{}", replay_hint(backend, *seed));
     }
-    let missing = summary.missing();
+    let missing = summary.missing(backend);
     missing.iter().for_each(|what| println!("{what}: this proves nothing about it"));
     Ok(ExitCode::from(if !summary.violated.is_empty() {
         1

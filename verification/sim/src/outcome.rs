@@ -1,7 +1,6 @@
 //! [`Outcome`]: the result of one run.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_embedded::state_machine::QueueEntry;
@@ -9,7 +8,7 @@ use history::checker::{Bounds, LeftoverRecord, Report, RunMetadata, Verdict, che
 use history::{History, Op, Phase};
 use serde::{Deserialize, Serialize};
 
-use crate::scenario::Settings;
+use crate::scenario::{Kind, Settings};
 use crate::shared::Shared;
 
 /// The result of one run, printed as one line of JSON.
@@ -37,12 +36,8 @@ pub struct Outcome {
     pub checks: usize,
     /// Units of work committed, and requests refused by the fence (even if their sender no longer waited).
     pub units: (usize, usize),
-    /// Times a member began to serve as Raft leader.
-    pub raft_leaders: u64,
-    /// Members added after the group was formed, and members removed.
-    pub members: (u64, u64),
-    /// Distinct entries applied, and comparisons of one member's entry with another's.
-    pub entries: (usize, u64),
+    /// What the members did, by name: entries applied, leaderships of the group, foundings and so on.
+    pub group: BTreeMap<String, u64>,
     /// Segments delivered, and retransmissions.
     pub segments: (u64, u64),
     /// Faults by kind.
@@ -54,16 +49,16 @@ pub struct Outcome {
 }
 
 /// The liveness bounds that apply once faults are over. Simulated machines are never busy, so the allowance for delays
-/// only covers a retransmission and a Raft failover. The bounds must fit into the time after the last fault (`CALM` in
+/// only covers a retransmission and a failover of the group. The bounds must fit into the time after the last fault (`calm` in
 /// `world.rs`), or the checker can never decide whether some liveness laws hold.
 fn bounds(settings: &Settings) -> Bounds {
-    Bounds::with_allowance(settings.config.session.ttl, Duration::from_millis(300))
+    Bounds::with_allowance(settings.session.ttl, Duration::from_millis(300))
 }
 
 /// The records of every election at this moment.
 pub(crate) fn leftover_records(shared: &Shared) -> Vec<Vec<LeftoverRecord>> {
     let left = |election: &election_core::ElectionName| {
-        let records = shared.raft.records(election.as_str());
+        let records = shared.group().records(election.as_str());
         let left = |QueueEntry { token, value, .. }| LeftoverRecord {
             token: token.unwrap_or_default(),
             value: String::from_utf8_lossy(&value).into_owned(),
@@ -77,20 +72,23 @@ pub(crate) fn leftover_records(shared: &Shared) -> Vec<Vec<LeftoverRecord>> {
 pub(crate) fn evaluate(seed: u64, shared: &Shared, left: Vec<Vec<LeftoverRecord>>, now: u64) -> Outcome {
     let (events, own, journal) = shared.journal.take();
     let (delivered, stalled, net) = shared.net.counts();
-    let (entries, compared, raft_leaderships) = shared.raft.counts();
+    let group = shared.group().findings();
     let mut outcome = Outcome {
         seed,
         violations: own,
         virtual_ms: now / crate::net::MILLI,
         units: (0, shared.sink.fenced()),
-        raft_leaders: raft_leaderships,
-        members: shared.raft.changes(),
-        entries: (entries, compared),
+        group: group
+            .required
+            .iter()
+            .chain(&group.others)
+            .map(|(name, count)| ((*name).into(), *count))
+            .collect(),
         segments: (delivered, stalled),
-        digest: format!("{journal:016x}{net:016x}{:016x}", shared.raft.digest()),
+        digest: format!("{journal:016x}{net:016x}{:016x}", group.digest),
         ..Outcome::default()
     };
-    outcome.violations.extend(shared.raft.violations());
+    outcome.violations.extend(group.violations);
     outcome.violations.extend(shared.sink.violations());
     let history = History::from_events(events);
     for event in history.events.iter().filter(|event| event.op == Op::Fault && event.phase == Phase::Invoke) {
@@ -105,12 +103,11 @@ pub(crate) fn evaluate(seed: u64, shared: &Shared, left: Vec<Vec<LeftoverRecord>
         };
         outcome.add(&check(&history, &metadata));
     }
-    if outcome.faults.is_empty() {
+    if outcome.faults.keys().all(|kind| kind == Kind::NoMajority.name()) {
         outcome.idle.push("no fault was injected".into());
     }
-    // The Raft checks depend on the members' log events, and would pass silently without them.
-    if compared == 0 || raft_leaderships == 0 || shared.votes.load(Ordering::Relaxed) == 0 {
-        outcome.idle.push("the members logged no applied entry, no Raft leadership or no vote".into());
+    for (name, _) in group.required.iter().filter(|(_, count)| *count == 0) {
+        outcome.idle.push(format!("the members logged no {name}"));
     }
     if outcome.takeovers == 0 {
         outcome.idle.push("no process took over a leadership".into());

@@ -3,7 +3,7 @@
  * Randomness (the standard library's hashers, rand's generators, the polling order of tokio's select!) becomes a function of
  * the seed. Only the main thread, which runs the simulation, draws from that sequence.
  *
- * CLOCK_BOOTTIME stands still at the value that the simulation last set with clock_settime: see clock.rs. */
+ * CLOCK_BOOTTIME and CLOCK_REALTIME stand still at the values that the simulation last set with clock_settime: see clock.rs. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -48,21 +48,21 @@ int getentropy(void *buffer, size_t length) {
     return 0;
 }
 
-static struct timespec boot_time;
+static struct timespec boot_time, wall_time;
 
 int clock_settime(clockid_t id, const struct timespec *time) {
-    if (id != CLOCK_BOOTTIME) {
+    if (id != CLOCK_BOOTTIME && id != CLOCK_REALTIME) {
         errno = EPERM;
         return -1;
     }
-    boot_time = *time;
+    *(id == CLOCK_BOOTTIME ? &boot_time : &wall_time) = *time;
     return 0;
 }
 
 int clock_gettime(clockid_t id, struct timespec *time) {
     static __thread int (*real)(clockid_t, struct timespec *);
-    if (id == CLOCK_BOOTTIME) {
-        *time = boot_time;
+    if (id == CLOCK_BOOTTIME || id == CLOCK_REALTIME) {
+        *time = id == CLOCK_BOOTTIME ? boot_time : wall_time;
         return 0;
     }
     if (!real) real = dlsym(RTLD_NEXT, "clock_gettime");

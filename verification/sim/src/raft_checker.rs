@@ -8,10 +8,11 @@
 //! - Specific to this backend: a removed member never returns, and an id belongs to one data directory for ever.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use election_embedded::state_machine::{Incarnation, NodeId, QueueEntry, State};
+
+use crate::group::{Findings, Group, digest};
 
 /// A log position, as a member reports it, and the member's state at that position.
 pub(crate) struct Position {
@@ -46,6 +47,8 @@ struct Inner {
     /// The last index that each member's current process has applied.
     last_applied: BTreeMap<NodeId, u64>,
     leaderships: u64,
+    /// How many votes were granted, not counting leadership transfers.
+    votes: u64,
     leader: Option<NodeId>,
     violations: Vec<String>,
     compared: u64,
@@ -59,39 +62,9 @@ impl RaftChecker {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn violations(&self) -> Vec<String> {
-        self.lock().violations.clone()
-    }
-
-    /// The queue of an election after the last entry that any member has applied. It reflects every acknowledged write.
-    pub(crate) fn records(&self, election: &str) -> Vec<QueueEntry> {
-        self.lock().state.candidates(election, 0)
-    }
-
-    /// A digest of everything that was applied.
-    pub(crate) fn digest(&self) -> u64 {
-        digest(&self.lock().log)
-    }
-
-    /// The number of distinct entries, of comparisons between members, and of Raft leaderships.
-    pub(crate) fn counts(&self) -> (usize, u64, u64) {
-        let inner = self.lock();
-        (inner.log.len(), inner.compared, inner.leaderships)
-    }
-
-    /// The member that most recently began to serve as Raft leader.
-    pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.lock().leader
-    }
-
     /// The members after the last entry that any member has applied. Empty until the group is formed.
     pub(crate) fn members(&self) -> BTreeSet<NodeId> {
         self.lock().members.clone()
-    }
-
-    /// How many members were added after the group was formed, and how many were removed.
-    pub(crate) fn changes(&self) -> (u64, u64) {
-        self.lock().changes
     }
 
     pub(crate) fn was_removed(&self, member: NodeId) -> bool {
@@ -166,6 +139,10 @@ impl RaftChecker {
         }
     }
 
+    pub(crate) fn on_vote(&self) {
+        self.lock().votes += 1;
+    }
+
     /// `member` begins to serve as Raft leader, in a term for which `elected` was elected. The two must be equal.
     pub(crate) fn on_leadership(&self, member: NodeId, elected: NodeId) {
         let mut inner = self.lock();
@@ -199,8 +176,31 @@ impl Inner {
     }
 }
 
-fn digest(value: &impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
+impl Group for RaftChecker {
+    fn leader(&self) -> Option<NodeId> {
+        self.lock().leader
+    }
+
+    fn size(&self) -> usize {
+        self.lock().members.len()
+    }
+
+    fn records(&self, election: &str) -> Vec<QueueEntry> {
+        self.lock().state.candidates(election, 0)
+    }
+
+    fn findings(&self) -> Findings {
+        let inner = self.lock();
+        Findings {
+            violations: inner.violations.clone(),
+            digest: digest(&inner.log),
+            required: vec![
+                ("entries applied", inner.log.len() as u64),
+                ("entries compared", inner.compared),
+                ("Raft leaderships", inner.leaderships),
+                ("votes granted", inner.votes),
+            ],
+            others: vec![("members added", inner.changes.0), ("members removed", inner.changes.1)],
+        }
+    }
 }

@@ -2,14 +2,13 @@
 
 mod administrator;
 mod candidate;
+mod engine;
 mod observer;
 
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
 use election_core::{Coordinator, Error, Kind};
-use election_raft::{Join, NodeConfig, RaftConfig, RaftCoordinator};
 use futures::future::{join, join_all};
 use history::{Event, Op, Phase};
 use rand::rngs::StdRng;
@@ -19,8 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::ProcessContext;
 use crate::journal::Recorder;
-use crate::net::{address_of, id_of, machine_of_id};
-use crate::scenario::Role;
+use crate::scenario::{Engine, Role};
 use crate::shared::{Shared, StopSignal, must_stop, wait_for_stop};
 
 /// How long a process waits for its coordinator to close.
@@ -46,7 +44,7 @@ pub(crate) async fn run(
     for election in &shared.settings.elections {
         recorder.record(election.as_str(), Event::new(Op::Run, Phase::Invoke));
     }
-    let config = config(role, machine, &shared);
+    let config = engine::config(role, machine, &shared);
     let mut stop = shared.stop.clone();
     if role == Role::Administrator {
         return match administrator::run(&config, machine, &shared, &recorder, rng).await {
@@ -57,8 +55,8 @@ pub(crate) async fn run(
     let Some(coordinator) = connect(&config, role, machine, &stop, &recorder, &mut rng).await else {
         return end(&shared, &recorder, true);
     };
-    let coordinator = match coordinator {
-        Ok(coordinator) => coordinator,
+    let (coordinator, member_failed) = match coordinator {
+        Ok(connected) => connected,
         Err(error) => return fail(&shared, &recorder, &error),
     };
     let works = async {
@@ -88,13 +86,13 @@ pub(crate) async fn run(
     let process = ProcessContext::current();
     let failure = tokio::select! {
         () = works => None,
-        error = coordinator.member_failed() => Some(error.to_string()),
+        error = member_failed => Some(error.to_string()),
         // The coordinator would restart its member, but only after the run has ended. Restart the process instead.
         error = process.member_stopped.wait() => Some(error.clone()),
     };
     // After its member has failed the process exits at once.
     let wait = if failure.is_none() { CLOSE_WITHIN } else { Duration::ZERO };
-    close(&coordinator, wait, &shared, &recorder).await;
+    close(&*coordinator, wait, &shared, &recorder).await;
     match failure {
         None => end(&shared, &recorder, !role.campaigns()),
         Some(error) => fail(&shared, &recorder, &error),
@@ -102,7 +100,7 @@ pub(crate) async fn run(
 }
 
 /// Closes the coordinator, which resigns any leadership that is still held.
-async fn close(coordinator: &RaftCoordinator, wait: Duration, shared: &Shared, recorder: &Recorder) {
+async fn close(coordinator: &dyn Coordinator, wait: Duration, shared: &Shared, recorder: &Recorder) {
     let record = |phase| {
         let elections = shared.settings.elections.iter();
         elections.for_each(|election| recorder.record(election.as_str(), Event::new(Op::Close, phase)));
@@ -110,30 +108,6 @@ async fn close(coordinator: &RaftCoordinator, wait: Duration, shared: &Shared, r
     record(Phase::Invoke);
     let closed = timeout(wait, coordinator.close()).await;
     record(if matches!(closed, Ok(Ok(()))) { Phase::Ok } else { Phase::Fail });
-}
-
-/// The configuration of a process. Initial members always get the initial member list; all others get the membership at
-/// the time they start.
-fn config(role: Role, machine: usize, shared: &Shared) -> RaftConfig {
-    let (mut config, own) = (shared.settings.config.clone(), id_of(machine));
-    let known = shared.raft.members();
-    let forms = matches!(role, Role::Member { join: Join::Form, .. });
-    if !forms && !known.is_empty() {
-        let own = role.is_member().then_some(own);
-        let ids: BTreeSet<u64> = known.into_iter().chain(own).collect();
-        config.members =
-            ids.into_iter().map(|id| format!("{id}@{}", address_of(machine_of_id(id)))).collect();
-    }
-    if let Role::Member { join, .. } = role {
-        config = config.with_node(NodeConfig {
-            snapshot_every: shared.settings.snapshot_every,
-            keep_entries: shared.settings.snapshot_every / 2,
-            listen: Some(address_of(machine)),
-            join,
-            ..NodeConfig::new(own, "/simulated")
-        });
-    }
-    config
 }
 
 fn fail(shared: &Shared, recorder: &Recorder, error: &impl Display) -> Exit {
@@ -154,17 +128,17 @@ fn end(shared: &Shared, recorder: &Recorder, record: bool) -> Exit {
 
 /// Connects, retrying while the group is unavailable. `None` if the process must stop first.
 async fn connect(
-    config: &RaftConfig,
+    config: &Engine,
     role: Role,
     machine: usize,
     stop: &watch::Receiver<StopSignal>,
     recorder: &Recorder,
     rng: &mut StdRng,
-) -> Option<Result<RaftCoordinator, Error>> {
+) -> Option<Result<engine::Connected, Error>> {
     let mut stop = stop.clone();
     loop {
         let connected = tokio::select! {
-            connected = RaftCoordinator::connect(config.clone()) => connected,
+            connected = engine::connect(config) => connected,
             () = wait_for_stop(&mut stop, |stop| must_stop(role, machine, stop)) => return None,
         };
         match connected {

@@ -15,8 +15,9 @@ use tempfile::TempDir;
 pub use summary::Summary;
 
 use crate::outcome::Outcome;
+use crate::scenario::Backend;
 
-/// The library that replaces libc's randomness and boot clock in a run.
+/// The library that replaces libc's randomness and clocks in a run.
 const PRELOAD: &str = include_str!("preload.c");
 
 /// One seed in this many is run twice, to check determinism.
@@ -25,6 +26,7 @@ const REPEAT_EVERY: u64 = 100;
 /// Starts a child process for each seed.
 #[derive(Debug)]
 pub struct SeedRunner {
+    backend: Backend,
     program: PathBuf,
     library: PathBuf,
     /// Holds `library`, and is deleted on drop.
@@ -32,7 +34,7 @@ pub struct SeedRunner {
 }
 
 impl SeedRunner {
-    /// A runner that starts `program`. Compiles the preloaded library.
+    /// A runner that starts `program`, for Raft. Compiles the preloaded library.
     ///
     /// # Errors
     /// When there is no C compiler.
@@ -45,12 +47,18 @@ impl SeedRunner {
         let output = compiler.output().context("cannot start cc: a C compiler is needed")?;
         ensure!(output.status.success(), "cc: {}", String::from_utf8_lossy(&output.stderr));
         let program = program.to_owned();
-        Ok(Self { program, library, _folder: folder })
+        Ok(Self { backend: Backend::Raft, program, library, _folder: folder })
+    }
+
+    /// Simulates this engine instead.
+    #[must_use]
+    pub fn with_backend(self, backend: Backend) -> Self {
+        Self { backend, ..self }
     }
 
     fn command(&self, seed: u64) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(["--child", &seed.to_string()]).stdin(Stdio::null());
+        command.args(["--backend", self.backend.name(), "--child", &seed.to_string()]).stdin(Stdio::null());
         command.env("LD_PRELOAD", &self.library).env("ELECTION_SIM_SEED", seed.to_string());
         command
     }
@@ -67,7 +75,7 @@ impl SeedRunner {
             // Show the events that led to the failure, if the run was verbose.
             std::io::stdout().write_all(&output.stdout)?;
             let (status, stderr) = (output.status, last_lines(&output.stderr));
-            bail!("the run of seed {seed} failed ({status}): {stderr}\n{}", replay_hint(seed));
+            bail!("the run of seed {seed} failed ({status}): {stderr}\n{}", replay_hint(self.backend, seed));
         }
         Ok(output.stdout)
     }
@@ -143,8 +151,11 @@ impl SeedRunner {
 
 /// The command that replays a seed.
 #[must_use]
-pub fn replay_hint(seed: u64) -> String {
-    format!("again: cargo xtask sim --seed {seed}")
+pub fn replay_hint(backend: Backend, seed: u64) -> String {
+    match backend {
+        Backend::Raft => format!("again: cargo xtask sim --seed {seed}"),
+        Backend::Paxos => format!("again: cargo xtask sim --backend paxos --seed {seed}"),
+    }
 }
 
 fn last_lines(text: &[u8]) -> String {

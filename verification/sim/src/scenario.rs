@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use election_core::ElectionName;
-use election_raft::{Join, Profile, RaftConfig, RaftTiming};
+use election_core::{ElectionName, Timing};
+use election_paxos::{MAX_TTL, PaxosConfig, Transport};
+use election_raft::{Join, Profile, RaftConfig};
 use rand::Rng;
 use rand::rngs::StdRng;
 
@@ -15,6 +16,33 @@ pub(crate) const FAULTS_UNTIL: u64 = 4_000 * MILLI;
 const FAULTS_FROM: u64 = 150 * MILLI;
 /// Spare machines for members that join later.
 const SPARE_MACHINES: usize = 3;
+
+/// The engine that a run simulates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Backend {
+    /// Raft, with disks
+    Raft,
+    /// Paxos, without
+    Paxos,
+}
+
+impl Backend {
+    /// Its name on the command line.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Raft => "raft",
+            Self::Paxos => "paxos",
+        }
+    }
+}
+
+/// The configuration of a client, from which each process derives its own.
+#[derive(Clone)]
+pub(crate) enum Engine {
+    Raft { config: RaftConfig, snapshot_every: u64 },
+    Paxos(PaxosConfig),
+}
 
 /// What a process does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +89,9 @@ impl Role {
 
 /// The settings that are fixed for a whole run.
 pub(crate) struct Settings {
-    pub(crate) config: RaftConfig,
-    pub(crate) raft: RaftTiming,
-    pub(crate) snapshot_every: u64,
+    pub(crate) engine: Engine,
+    pub(crate) session: Timing,
+    pub(crate) initial_members: usize,
     pub(crate) elections: Vec<ElectionName>,
     pub(crate) roles: Vec<Role>,
     /// The speed of each machine's clock. No two differ by more than the drift bound.
@@ -71,7 +99,7 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(crate) fn draw(rng: &mut StdRng) -> Self {
+    pub(crate) fn draw(backend: Backend, rng: &mut StdRng) -> Self {
         let members = if rng.random_bool(0.2) { 5 } else { 3 };
         let member = |_| Role::Member { campaigns: rng.random_bool(0.4), join: Join::Form };
         let mut roles: Vec<Role> = (0..members).map(member).collect();
@@ -80,25 +108,42 @@ impl Settings {
             roles.push(Role::Candidate);
         }
         roles.extend([Role::Observer, Role::Administrator]);
-        roles.extend([Role::Member { campaigns: false, join: Join::Ask }; SPARE_MACHINES]);
+        if backend == Backend::Raft {
+            roles.extend([Role::Member { campaigns: false, join: Join::Ask }; SPARE_MACHINES]);
+        }
         let drift = if rng.random_bool(0.5) { 0.01 } else { 0.1 };
         // Each rate is within 1 ± drift/2, so the slowest divided by the fastest is above 1 − drift, as required.
         let rates = roles.iter().map(|_| draw_clock_rate(rng, drift / 2.0)).collect();
-        let raft = Profile::Lan.raft();
         let ttl = Duration::from_millis(rng.random_range(100..=300));
-        let mut config = RaftConfig::new((0..members).map(address_of)).with_plaintext().with_ttl(ttl);
-        config.raft = raft;
-        config.session = config.session.with_drift(drift);
-        config.timeout = Duration::from_secs(2);
         let names: &[&str] = if rng.random_bool(0.3) { &["a", "b"] } else { &["a"] };
         let elections = names.iter().filter_map(|name| ElectionName::new(*name).ok()).collect();
-        let snapshot_every = if rng.random_bool(0.5) { rng.random_range(10..60) } else { 10_000 };
-        Self { config, raft, snapshot_every, elections, roles, rates }
+        let (addresses, timeout) = ((0..members).map(address_of), Duration::from_secs(2));
+        let (session, engine) = match backend {
+            Backend::Raft => {
+                let mut config = RaftConfig::new(addresses).with_plaintext().with_ttl(ttl);
+                config.raft = Profile::Lan.raft();
+                (config.session, config.timeout) = (config.session.with_drift(drift), timeout);
+                let snapshot_every = if rng.random_bool(0.5) { rng.random_range(10..60) } else { 10_000 };
+                (config.session, Engine::Raft { config, snapshot_every })
+            }
+            Backend::Paxos => {
+                // Only with the longest TTL does a founding that is a little early give two leaders.
+                let ttl = if rng.random_bool(0.15) { MAX_TTL } else { ttl };
+                let mut config = PaxosConfig::new(addresses).with_ttl(ttl);
+                config.transport = Transport::Plaintext;
+                config.heartbeat = Duration::from_millis(rng.random_range(10..=30));
+                (config.session, config.timeout) = (config.session.with_drift(drift), timeout);
+                (config.session, Engine::Paxos(config))
+            }
+        };
+        Self { engine, session, initial_members: members, elections, roles, rates }
     }
 
-    /// The number of initial members.
-    pub(crate) fn initial_members(&self) -> usize {
-        self.config.members.len()
+    pub(crate) fn backend(&self) -> Backend {
+        match self.engine {
+            Engine::Raft { .. } => Backend::Raft,
+            Engine::Paxos(_) => Backend::Paxos,
+        }
     }
 }
 
@@ -135,10 +180,16 @@ pub(crate) enum Kind {
     ReplaceMember,
     RemoveMember,
     DeleteRecord,
+    KillMajority,
+    RollingRestart,
+    LongPartition,
+    WallClockStep,
+    /// Not injected: the time in which no Paxos group has a majority.
+    NoMajority,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 20] = [
+    const RAFT: [Self; 20] = [
         Self::PowerLoss,
         Self::PowerLossInWrite,
         Self::Kill,
@@ -160,6 +211,35 @@ impl Kind {
         Self::RemoveMember,
         Self::DeleteRecord,
     ];
+
+    const PAXOS: [Self; 18] = [
+        Self::PowerLoss,
+        Self::Kill,
+        Self::Drain,
+        Self::Pause,
+        Self::Suspend,
+        Self::Isolate,
+        Self::OneWay,
+        Self::Bridge,
+        Self::Slow,
+        Self::Loss,
+        Self::ClockRate,
+        Self::LateAnswers,
+        Self::Mute,
+        Self::DeleteRecord,
+        Self::KillMajority,
+        Self::RollingRestart,
+        Self::LongPartition,
+        Self::WallClockStep,
+    ];
+
+    /// The faults that this engine gets.
+    pub(crate) fn of(backend: Backend) -> &'static [Self] {
+        match backend {
+            Backend::Raft => &Self::RAFT,
+            Backend::Paxos => &Self::PAXOS,
+        }
+    }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -183,6 +263,11 @@ impl Kind {
             Self::ReplaceMember => "replace-member",
             Self::RemoveMember => "remove-member",
             Self::DeleteRecord => "delete-record",
+            Self::KillMajority => "kill-majority",
+            Self::RollingRestart => "rolling-restart",
+            Self::LongPartition => "long-partition",
+            Self::WallClockStep => "wall-clock-step",
+            Self::NoMajority => "no-majority",
         }
     }
 
@@ -193,15 +278,24 @@ impl Kind {
 
     /// Whether it only applies to members.
     pub(crate) fn hits_members_only(self) -> bool {
-        matches!(self, Self::PowerLossInWrite | Self::Bridge | Self::SlowDisk | Self::FullDisk)
+        matches!(
+            self,
+            Self::PowerLossInWrite
+                | Self::Bridge
+                | Self::SlowDisk
+                | Self::FullDisk
+                | Self::KillMajority
+                | Self::LongPartition
+                | Self::WallClockStep
+        )
     }
 }
 
 /// How a fault's target is chosen when the fault begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
-    /// The member that serves as Raft leader.
-    RaftLeader,
+    /// The member that leads the group.
+    GroupLeader,
     /// The process that leads an election.
     ElectionLeader,
     /// The eligible machine with this index, modulo their number.
@@ -219,19 +313,19 @@ pub(crate) struct PlannedFault {
 }
 
 /// Draws the faults of a run, sorted by start time.
-pub(crate) fn draw_faults(rng: &mut StdRng) -> Vec<PlannedFault> {
-    let mut faults = Vec::new();
+pub(crate) fn draw_faults(backend: Backend, rng: &mut StdRng) -> Vec<PlannedFault> {
+    let (mut faults, all) = (Vec::new(), Kind::of(backend));
     // Half of the runs mix all kinds; the others focus on a few.
     let kinds: Vec<Kind> = if rng.random_bool(0.5) {
-        Kind::ALL.to_vec()
+        all.to_vec()
     } else {
-        (0..rng.random_range(1..4)).map(|_| Kind::ALL[rng.random_range(0..Kind::ALL.len())]).collect()
+        (0..rng.random_range(1..4)).map(|_| all[rng.random_range(0..all.len())]).collect()
     };
     let calm = rng.random_range(60..500) * MILLI;
     let mut at = FAULTS_FROM + rng.random_range(0..600 * MILLI);
     while at < FAULTS_UNTIL {
         let target = match rng.random_range(0..10) {
-            0..5 => Target::RaftLeader,
+            0..5 => Target::GroupLeader,
             5..7 => Target::ElectionLeader,
             _ => Target::Any(rng.random_range(0..64)),
         };
@@ -244,6 +338,13 @@ pub(crate) fn draw_faults(rng: &mut StdRng) -> Vec<PlannedFault> {
         if kind == Kind::LateAnswers && rng.random() {
             let at = at + rng.random_range(MILLI..=fault.lasts);
             faults.push(PlannedFault { at, kind: Kind::Mute, seed: rng.random(), ..fault });
+        }
+        // The schedule stands still until the founding is near, so that is when this step comes.
+        if kind == Kind::KillMajority && rng.random() {
+            let (at, target) =
+                (at + rng.random_range(100..400) * MILLI, Target::Any(rng.random_range(0..64)));
+            let step = PlannedFault { at, kind: Kind::WallClockStep, target, seed: rng.random(), ..fault };
+            faults.extend((at < FAULTS_UNTIL).then_some(step));
         }
         at += rng.random_range(MILLI..=2 * calm);
     }

@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use election_core::ElectionName;
 use tokio::sync::watch;
 
+use crate::group::Group;
 use crate::journal::Journal;
 use crate::net::Net;
+use crate::paxos_checker::PaxosChecker;
 use crate::raft_checker::RaftChecker;
-use crate::scenario::{Role, Settings};
+use crate::scenario::{Backend, Role, Settings};
 use crate::sink::Sink;
 
 /// What all machines of a run share.
@@ -18,13 +20,22 @@ pub(crate) struct Shared {
     pub(crate) net: Net,
     pub(crate) journal: Journal,
     pub(crate) raft: Arc<RaftChecker>,
-    /// How many votes were granted, not counting leadership transfers.
-    pub(crate) votes: Arc<AtomicUsize>,
+    pub(crate) paxos: Arc<PaxosChecker>,
     pub(crate) sink: Sink,
     pub(crate) settings: Arc<Settings>,
     pub(crate) tasks: Tasks,
     /// Tells processes when to stop.
     pub(crate) stop: watch::Receiver<StopSignal>,
+}
+
+impl Shared {
+    /// The checker of the engine that runs.
+    pub(crate) fn group(&self) -> &dyn Group {
+        match self.settings.backend() {
+            Backend::Raft => &*self.raft,
+            Backend::Paxos => &*self.paxos,
+        }
+    }
 }
 
 /// Which processes must stop.

@@ -20,7 +20,9 @@ use crate::raft_checker::Position;
 pub(crate) fn install(verbose: bool) {
     // On another thread, so that it draws none of the run's random numbers and a verbose run equals a quiet one.
     let install = move || {
-        let checks = Checks.with_filter(filter_fn(|metadata| metadata.name().starts_with("raft.")));
+        let checks = Checks.with_filter(filter_fn(|metadata| {
+            ["raft.", "paxos."].iter().any(|engine| metadata.name().starts_with(engine))
+        }));
         // A quiet run has the layer too, with the filter `off`. With `None` as the layer, `tracing` could not disable
         // the unused call sites permanently.
         let filter = if verbose { EnvFilter::from_default_env() } else { EnvFilter::new("off") };
@@ -38,7 +40,7 @@ impl<S: Subscriber> Layer<S> for Checks {
         let mut fields = Fields::default();
         event.record(&mut fields);
         let process = ProcessContext::current();
-        let (raft, member) = (&process.shared.raft, id_of(process.machine));
+        let (raft, paxos, member) = (&process.shared.raft, &process.shared.paxos, id_of(process.machine));
         match event.metadata().name() {
             "raft.entry_applied" => {
                 let (entry, outcome) = (fields.bytes("entry"), fields.text("outcome"));
@@ -49,7 +51,7 @@ impl<S: Subscriber> Layer<S> for Checks {
             // A leadership transfer may ask for a vote at any time.
             "raft.vote_answered" if fields.parse("granted") && !fields.parse::<bool>("transfer") => {
                 process.voted.store(true, Ordering::Relaxed);
-                process.shared.votes.fetch_add(1, Ordering::Relaxed);
+                raft.on_vote();
                 if process.votes_from.is_some_and(|from| process.time.own() < from) {
                     let message = format!("member {member} votes right after its restart");
                     process.shared.journal.violation(process.time.now(), message);
@@ -57,6 +59,21 @@ impl<S: Subscriber> Layer<S> for Checks {
             }
             "raft.vote_answered" => {}
             "raft.member_stopped" => drop(process.member_stopped.set(fields.text("error"))),
+            "paxos.chosen" => {
+                paxos.on_batch(member, fields.text("founding"), fields.parse("index"), &fields.text("batch"));
+            }
+            "paxos.state" => {
+                paxos.on_state(
+                    member,
+                    fields.text("founding"),
+                    fields.parse("index"),
+                    &fields.bytes("state"),
+                );
+            }
+            "paxos.founded" => paxos.on_founded(),
+            "paxos.seated" => paxos.on_seated(member, fields.text("founding")),
+            "paxos.reincarnated" => paxos.on_left(member),
+            "paxos.leadership_started" => paxos.on_leadership(member),
             other => panic!("unknown event {other}"),
         }
     }

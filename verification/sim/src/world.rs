@@ -2,6 +2,7 @@
 
 mod faults;
 mod membership;
+mod paxos;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,13 +19,14 @@ use crate::journal::{Journal, Recorder};
 use crate::machine::Machine;
 use crate::net::{MILLI, Net, id_of};
 use crate::outcome::{self, Outcome};
+use crate::paxos_checker::PaxosChecker;
 use crate::roles::Exit;
-use crate::scenario::{self, FAULTS_UNTIL, Settings};
+use crate::scenario::{self, Backend, FAULTS_UNTIL, Settings};
 use crate::shared::{Shared, StopSignal, Tasks};
 use crate::sink::Sink;
 use faults::Active;
 
-/// How long the run continues after the last fault.
+/// How long the run continues after the last fault, at least.
 const CALM: u64 = 1_600 * MILLI;
 /// How long candidates get to stop, and after them all other processes.
 const STOP_TIMEOUT: u64 = 900 * MILLI;
@@ -59,18 +61,21 @@ pub(crate) struct World {
     left: Vec<Vec<LeftoverRecord>>,
     /// Scheduled process starts: the time and the machine.
     starts: Vec<(u64, usize)>,
+    /// For how long the schedule has stood still: see [`paxos`].
+    postponed: u64,
+    paxos: paxos::Paxos,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, verbose: bool) -> Self {
+    pub(crate) fn new(backend: Backend, seed: u64, verbose: bool) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let settings = Arc::new(Settings::draw(&mut rng));
+        let settings = Arc::new(Settings::draw(backend, &mut rng));
         let (stop, stop_receiver) = watch::channel(StopSignal::default());
         let shared = Shared {
             net: Net::new(settings.roles.len(), rng.random()),
             journal: Journal::new(verbose),
             raft: Arc::default(),
-            votes: Arc::default(),
+            paxos: Arc::new(PaxosChecker::new(settings.initial_members)),
             sink: Sink::new(rng.random()),
             settings: settings.clone(),
             tasks: Tasks::new(),
@@ -102,40 +107,38 @@ impl World {
             leaving: BTreeSet::new(),
             left: vec![],
             starts,
+            postponed: 0,
+            paxos: paxos::Paxos::default(),
         };
         world.recorder.note(&format!(
-            "seed {seed}: {} initial members, {} machines, session {:?}, drift {}, a snapshot every {} entries",
-            settings.initial_members(),
+            "seed {seed}: {} initial members, {} machines, session {:?}, drift {}",
+            settings.initial_members,
             settings.roles.len(),
-            settings.config.session.ttl,
-            settings.config.session.drift,
-            settings.snapshot_every
+            settings.session.ttl,
+            settings.session.drift
         ));
         world
     }
 
     /// Runs the simulation to its end and checks the result.
     pub(crate) fn run(mut self) -> Outcome {
-        let mut faults = scenario::draw_faults(&mut self.rng).into_iter().peekable();
+        let backend = self.shared.settings.backend();
+        let mut faults = scenario::draw_faults(backend, &mut self.rng).into_iter().peekable();
         let mut sample = SAMPLE_INTERVAL;
         self.harness(Phase::Invoke);
         let mut phase = 0;
-        let ends = [
-            FAULTS_UNTIL,
-            FAULTS_UNTIL + CALM,
-            FAULTS_UNTIL + CALM + STOP_TIMEOUT,
-            FAULTS_UNTIL + CALM + 2 * STOP_TIMEOUT,
-        ];
+        let calm = CALM.max(2 * self.shared.settings.session.ttl.as_nanos() as u64 + 1_000 * MILLI);
         loop {
-            let fault = faults.peek().map_or(u64::MAX, |fault| fault.at);
+            let end = self.faults_until() + [0, calm, calm + STOP_TIMEOUT, calm + 2 * STOP_TIMEOUT][phase];
+            let fault = faults.peek().map_or(u64::MAX, |fault| fault.at + self.postponed);
             let (due, next_start) = (self.due(), self.next_start());
             let process = self.machines.iter().filter_map(|it| Some((it.next()?, it.index))).min();
             let window = process.map_or(u64::MAX, |(at, _)| at);
-            let next = [fault, due, next_start, sample, ends[phase], window].into_iter().min().unwrap_or(0);
+            let next = [fault, due, next_start, sample, end, window].into_iter().min().unwrap_or(0);
             self.now = next;
             self.recorder.time.set(next, 0);
             self.shared.sink.work(next);
-            if next == ends[phase] {
+            if next == end {
                 phase += 1;
                 if !self.enter_phase(phase) {
                     break;
@@ -150,6 +153,9 @@ impl World {
                 self.start_due();
             } else if next == sample {
                 self.sample();
+                if backend == Backend::Paxos {
+                    self.watch_paxos();
+                }
                 sample += SAMPLE_INTERVAL;
             } else if let Some((_, index)) = process {
                 self.step(index);
@@ -157,6 +163,11 @@ impl World {
         }
         self.harness(Phase::Ok);
         outcome::evaluate(self.seed, &self.shared, self.left, self.now)
+    }
+
+    /// When the schedule of faults ends, as far as is known now.
+    fn faults_until(&self) -> u64 {
+        FAULTS_UNTIL + self.postponed
     }
 
     /// Enters the next phase of the run. False after the last one.
@@ -187,7 +198,7 @@ impl World {
     /// Records the tokens in every election's queue.
     fn sample(&self) {
         for election in &self.shared.settings.elections {
-            let records = self.shared.raft.records(election.as_str());
+            let records = self.shared.group().records(election.as_str());
             let tokens = records.into_iter().filter_map(|record| record.token).collect();
             let event = Event {
                 records: Some(tokens),

@@ -3,30 +3,39 @@
 use std::time::Duration;
 
 use election_core::{ElectionName, Error, Kind};
-use election_raft::{RaftAdmin, RaftConfig};
+use election_embedded::admin::Admin;
+use election_paxos::PaxosAdmin;
+use election_raft::RaftAdmin;
 use history::{Effect, Fault, Phase};
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use crate::journal::Recorder;
+use crate::scenario::Engine;
 use crate::shared::{Shared, Task, wait_for_stop};
 
 /// Performs tasks in order until the process must stop.
 pub(super) async fn run(
-    config: &RaftConfig,
+    config: &Engine,
     machine: usize,
     shared: &Shared,
     recorder: &Recorder,
     mut rng: StdRng,
 ) -> Result<(), Error> {
-    let admin = RaftAdmin::new(config)?;
+    let (admin, raft): (Admin, _) = match config {
+        Engine::Raft { config, .. } => {
+            RaftAdmin::new(config).map(|raft| (Admin::clone(&raft), Some(raft)))?
+        }
+        Engine::Paxos(config) => (Admin::clone(&*PaxosAdmin::new(config)?), None),
+    };
     let mut stop = shared.stop.clone();
     let work = async {
         loop {
             match shared.tasks.next().await {
                 Task::Remove(member) => {
-                    until_done(recorder, &mut rng, || admin.remove_member(member, false)).await?;
+                    let raft = raft.as_ref().expect("only a Raft group changes its members");
+                    until_done(recorder, &mut rng, || raft.remove_member(member, false)).await?;
                 }
                 Task::Delete(election) => delete(&admin, &election, shared, recorder, &mut rng).await?,
             }
@@ -56,7 +65,7 @@ where
 /// Deletes the leader's record, if there is a leader. The journal shows the fault as active until the group gives a
 /// definite response: until then, an attempt that timed out may still take effect.
 async fn delete(
-    admin: &RaftAdmin,
+    admin: &Admin,
     election: &ElectionName,
     shared: &Shared,
     recorder: &Recorder,

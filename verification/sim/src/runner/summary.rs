@@ -7,7 +7,7 @@ use std::time::Duration;
 use history::checker::Verdict;
 
 use crate::outcome::Outcome;
-use crate::scenario::Kind;
+use crate::scenario::{Backend, Kind};
 
 /// This many runs should contain every kind of fault: the rarest occurs in one run of ten.
 const MIN_RUNS_FOR_COVERAGE: u64 = 400;
@@ -22,7 +22,7 @@ pub struct Summary {
     /// The seeds with violations, and their messages.
     pub violated: Vec<(u64, Vec<String>)>,
     virtual_ms: u64,
-    sums: BTreeMap<&'static str, u64>,
+    sums: BTreeMap<String, u64>,
     elections: usize,
     undecided: BTreeMap<String, usize>,
     faults: BTreeMap<String, usize>,
@@ -45,15 +45,13 @@ impl Summary {
             ("checks", outcome.checks as u64),
             ("units of work", outcome.units.0 as u64),
             ("units fenced off", outcome.units.1 as u64),
-            ("Raft leaderships", outcome.raft_leaders),
-            ("members added", outcome.members.0),
-            ("members removed", outcome.members.1),
-            ("entries applied", outcome.entries.0 as u64),
-            ("entries compared", outcome.entries.1),
             ("segments delivered", outcome.segments.0),
             ("segments late", outcome.segments.1),
         ] {
-            *self.sums.entry(name).or_default() += count;
+            *self.sums.entry(name.to_owned()).or_default() += count;
+        }
+        for (name, count) in &outcome.group {
+            *self.sums.entry(name.clone()).or_default() += count;
         }
         let sums = [(&mut self.undecided, &outcome.undecided), (&mut self.faults, &outcome.faults)];
         for (sum, counts) in sums {
@@ -73,11 +71,11 @@ impl Summary {
 
     /// Coverage gaps: faults that no run had, and laws that no run decided. Empty if there were too few runs to tell.
     #[must_use]
-    pub fn missing(&self) -> Vec<String> {
+    pub fn missing(&self, backend: Backend) -> Vec<String> {
         if self.runs() < MIN_RUNS_FOR_COVERAGE {
             return Vec::new();
         }
-        let faults = Kind::ALL.iter().map(|kind| kind.name()).filter(|name| self.count_of(name) == 0);
+        let faults = Kind::of(backend).iter().map(|kind| kind.name()).filter(|name| self.count_of(name) == 0);
         let laws = self.undecided.iter().filter(|(_, count)| **count == self.elections);
         let faults = faults.map(|name| format!("no run had the fault {name}"));
         faults.chain(laws.map(|(law, _)| format!("{law} was judged in no run"))).collect()

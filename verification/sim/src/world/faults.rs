@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 use super::World;
 use crate::machine::End;
 use crate::net::{LinkState, MILLI, machine_of_id};
-use crate::scenario::{FAULTS_UNTIL, Kind, PlannedFault, Target, draw_clock_rate};
+use crate::scenario::{Kind, PlannedFault, Target, draw_clock_rate};
 
 /// The shortest and longest write to a healthy disk.
 const DISK: (u64, u64) = (MILLI / 10, MILLI);
@@ -17,7 +17,7 @@ const DISK: (u64, u64) = (MILLI / 10, MILLI);
 pub(super) struct Active {
     until: u64,
     fault: Fault,
-    kind: Kind,
+    pub(super) kind: Kind,
     machine: usize,
     /// Its effect on links: the sender, the receiver and the change.
     links: Vec<(usize, usize, Change)>,
@@ -55,7 +55,7 @@ impl World {
                 && !machine.is_paused()
         };
         let found = match fault.target {
-            Target::RaftLeader => self.shared.raft.leader().map(machine_of_id),
+            Target::GroupLeader => self.shared.group().leader().map(machine_of_id),
             Target::ElectionLeader => {
                 let pid = self.shared.journal.last_leader_check().map(|event| event.pid);
                 self.machines.iter().position(|machine| pid.is_some() && machine.pid() == pid)
@@ -74,8 +74,16 @@ impl World {
         }
         let Some(index) = self.target(fault) else { return };
         let mut rng = StdRng::seed_from_u64(fault.seed);
-        let until = (fault.at + fault.lasts).min(FAULTS_UNTIL);
+        if !self.admits(fault.kind, index, &mut rng) {
+            return;
+        }
+        let until = match fault.kind {
+            Kind::LongPartition => self.begin_long_partition(&mut rng),
+            _ => (self.now + fault.lasts).min(self.faults_until()).max(self.now),
+        };
         match fault.kind {
+            Kind::KillMajority => self.kill_majority(index, until, &mut rng),
+            Kind::RollingRestart => self.begin_rolling_restart(&mut rng),
             Kind::PowerLoss => self.crash(index, End::PowerLoss, fault.kind.name(), until),
             Kind::Kill => self.crash(index, End::Kill, fault.kind.name(), until),
             kind => {
@@ -108,8 +116,9 @@ impl World {
                 machine.disk().with(Faults { full_at: Some(0), ..Faults::default() });
             }
             Kind::ClockRate => {
-                machine.set_rate(draw_clock_rate(rng, self.shared.settings.config.session.drift / 2.0))
+                machine.set_rate(draw_clock_rate(rng, self.shared.settings.session.drift / 2.0))
             }
+            Kind::WallClockStep => self.step_wall_clock(index, rng),
             _ => self.update_links(),
         }
     }
@@ -148,9 +157,19 @@ impl World {
                 let side: Vec<bool> = (0..all).map(|_| rng.random()).collect();
                 let others = members.iter().copied().filter(|member| *member != index);
                 let pairs = others.clone().flat_map(|from| others.clone().map(move |to| (from, to)));
-                let three = self.shared.raft.members().len() == 3;
+                let three = self.shared.group().size() == 3;
                 let cut = pairs.filter(|(from, to)| three && from != to || side[*from] != side[*to]);
                 cut.map(|(from, to)| (from, to, Change::Cut)).collect()
+            }
+            // Two or three sides. Clients take a side too, or reach everyone.
+            Kind::LongPartition => {
+                let (sides, with_clients) = (rng.random_range(2..=3), rng.random_bool(0.5));
+                let shift = rng.random_range(0..members.len());
+                let side = |at: usize| {
+                    (with_clients || members.contains(&at)).then_some((at + shift) % members.len() % sides)
+                };
+                let is_cut = |from, to| side(from).zip(side(to)).is_some_and(|(from, to)| from != to);
+                everywhere(Change::Cut).into_iter().filter(|(from, to, _)| is_cut(*from, *to)).collect()
             }
             Kind::Slow | Kind::Loss => {
                 let change = if kind == Kind::Slow {
@@ -195,7 +214,7 @@ impl World {
     }
 
     /// Kills a process and schedules its restart for `until`.
-    fn crash(&mut self, index: usize, how: End, kind: &str, until: u64) {
+    pub(super) fn crash(&mut self, index: usize, how: End, kind: &str, until: u64) {
         let fault = self.begin(index, kind, Effect::Kills);
         self.machines[index].end(how, self.now);
         self.shared.journal.fault(self.now, &fault, Phase::Ok);
@@ -231,6 +250,19 @@ impl World {
             }
             self.shared.journal.fault(now, &active.fault, Phase::Ok);
         }
+    }
+
+    pub(super) fn is_active(&self, kind: Kind) -> bool {
+        self.active.iter().any(|active| active.kind == kind)
+    }
+
+    /// Heals the faults of this kind now.
+    pub(super) fn heal(&mut self, kind: Kind) {
+        self.active
+            .iter_mut()
+            .filter(|active| active.kind == kind)
+            .for_each(|active| active.until = self.now);
+        self.heal_due();
     }
 
     /// Whether a start is already scheduled for the machine.

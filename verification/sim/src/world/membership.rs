@@ -45,9 +45,9 @@ impl World {
     fn member_to_remove(&self, fault: &PlannedFault) -> Option<u64> {
         let staying: Vec<u64> =
             self.shared.raft.members().into_iter().filter(|id| !self.leaving.contains(id)).collect();
-        let leader = self.shared.raft.leader();
+        let leader = self.shared.group().leader();
         match fault.target {
-            Target::RaftLeader => leader.filter(|leader| staying.contains(leader)),
+            Target::GroupLeader => leader.filter(|leader| staying.contains(leader)),
             Target::ElectionLeader | Target::Any(_) => {
                 staying.get(fault.seed as usize % staying.len().max(1)).copied()
             }

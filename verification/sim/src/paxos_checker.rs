@@ -1,0 +1,140 @@
+//! [`PaxosChecker`]: compares what the members of a Paxos group apply, and follows who has a seat.
+//!
+//! Within one founding, every member applies the same batch at each index, and has the same state after it.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use election_embedded::state_machine::{NodeId, QueueEntry, State};
+
+use crate::group::{Findings, Group, digest};
+
+/// A founding's id, as it is logged.
+type Founding = String;
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// By the index at which it begins: the digest of each batch, as the first member applied it.
+    batches: BTreeMap<(Founding, u64), u64>,
+    /// The digest of the state at each index.
+    states: BTreeMap<(Founding, u64), u64>,
+    /// The state with the highest index.
+    newest: (u64, State),
+    /// The running members that have a seat, and know it.
+    seated: BTreeMap<NodeId, Founding>,
+    leader: Option<NodeId>,
+    leaderships: u64,
+    foundings: u64,
+    seatings: u64,
+    compared: u64,
+    violations: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct PaxosChecker {
+    size: usize,
+    inner: Mutex<Inner>,
+}
+
+impl PaxosChecker {
+    pub(crate) fn new(size: usize) -> Self {
+        Self { size, inner: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a majority has seats in one group, not counting the member `without`.
+    pub(crate) fn has_majority(&self, without: Option<NodeId>) -> bool {
+        let inner = self.lock();
+        let seated =
+            inner.seated.iter().filter(|(id, _)| Some(**id) != without).map(|(_, founding)| founding);
+        seated.clone().any(|one| seated.clone().filter(|other| *other == one).count() * 2 > self.size)
+    }
+
+    pub(crate) fn is_seated(&self, member: NodeId) -> bool {
+        self.lock().seated.contains_key(&member)
+    }
+
+    /// A member has applied the batch that begins at `index`.
+    pub(crate) fn on_batch(&self, member: NodeId, founding: Founding, index: u64, batch: &str) {
+        let inner = &mut *self.lock();
+        if *inner.batches.entry((founding, index)).or_insert(digest(&batch)) != digest(&batch) {
+            inner
+                .violations
+                .push(format!("two batches were chosen at index {index}: member {member} has {batch}"));
+        }
+    }
+
+    /// A member has this encoded state at `index`, after a batch or a transfer.
+    pub(crate) fn on_state(&self, member: NodeId, founding: Founding, index: u64, state: &[u8]) {
+        let inner = &mut *self.lock();
+        if let Some(first) = inner.states.insert((founding, index), digest(&state)) {
+            inner.compared += 1;
+            if first != digest(&state) {
+                inner
+                    .violations
+                    .push(format!("at index {index} member {member} has another state than the others"));
+            }
+        } else if index > inner.newest.0 {
+            match State::decode(state) {
+                Ok(state) => inner.newest = (index, state),
+                Err(error) => {
+                    inner.violations.push(format!("the state at index {index} cannot be decoded: {error}"))
+                }
+            }
+        }
+    }
+
+    pub(crate) fn on_founded(&self) {
+        self.lock().foundings += 1;
+    }
+
+    pub(crate) fn on_seated(&self, member: NodeId, founding: Founding) {
+        let mut inner = self.lock();
+        inner.seatings += 1;
+        inner.seated.insert(member, founding);
+    }
+
+    /// The member's incarnation has ended, with its process or without.
+    pub(crate) fn on_left(&self, member: NodeId) {
+        self.lock().seated.remove(&member);
+    }
+
+    pub(crate) fn on_leadership(&self, member: NodeId) {
+        let mut inner = self.lock();
+        inner.leaderships += 1;
+        inner.leader = Some(member);
+    }
+}
+
+impl Group for PaxosChecker {
+    fn leader(&self) -> Option<NodeId> {
+        self.lock().leader
+    }
+
+    fn size(&self) -> usize {
+        self.size
+    }
+
+    fn records(&self, election: &str) -> Vec<QueueEntry> {
+        self.lock().newest.1.candidates(election, 0)
+    }
+
+    fn findings(&self) -> Findings {
+        let inner = self.lock();
+        Findings {
+            violations: inner.violations.clone(),
+            digest: digest(&(&inner.batches, &inner.states)),
+            required: vec![
+                ("batches chosen", inner.batches.len() as u64),
+                ("states compared", inner.compared),
+                ("proposers that served", inner.leaderships),
+                ("foundings", inner.foundings),
+                ("members seated", inner.seatings),
+            ],
+            others: Vec::new(),
+        }
+    }
+}

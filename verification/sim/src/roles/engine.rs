@@ -1,0 +1,62 @@
+//! What differs between the engines for a process: its configuration and its coordinator.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use election_core::{Coordinator, Error};
+use election_paxos::PaxosCoordinator;
+use election_raft::{Join, RaftCoordinator};
+use futures::FutureExt;
+use futures::future::{BoxFuture, pending};
+
+use crate::net::{address_of, id_of, machine_of_id};
+use crate::scenario::{Engine, Role};
+use crate::shared::Shared;
+
+/// A coordinator, and a future that completes if its member stops for good.
+pub(super) type Connected = (Arc<dyn Coordinator>, BoxFuture<'static, Error>);
+
+/// The configuration of a process. In Raft, initial members always get the initial member list; all others get the
+/// membership at the time they start.
+pub(super) fn config(role: Role, machine: usize, shared: &Shared) -> Engine {
+    let (mut engine, own, listen) =
+        (shared.settings.engine.clone(), id_of(machine), Some(address_of(machine)));
+    match &mut engine {
+        Engine::Raft { config, snapshot_every } => {
+            let known = shared.raft.members();
+            let forms = matches!(role, Role::Member { join: Join::Form, .. });
+            if !forms && !known.is_empty() {
+                let own = role.is_member().then_some(own);
+                let ids: BTreeSet<u64> = known.into_iter().chain(own).collect();
+                config.members =
+                    ids.into_iter().map(|id| format!("{id}@{}", address_of(machine_of_id(id)))).collect();
+            }
+            if let Role::Member { join, .. } = role {
+                config.node = Some(election_raft::NodeConfig {
+                    snapshot_every: *snapshot_every,
+                    keep_entries: *snapshot_every / 2,
+                    listen,
+                    join,
+                    ..election_raft::NodeConfig::new(own, "/simulated")
+                });
+            }
+        }
+        Engine::Paxos(config) => {
+            let node = election_paxos::NodeConfig { listen, ..election_paxos::NodeConfig::new(own) };
+            config.node = role.is_member().then_some(node);
+        }
+    }
+    engine
+}
+
+pub(super) async fn connect(engine: &Engine) -> Result<Connected, Error> {
+    Ok(match engine {
+        Engine::Raft { config, .. } => {
+            let coordinator = RaftCoordinator::connect(config.clone()).await?;
+            (Arc::new(coordinator.clone()), async move { coordinator.member_failed().await }.boxed())
+        }
+        Engine::Paxos(config) => {
+            (Arc::new(PaxosCoordinator::connect(config.clone()).await?), pending().boxed())
+        }
+    })
+}
