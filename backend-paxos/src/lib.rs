@@ -45,6 +45,8 @@ mod proposer;
 mod service;
 mod state_transfer;
 mod takeover;
+#[cfg(test)]
+mod tests;
 
 pub use admin::PaxosAdmin;
 pub use config::{MAX_TTL, NodeConfig, PaxosConfig};
