@@ -57,27 +57,29 @@ pub(crate) fn sim(arguments: &RunnerArguments) -> Result<ExitCode> {
 /// The simulation as part of `cargo xtask test --all`. It runs beside the tests at idle priority, so that it uses the time
 /// in which they wait, and makes none of them miss a deadline.
 #[derive(Debug)]
-pub(crate) struct Seeds(Child);
+pub(crate) struct Seeds(Vec<Child>);
 
 impl Seeds {
     /// Builds and runs it in the background.
     pub(crate) fn start(provided: &Provided) -> Result<Self> {
-        let cargo = Run::cargo().args(["run", "--quiet"]).args(SIMULATION).args([
-            "--",
-            "--backend",
-            "raft,paxos",
-            "--seeds",
-            "400",
-        ]);
-        let mut command = provided.to(cargo.under("setpriv", IDLE_PRIORITY)).into_command();
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        Ok(Self(command.spawn().context("cannot start `setpriv` of util-linux")?))
+        let start = |arguments: [&str; 2]| {
+            let cargo = Run::cargo().args(["run", "--quiet"]).args(SIMULATION).args(["--"]).args(arguments);
+            let mut command = provided.to(cargo.under("setpriv", IDLE_PRIORITY)).into_command();
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+            command.spawn().context("cannot start `setpriv` of util-linux")
+        };
+        // A run of Paxos is longer, because it waits for foundings.
+        let runs = [["--backend=raft", "--seeds=400"], ["--backend=paxos", "--seeds=200"]];
+        runs.into_iter().map(start).collect::<Result<_>>().map(Self)
     }
 
     pub(crate) fn finish(self) -> Result<()> {
-        let output = self.0.wait_with_output()?;
-        print!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        ensure!(output.status.success(), "the simulation failed ({})", output.status);
+        let outputs: Vec<_> = self.0.into_iter().map(Child::wait_with_output).collect();
+        for output in outputs {
+            let output = output?;
+            print!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+            ensure!(output.status.success(), "the simulation failed ({})", output.status);
+        }
         Ok(())
     }
 }

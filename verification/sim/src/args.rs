@@ -24,9 +24,9 @@ use crate::Backend;
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask sim", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {
-    /// The engines to simulate, separated by commas
-    #[arg(long, value_name = "NAME", value_delimiter = ',', default_value = "raft")]
-    pub backend: Vec<Backend>,
+    /// The engine to simulate
+    #[arg(long, value_name = "NAME", default_value = "raft")]
+    pub backend: Backend,
     /// The number of seeds to run
     #[arg(long, value_name = "N", default_value_t = 500, conflicts_with = "seed")]
     pub seeds: u64,

@@ -9,7 +9,6 @@ use anyhow::Result;
 use clap::Parser;
 use history::checker::Verdict;
 use indicatif::{ProgressBar, ProgressStyle};
-use sim::Backend;
 use sim::args::Args;
 use sim::runner::{SeedRunner, Summary, replay_hint};
 
@@ -48,19 +47,10 @@ fn perform(args: &Args) -> Result<ExitCode> {
             std::process::abort();
         }));
         thread::spawn(watchdog);
-        println!("{}", serde_json::to_string(&sim::run(args.backend[0], seed, args.verbose))?);
+        println!("{}", serde_json::to_string(&sim::run(args.backend, seed, args.verbose))?);
         return Ok(ExitCode::SUCCESS);
     }
-    for backend in &args.backend {
-        let code = simulate(args, *backend)?;
-        if code != ExitCode::SUCCESS {
-            return Ok(code);
-        }
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-fn simulate(args: &Args, backend: Backend) -> Result<ExitCode> {
+    let backend = args.backend;
     let runner = SeedRunner::new(&std::env::current_exe()?)?.with_backend(backend);
     if let Some(seed) = args.seed {
         let outcome = runner.replay(seed)?;

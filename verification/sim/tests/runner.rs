@@ -4,6 +4,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
+use sim::Backend;
 use sim::runner::SeedRunner;
 
 /// One test for all cases: a process forked by a parallel test would briefly hold the script open for writing, and
@@ -27,4 +28,9 @@ fn failed_runs_are_reported_and_a_seed_can_be_replayed() {
     // The command that these reports suggest. Exit code 3 only says that the seed exercised nothing.
     let replay = Command::new(env!("CARGO_BIN_EXE_election-sim")).args(["--seed", "7"]).output().unwrap();
     assert!(matches!(replay.status.code(), Some(0 | 3)), "{}", String::from_utf8_lossy(&replay.stderr));
+
+    // The same seed gives the same bytes, with the wall clock and the random ids of Paxos too.
+    let runner = SeedRunner::new(Path::new(env!("CARGO_BIN_EXE_election-sim"))).expect("a C compiler");
+    let runner = runner.with_backend(Backend::Paxos);
+    assert_eq!(runner.print(2, true).unwrap(), runner.print(2, true).unwrap());
 }

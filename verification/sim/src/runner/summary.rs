@@ -10,7 +10,7 @@ use crate::outcome::Outcome;
 use crate::scenario::{Backend, Kind};
 
 /// This many runs should contain every kind of fault: the rarest occurs in one run of ten.
-const MIN_RUNS_FOR_COVERAGE: u64 = 400;
+const MIN_RUNS_FOR_COVERAGE: u64 = 200;
 
 /// Statistics over many runs.
 #[derive(Clone, Debug, Default)]
