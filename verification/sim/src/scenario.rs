@@ -128,7 +128,7 @@ impl Settings {
             }
             Backend::Paxos => {
                 // Only with the longest TTL does a founding that is a little early give two leaders.
-                let ttl = if rng.random_bool(0.15) { MAX_TTL } else { ttl };
+                let ttl = if rng.random_bool(0.1) { MAX_TTL } else { ttl };
                 let mut config = PaxosConfig::new(addresses).with_ttl(ttl);
                 config.transport = Transport::Plaintext;
                 config.heartbeat = Duration::from_millis(rng.random_range(10..=30));

@@ -239,6 +239,7 @@ impl World {
     pub(super) fn heal_due(&mut self) {
         let now = self.now;
         let due: Vec<Active> = self.active.extract_if(.., |active| active.until <= now).collect();
+        self.paxos.disturbed = now;
         for active in due {
             self.shared.journal.fault(now, &active.fault, Phase::Info);
             match active.kind {

@@ -30,7 +30,7 @@ pub(super) struct Paxos {
     partition: u64,
     waits: u32,
     /// When the majority was lost, or a fault was last active.
-    disturbed: u64,
+    pub(super) disturbed: u64,
     /// The machines that a rolling restart has yet to restart.
     rolling: Vec<usize>,
 }
@@ -56,6 +56,9 @@ impl World {
 
     /// Kills the member on this machine and enough others, sometimes all.
     pub(super) fn kill_majority(&mut self, index: usize, until: u64, rng: &mut StdRng) {
+        if self.paxos.founding.is_some() {
+            self.wait_for_founding();
+        }
         let mut others: Vec<usize> = self.initial_members().filter(|other| *other != index).collect();
         others.shuffle(rng);
         others.truncate(rng.random_range(others.len() / 2..=others.len()));
@@ -120,8 +123,16 @@ impl World {
         }
     }
 
+    fn wait_for_founding(&mut self) {
+        self.paxos.founding = Some(self.now + SILENCE - self.rng.random_range(0..600 * MILLI));
+        (self.paxos.disturbed, self.paxos.waits) = (self.now, self.paxos.waits + 1);
+    }
+
     /// Records the time without a majority as a fault, because no leader is owed then, and checks that it ends.
     fn watch_majority(&mut self) {
+        if self.active.iter().any(|active| active.kind != Kind::NoMajority) {
+            self.paxos.disturbed = self.now;
+        }
         match (self.shared.paxos.has_majority(None), self.paxos.founding) {
             (true, None) => {}
             (true, Some(_)) => {
@@ -129,8 +140,7 @@ impl World {
                 self.heal(Kind::NoMajority);
             }
             (false, None) => {
-                self.paxos.founding = Some(self.now + SILENCE - self.rng.random_range(0..600 * MILLI));
-                (self.paxos.disturbed, self.paxos.waits) = (self.now, self.paxos.waits + 1);
+                self.wait_for_founding();
                 self.disturb(0, Kind::NoMajority, u64::MAX);
             }
             (false, Some(_)) => {
@@ -141,9 +151,6 @@ impl World {
                     self.shared.journal.violation(self.now, message);
                 }
             }
-        }
-        if self.active.iter().any(|active| active.kind != Kind::NoMajority) {
-            self.paxos.disturbed = self.now;
         }
     }
 }
