@@ -184,7 +184,7 @@ pub(crate) enum Kind {
     RollingRestart,
     LongPartition,
     WallClockStep,
-    /// Not injected: the time in which no Paxos group has a majority.
+    /// Not injected: the time in which no Paxos group has a majority, and until the clients have noticed the new one.
     NoMajority,
 }
 

@@ -257,13 +257,9 @@ impl World {
         self.active.iter().any(|active| active.kind == kind)
     }
 
-    /// Heals the faults of this kind now.
-    pub(super) fn heal(&mut self, kind: Kind) {
-        self.active
-            .iter_mut()
-            .filter(|active| active.kind == kind)
-            .for_each(|active| active.until = self.now);
-        self.heal_due();
+    /// Lets the faults of this kind heal at `until`.
+    pub(super) fn heal_at(&mut self, kind: Kind, until: u64) {
+        self.active.iter_mut().filter(|active| active.kind == kind).for_each(|active| active.until = until);
     }
 
     /// Whether a start is already scheduled for the machine.

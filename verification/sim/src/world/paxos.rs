@@ -17,6 +17,8 @@ use crate::scenario::{Backend, Kind};
 pub(super) const SILENCE: u64 = MAX_TTL.as_nanos() as u64;
 /// How long a group may lack a majority after the last fault: the silence on the slowest clock, and a second.
 const FOUNDING_WITHIN: u64 = SILENCE + SILENCE / 19 + 1_000 * MILLI;
+/// After so long an outage, a client may pause this long before it opens a session: `Backoff::default`.
+const CLIENT_BACKOFF: u64 = 1_000 * MILLI;
 /// No fault that brings a long wait is injected after this many, the first founding included.
 const MAX_WAITS: u32 = 3;
 const HOUR: i64 = 3_600_000 * MILLI as i64;
@@ -137,7 +139,7 @@ impl World {
             (true, None) => {}
             (true, Some(_)) => {
                 self.paxos.founding = None;
-                self.heal(Kind::NoMajority);
+                self.heal_at(Kind::NoMajority, self.now + CLIENT_BACKOFF);
             }
             (false, None) => {
                 self.wait_for_founding();
