@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::{Api, Selector, retry, revision};
 use crate::election::Election;
-use crate::lease::lease_name;
+use crate::names::lease_name;
 use crate::session_leases::NOT_OF_A_SESSION;
 
 /// How long a watch may outlive its last user, so that the next campaign need not open another.
@@ -44,6 +44,10 @@ impl Elections {
         let (name, mut used) = (lease_name(election), self.used());
         used.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
             let election = Election::new(name.clone(), self.api.clone(), self.timing);
+            // Prune only before the map grows, to amortise the cost over thousands of elections.
+            if used.len() == used.capacity() {
+                used.retain(|_, election| election.strong_count() > 0);
+            }
             used.insert(name, Arc::downgrade(&election));
             self.added.notify_one();
             election
