@@ -29,7 +29,7 @@ fn cycle(suite: &mut Suite) {
             }
             let case = if setting.diskless { " without a disk" } else { "" };
             let goal = match setting.backend {
-                Backend::Memory | Backend::Postgres | Backend::Kubernetes => None,
+                Backend::Memory | Backend::Paxos | Backend::Postgres | Backend::Kubernetes => None,
                 Backend::Etcd | Backend::Zk => Some(Goal::AtLeastOfRaw(0.9)),
                 Backend::Raft => Some(competitor_goal(setting, candidates)),
             };
@@ -40,7 +40,7 @@ fn cycle(suite: &mut Suite) {
                 async move || environment.get().await?.raw().await
             };
             match setting.backend {
-                Backend::Memory | Backend::Kubernetes => {}
+                Backend::Memory | Backend::Paxos | Backend::Kubernetes => {}
                 Backend::Raft => {
                     if has_competitor {
                         let name = HashicorpRaft::subject(setting);
@@ -59,7 +59,7 @@ fn cycle(suite: &mut Suite) {
             }
             // Concurrent candidates on embedded Raft share fsyncs (group commit), so the bare disk is a baseline only
             // for a single candidate.
-            if setting.backend != Backend::Memory && !(setting.is_embedded() && candidates > 1) {
+            if setting.has_baseline() && !(setting.is_embedded() && candidates > 1) {
                 suite.compare_with(None, raw(), async move |raw, iters| {
                     raw.rounds(Create::Plain, candidates, iters).await
                 });

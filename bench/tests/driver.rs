@@ -151,6 +151,8 @@ verbs! { zk, Zk: cycle candidate observer herd idle }
 verbs! { kubernetes, Kubernetes: candidate observer }
 #[cfg(feature = "raft")]
 verbs! { raft, Raft: candidate }
+#[cfg(feature = "paxos")]
+verbs! { paxos, Paxos: candidate }
 
 /// Three members in processes of their own: cycles through one of them, notices, a crash, a restart.
 #[cfg(feature = "raft")]

@@ -47,10 +47,11 @@ fn perform(args: &Args) -> Result<ExitCode> {
             std::process::abort();
         }));
         thread::spawn(watchdog);
-        println!("{}", serde_json::to_string(&sim::run(seed, args.verbose))?);
+        println!("{}", serde_json::to_string(&sim::run(args.backend, seed, args.verbose))?);
         return Ok(ExitCode::SUCCESS);
     }
-    let runner = SeedRunner::new(&std::env::current_exe()?)?;
+    let backend = args.backend;
+    let runner = SeedRunner::new(&std::env::current_exe()?)?.with_backend(backend);
     if let Some(seed) = args.seed {
         let outcome = runner.replay(seed)?;
         println!("\n{}", serde_json::to_string_pretty(&outcome)?);
@@ -62,12 +63,12 @@ fn perform(args: &Args) -> Result<ExitCode> {
         }));
     }
     let summary = many(args, &runner)?;
-    println!("{summary}");
+    println!("{}\n{summary}", backend.name());
     for (seed, violations) in &summary.violated {
         violations.iter().for_each(|violation| println!("seed {seed}: {violation}"));
-        println!("{}", replay_hint(*seed));
+        println!("{}", replay_hint(backend, *seed));
     }
-    let missing = summary.missing();
+    let missing = summary.missing(backend);
     missing.iter().for_each(|what| println!("{what}: this proves nothing about it"));
     Ok(ExitCode::from(if !summary.violated.is_empty() {
         1

@@ -16,10 +16,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("election-kubernetes", &["election-core"]),
     ("election-embedded", &["election-core"]),
     ("election-raft", &["election-core", "election-embedded"]),
+    ("election-paxos", &["election-core", "election-embedded"]),
     (
         "election",
         &[
             "election-core",
+            "election-paxos",
             "election-etcd",
             "election-zookeeper",
             "election-raft",
@@ -34,7 +36,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "history"],
     ),
     ("models", &[]),
-    ("sim", &["election-core", "election-embedded", "election-raft", "history"]),
+    ("sim", &["election-core", "election-embedded", "election-paxos", "election-raft", "history"]),
     (
         "bench",
         &[

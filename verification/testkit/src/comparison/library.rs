@@ -216,7 +216,7 @@ impl Library {
                     need::kubernetes(need::API_SERVER).context("no kube-apiserver: cargo xtask setup")?;
                 String::from_utf8(Command::new(server).arg("--version").output()?.stdout)?.trim().to_owned()
             }
-            Backend::Raft | Backend::Postgres | Backend::Memory => return Ok(vec![library]),
+            Backend::Raft | Backend::Paxos | Backend::Postgres | Backend::Memory => return Ok(vec![library]),
         };
         Ok(vec![library, servers + " (servers)"])
     }

@@ -9,6 +9,7 @@
 ))]
 
 mod etcd;
+mod paxos;
 mod postgres;
 mod raft;
 mod zk;
