@@ -40,7 +40,7 @@ async fn the_fence_keeps_late_charges_out() {
 #[cfg(feature = "paxos")]
 #[tokio::test]
 async fn on_paxos() {
-    every_invoice_is_charged_once(&["--backend", "paxos"]).await;
+    every_invoice_is_charged_once(&mut billing(&["--backend", "paxos"])).await;
 }
 
 #[cfg(feature = "etcd")]
