@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use axum::Router;
+use axum::http::StatusCode;
 use axum::routing::get;
-use election::axum::{LeaderLayer, NotLeader};
 use election::{Candidate, ElectorExt, LeadershipHandle, shutdown_signal};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -40,10 +40,14 @@ async fn main() -> anyhow::Result<()> {
     let work = |leadership| control(maps.clone(), leadership);
     let worker = elector.lead_until(shutdown_signal(), Candidate::new(name.clone())?, work);
 
+    // The label that the Service routes by follows the leadership a moment late, so check each request as well.
+    let status = worker.status();
+    let serve = async move || match status.is_leader() {
+        true => (StatusCode::OK, format!("{name} leads\n")),
+        false => (StatusCode::SERVICE_UNAVAILABLE, format!("{name} does not lead\n")),
+    };
     let app = Router::new()
-        .route("/", get(async move || format!("{name} leads\n")))
-        // The label that the Service routes by follows the leadership a moment late, so check each request as well.
-        .layer(LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Refuse))
+        .route("/", get(serve))
         // Ready means able to take over, not leading: see the Deployment.
         .route("/readyz", get(async || "ok\n"));
     tokio::spawn(axum::serve(listener, app).into_future());
