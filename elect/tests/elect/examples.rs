@@ -1,15 +1,19 @@
 //! The files in `examples`, run as they are. Only the URL is replaced.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
 use testkit::{
+    kubernetes::{Access, Kubernetes, KubernetesOptions},
     need::{self, Tool},
+    process::children,
     until,
 };
 
 use crate::{
-    machine::{Machine, Systemd, UNITS},
+    machine::{Machine, Systemd, UNITS, around},
     support::{ELECT, PATIENCE, Running, Site, finish},
 };
 
@@ -51,10 +55,8 @@ async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
     // Without `elect run`'s signals, its own check stops it.
     let expired = site.folder.path().join("deadline");
     fs::write(&expired, "1")?;
-    let alone = finish(
-        std::process::Command::new("python3").args(["-c", WORKER]).env("ELECT_DEADLINE_FILE", expired),
-    )
-    .await?;
+    let alone =
+        finish(Command::new("python3").args(["-c", WORKER]).env("ELECT_DEADLINE_FILE", expired)).await?;
     assert_eq!((alone.code, alone.stdout.as_str()), (Some(0), "stopped between two invoices\n"));
     Ok(())
 }
@@ -178,5 +180,53 @@ async fn the_debian_package_can_be_installed_run_and_removed() -> Result<()> {
     machine.install("/etc/dpkg/dpkg.cfg.d/test", "no-triggers\n")?;
     let ended = finish(machine.command(&arguments).env("ELECT_URL", site.url())).await?;
     assert!(ended.code == Some(0) && ended.stdout.contains("\nit runs\n"), "{ended:?}");
+    Ok(())
+}
+
+/// Does the work of the controllers and the kubelet, which do not run here: makes a pod of the Deployment's template, and
+/// runs its container's command as process 1, with the pod's token.
+async fn start_pod(administrator: &Access, name: &str) -> Result<(Running, Machine)> {
+    let template = ["get", "deployment", "billing", "--output=jsonpath={.spec.template.spec}"];
+    let spec: Value = serde_json::from_str(&administrator.kubectl(&template).await?)?;
+    let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": spec });
+    administrator.apply(&pod.to_string()).await?;
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let account = administrator.token_of_pod(&text(&spec["serviceAccountName"]), name).await?;
+    account.await_right("coordination.k8s.io", "leases", "update").await?;
+
+    let list = |field: &str| spec["containers"][0][field].as_array().into_iter().flatten();
+    let mut container = Command::new("env");
+    container.args(list("command").map(text));
+    container.envs(list("env").map(|variable| (text(&variable["name"]), text(&variable["value"]))));
+    let machine = Machine::new(name)?;
+    machine.install("/usr/local/bin/worker.py", WORKER)?;
+    Ok((Running::start(&around(machine.command(&[]), &account.in_pod(container)?.0))?, machine))
+}
+
+#[tokio::test]
+async fn the_deployment_runs_its_worker_in_one_of_its_pods() -> Result<()> {
+    if ![Tool::Kubernetes, Tool::Namespaces, Tool::Python].into_iter().all(need::has) {
+        return Ok(());
+    }
+    let cluster = Kubernetes::start(KubernetesOptions::new()).await?;
+    let administrator = cluster.namespace().await?;
+    administrator.apply(include_str!("../../examples/deployment.yaml")).await?;
+    let (first, _machine) = start_pod(&administrator, "billing-a").await?;
+    first.prints("billing-a charges").await?;
+    let (second, _machine) = start_pod(&administrator, "billing-b").await?;
+    until("the second pod to wait", PATIENCE, || async {
+        let lease = administrator.kubectl(&["get", "lease", "billing", "--output=json"]).await?;
+        Ok(lease.contains("billing-b").then_some(()))
+    })
+    .await?;
+    assert_eq!(second.stdout(), "");
+
+    // As when the pod is deleted.
+    let process_1 = children(first.id()).first().and_then(|pid| Pid::from_raw(pid.cast_signed()));
+    kill_process(process_1.context("the first pod has ended")?, Signal::TERM)?;
+    second.prints("billing-b charges").await?;
+    assert!(first.stdout().ends_with("stopped between two invoices\n"), "{}", first.stdout());
+    assert_eq!(first.ended().await?.code, Some(0));
+    assert!(tokens(&first.stdout())[0] < tokens(&second.stdout())[0]);
     Ok(())
 }

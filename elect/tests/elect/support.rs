@@ -16,6 +16,7 @@ use anyhow::{Context, Result, bail};
 use testkit::{
     Backend, Record, WorkDir,
     etcd::Etcd,
+    kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
     postgres::Postgres,
     process::Process,
     proxy::Proxy,
@@ -34,7 +35,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Makes a test of `async fn NAME(Site) -> Result<()>` for every backend, or for those listed: `NAME::etcd` and so on.
 macro_rules! on_backends {
     ($test:ident) => {
-        $crate::support::on_backends!($test: etcd = Etcd, postgres = Postgres, raft = Raft, zk = Zk);
+        $crate::support::on_backends!($test: etcd = Etcd, kubernetes = Kubernetes, postgres = Postgres, raft = Raft, zk = Zk);
     };
     ($test:ident: $($name:ident = $backend:ident),+) => {
         mod $test {
@@ -92,7 +93,7 @@ impl Site {
 
     /// An election's name that no other test uses.
     pub(crate) fn election(&self, name: &str) -> String {
-        self.service.election(&self.root, name).to_string()
+        format!("{}.{name}", self.root)
     }
 
     /// `elect` with these arguments and the URL in its environment, in the test's folder.
@@ -131,6 +132,9 @@ async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
     let ttl = slowed(Duration::from_secs(4));
     let service: Arc<dyn Service> = match backend {
         Backend::Etcd => Arc::new(EtcdService::over(Etcd::single().await?, ttl)),
+        Backend::Kubernetes => {
+            Arc::new(KubernetesService::over(Kubernetes::start(KubernetesOptions::new()).await?, ttl).await?)
+        }
         Backend::Postgres => Arc::new(PostgresService::over(Postgres::start().await?, ttl)),
         Backend::Zk => {
             Arc::new(ZkService::over(Zk::start(ZkOptions::new().fast().tick(ttl / 10)).await?, ttl))
