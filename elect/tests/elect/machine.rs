@@ -140,10 +140,10 @@ impl Systemd {
 }
 
 /// A cgroup below that of this process. It is removed when dropped, with those in it.
-struct Cgroup(PathBuf);
+pub(crate) struct Cgroup(pub(crate) PathBuf);
 
 impl Cgroup {
-    fn new(named_after: &Path) -> Result<Self> {
+    pub(crate) fn new(named_after: &Path) -> Result<Self> {
         let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
         let root =
             roots.iter().find(|root| root.join("cgroup.controllers").exists()).context("no cgroup2")?;
@@ -153,20 +153,25 @@ impl Cgroup {
         fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         Ok(Self(folder))
     }
-}
 
-impl Drop for Cgroup {
-    fn drop(&mut self) {
+    /// Kills its processes, and removes it.
+    pub(crate) fn remove(&self) {
         fn remove(folder: &Path) -> bool {
             let mut inner = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
             inner.all(|path| !path.is_dir() || remove(&path)) && fs::remove_dir(folder).is_ok()
         }
-        // Its processes have been killed, and take a moment to end.
+        let _ = fs::write(self.0.join("cgroup.kill"), "1");
         for _ in 0..1000 {
-            if remove(&self.0) {
+            if !self.0.exists() || remove(&self.0) {
                 return;
             }
             thread::sleep(Duration::from_millis(10));
         }
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        self.remove();
     }
 }

@@ -3,9 +3,7 @@
 use std::{
     fs,
     os::unix::fs::{PermissionsExt, chown},
-    path::{Path, PathBuf},
     process::Command,
-    thread,
     time::Duration,
 };
 
@@ -22,6 +20,7 @@ use testkit::{
 };
 
 use crate::{
+    machine::Cgroup,
     supervised::{child_of, claiming, death_of, ensure_dead, lines, send, service},
     support::{ELECT, Ended, Running, Site, finish, on_backends},
 };
@@ -34,7 +33,7 @@ fn orphan(site: &Site) -> Result<u32> {
 }
 
 /// A cgroup like that of a systemd unit with `Delegate=`: the service is in `main`, `ExecStopPost=` in `.control`.
-struct Unit(PathBuf);
+struct Unit(Cgroup);
 
 impl Unit {
     const SUBGROUPS: [&str; 3] = ["main", "workers", ".control"];
@@ -44,18 +43,13 @@ impl Unit {
         if !need::has(Tool::Namespaces) {
             return Ok(None);
         }
-        let mounts = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
-        let mount =
-            mounts.iter().find(|mount| mount.join("cgroup.controllers").exists()).context("no cgroup2")?;
-        let unit = Self(
-            mount.join(format!("{}.service", site.folder.path().file_name().context("a name")?.display())),
-        );
-        Self::SUBGROUPS.iter().try_for_each(|name| fs::create_dir_all(unit.0.join(name)))?;
-        Ok(Some(unit))
+        let cgroup = Cgroup::new(site.folder.path())?;
+        Self::SUBGROUPS.iter().try_for_each(|name| fs::create_dir(cgroup.0.join(name)))?;
+        Ok(Some(Self(cgroup)))
     }
 
     fn procs(&self, subgroup: &str) -> String {
-        self.0.join(subgroup).join("cgroup.procs").display().to_string()
+        self.0.0.join(subgroup).join("cgroup.procs").display().to_string()
     }
 
     /// Starts the service `a` in the unit, after `wrapper`.
@@ -69,24 +63,6 @@ impl Unit {
         let mut revoke = Command::new("sh");
         revoke.args(["-c", r#"echo $$ > "$0" && exec "$@""#, &self.procs(subgroup), ELECT, "revoke"]);
         finish(revoke.arg(site.folder.path().join("a.session")).env_remove("ELECT_URL")).await
-    }
-
-    fn remove(&self) {
-        let _ = fs::write(self.0.join("cgroup.kill"), "1");
-        for cgroup in Self::SUBGROUPS.iter().map(|name| self.0.join(name)).chain([self.0.clone()]) {
-            for _ in 0..1000 {
-                if fs::remove_dir(&cgroup).is_ok() || !cgroup.exists() {
-                    break;
-                }
-                thread::sleep(Duration::from_millis(10));
-            }
-        }
-    }
-}
-
-impl Drop for Unit {
-    fn drop(&mut self) {
-        self.remove();
     }
 }
 
@@ -154,7 +130,7 @@ async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> 
     assert_eq!(site.records(&election).await?.len(), 1);
 
     // systemd removes the cgroup of a unit that has stopped.
-    unit.remove();
+    unit.0.remove();
     death_of(&[orphan(&site)?]).await?;
     assert_says(&from_outside().await?, 0, r#""outcome":"ended""#);
     assert!(site.records(&election).await?.is_empty());
