@@ -22,9 +22,9 @@ use crate::leadership::Leadership;
 /// Every implementation guarantees the following, and the `conformance` suite tests it:
 ///
 /// 1. **At most one valid claim at any instant of real time.** A claim lasts from the first successful
-///    [`check`](crate::LeadershipHandle::check) until the deadline, the call to `resign` or the drop, whichever
-///    comes first. This holds under pauses, crashes, partitions, clock steps, and clock rates that differ by
-///    no more than the configured drift.
+///    [`check`](crate::LeadershipHandle::check) until the deadline, the call to `resign`, the drop or the death of
+///    the process, whichever comes first. This holds under pauses, crashes, partitions, clock steps, and clock rates
+///    that differ by no more than the configured drift.
 /// 2. **Tokens strictly increase** from one leadership of an election to the next.
 /// 3. **Loss is final, and nothing leaks.** A failed or dropped campaign leaves no record, and the records of a
 ///    killed process expire with its session.
@@ -97,7 +97,7 @@ pub trait Elector: fmt::Debug + Send + Sync {
 /// backend, and clients that the application created itself, run on the application's runtime.
 #[async_trait]
 pub trait Coordinator: fmt::Debug + Send + Sync {
-    /// Returns the name of the backend: `etcd`, `zk`, `raft` or `memory`.
+    /// Returns the name of the backend, such as `postgres`, `raft` or `memory`.
     fn backend(&self) -> &'static str;
 
     /// Returns an elector for the election `name`. This sends no request.

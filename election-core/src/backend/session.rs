@@ -344,8 +344,12 @@ impl<S: SessionService> SessionTask<S> {
                 }
                 let error = match self.service.open().await {
                     Ok(session) if session.as_ref().valid().is_ok() => return Some(Arc::new(session)),
-                    Ok(_) => Error::new(Kind::Timeout, Operation::Connect)
-                        .message("opening a session took longer than its TTL"),
+                    Ok(_) => {
+                        // The service has just answered, so the next attempt need not wait for long.
+                        backoff.reset();
+                        Error::new(Kind::Timeout, Operation::Connect)
+                            .message("opening a session took longer than its TTL")
+                    }
                     Err(error) if error.kind() == Kind::Closed => return None,
                     Err(error) => error,
                 };
