@@ -35,7 +35,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Makes a test of `async fn NAME(Site) -> Result<()>` for every backend, or for those listed: `NAME::etcd` and so on.
 macro_rules! on_backends {
     ($test:ident) => {
-        $crate::support::on_backends!($test: etcd = Etcd, kubernetes = Kubernetes, postgres = Postgres, raft = Raft, zk = Zk);
+        $crate::support::on_backends!($test: etcd = Etcd, kubernetes = Kubernetes, paxos = Paxos, postgres = Postgres, raft = Raft, zk = Zk);
     };
     ($test:ident: $($name:ident = $backend:ident),+) => {
         mod $test {
@@ -139,12 +139,16 @@ async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
         Backend::Zk => {
             Arc::new(ZkService::over(Zk::start(ZkOptions::new().fast().tick(ttl / 10)).await?, ttl))
         }
-        Backend::Raft => {
+        Backend::Raft | Backend::Paxos => {
             // With a member's URL, a candidate is that member.
             let serve =
                 ["serve", "--campaign", "--listen", "127.0.0.1:0", "nothing", "--url"].map(str::to_owned);
             let arguments = move |_, url| serve.iter().cloned().chain([url]).collect();
-            let member = RaftOptions::new(ELECT).nodes(1).embedded_in(ELECT.as_ref(), arguments);
+            let (options, ttl) = match backend {
+                Backend::Paxos => (RaftOptions::paxos(ELECT), ttl.min(election::paxos::MAX_TTL)),
+                _ => (RaftOptions::new(ELECT), ttl),
+            };
+            let member = options.nodes(1).embedded_in(ELECT.as_ref(), arguments);
             Arc::new(RaftService::over(RaftCluster::start(member).await?, ttl)?)
         }
         other => bail!("{other} cannot be shared by processes"),
