@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use election_core::clock::Instant;
-use election_embedded::config::{ListenError, RELEASE_TIMEOUT, RETRY_INTERVAL};
+use election_embedded::config::{Group, ListenError, RELEASE_TIMEOUT, RETRY_INTERVAL};
 use election_embedded::host::{Listener, MemberRuntime, host};
 use election_embedded::read_index::ReadIndex;
 use election_embedded::{blocking, spawn};
@@ -93,7 +93,8 @@ impl Node {
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
         let open = async move {
             // Bind the port before reading the log: if another process is running, that is the cheaper way to find out.
-            let listener = config.group().listen().await;
+            let group = Group { node: Some(own.id), listen: own.listen.as_deref(), ..config.group() };
+            let listener = group.listen().await;
             let listener =
                 listener.map_err(|ListenError { address, error }| NodeError::Listen { address, error })?;
             let store = open_store(min_commits, &config, &own).await?;

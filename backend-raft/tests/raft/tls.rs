@@ -147,7 +147,7 @@ async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
     let error = RaftCoordinator::connect(secured(plain.client_config(), &files)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("the node answers without TLS: start it with rafts://"), "{error}");
-    plain.node(1).logs("the peer uses TLS, but this node was started without it (raft://)").await;
+    plain.node(1).logs("the peer uses TLS, but this node was started without it (raft://, paxos://)").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
