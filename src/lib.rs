@@ -1,5 +1,5 @@
-//! Leader election for Rust services: one trait, [`Elector`], over PostgreSQL, Kubernetes, etcd, ZooKeeper, or an embedded Raft
-//! group that needs no server.
+//! Leader election for Rust services: one trait, [`Elector`], over PostgreSQL, Kubernetes, etcd, ZooKeeper, or an
+//! embedded Raft or Paxos group that needs no server.
 //!
 //! ```no_run
 //! use election::{Candidate, ElectorExt, LeadershipHandle};
@@ -32,11 +32,10 @@
 //!
 //! | feature | enables |
 //! | --- | --- |
-//! | `postgres`, `etcd`, `zk`, `raft` | a backend, and its module (`postgres`, `etcd`, `zookeeper`, `raft`) for settings that a URL cannot express |
-//! | `paxos` | a backend like `raft` that needs no disk either, and its module |
-//! | `kubernetes` | the same for Kubernetes (`kubernetes`). If your application selects a version feature of k8s-openapi other than `latest`, use `kubernetes-any-version` instead |
+//! | `postgres`, `kubernetes`, `etcd`, `zk`, `raft`, `paxos` | a backend, and its module (for `zk`: `zookeeper`) with the settings that a URL cannot express |
+//! | `kubernetes-any-version` | in place of `kubernetes`, if your application selects a version feature of k8s-openapi other than `latest` |
 //! | `axum` | `election::axum`: middleware that rejects, redirects or forwards requests on non-leaders |
-//! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders |
+//! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders. `sqlx` needs Rust 1.94 |
 //! | `tokio-util` | `LeadershipHandle::cancellation_token` |
 //!
 //! To write another backend, see the crate `election-core`.
@@ -70,15 +69,15 @@ pub use election_zookeeper as zookeeper;
 ///
 /// | scheme | feature | service |
 /// | --- | --- | --- |
-/// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
-/// | `paxos+tls://`, `paxos://` | `paxos` | the same on Paxos, in memory: see `election::paxos::PaxosConfig::from_url` |
-/// | `etcd://`, `etcds://` | `etcd` | an etcd cluster, plain or over TLS |
-/// | `zk://` | `zk` | a ZooKeeper ensemble |
 /// | `postgres://`, `postgresql://` | `postgres` | a PostgreSQL primary and its standbys |
 /// | `kubernetes://` | `kubernetes` | the Leases of a Kubernetes cluster, from a pod or through a kubeconfig |
+/// | `etcds://`, `etcd://` | `etcd` | an etcd cluster, over TLS or plain |
+/// | `zk://` | `zk` | a ZooKeeper ensemble |
+/// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
+/// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 ///
-/// The URL parameters are described in `election::raft::RaftConfig::from_url`, `election::etcd::connect`,
-/// `election::zookeeper::Config`, `election::postgres::Config` and `election::kubernetes::Config`.
+/// The URL parameters are described in `postgres::Config`, `kubernetes::Config`, `etcd::connect`, `zookeeper::Config`,
+/// `raft::RaftConfig::from_url` and `paxos::PaxosConfig::from_url`.
 /// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
 /// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`. They also accept
 /// [`session_file`](mod@session_file), with which a takeover after a crash does not wait for the TTL.
