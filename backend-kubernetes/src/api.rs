@@ -216,21 +216,21 @@ impl Selector<'_> {
     }
 }
 
-/// Repeats an attempt that fails, until `patience` has passed.
+/// Repeats an attempt that fails, until `retry_for` has passed.
 ///
 /// That includes rejected credentials: the token may just have been rotated, or the server may just have started.
-pub(crate) async fn retry<T, F>(patience: Duration, mut attempt: impl FnMut() -> F) -> Result<T>
+pub(crate) async fn retry<T, F>(retry_for: Duration, mut attempt: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
-    let (until, mut backoff) = (Instant::now() + patience, Backoff::default());
+    let (until, mut backoff) = (Instant::now() + retry_for, Backoff::default());
     loop {
         match attempt().await {
             Err(error)
                 if matches!(error.kind(), Kind::Unavailable | Kind::Timeout | Kind::PermissionDenied)
                     && Instant::now() < until =>
             {
-                sleep(backoff.next_delay().min(patience / 8)).await;
+                sleep(backoff.next_delay().min(retry_for / 8)).await;
             }
             outcome => return outcome,
         }

@@ -1,8 +1,8 @@
 //! A campaign: join the queue, claim the Lease when it is our turn, and remove the record at the end.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use election_core::backend::{Candidacy, CandidateRecord, RequestLimiter, log_waiting, run_on_task};
@@ -35,7 +35,8 @@ pub(crate) async fn campaign(
     let session = shared.sessions.current(Operation::Campaign).await?;
     let (record, value) = (session.add(&election, &candidate), candidate.value().clone());
     let (alive, ended) = oneshot::channel();
-    let contender = Arc::new(Contender { shared, session, election, record, value });
+    let contender =
+        Arc::new(Contender { shared, session, election, record, value, expired: Mutex::default() });
     let guard = Guard { contender: contender.clone(), removed: false.into(), _alive: alive };
     let candidacy = Candidacy::new(contender.session.state.clone(), contender.shared.api.timeout, guard);
     let token = contender.session.state.campaign(contender.join_and_wait(&name)).await?;
@@ -53,13 +54,8 @@ struct Contender {
     election: Arc<Election>,
     record: Record,
     value: Bytes,
-}
-
-/// What a write that claims the Lease does.
-struct Claim {
-    token: FencingToken,
-    /// The session of the holder whose TTL has passed, if it is replaced.
-    expired: Option<String>,
+    /// The holder that a claim has tried to replace. If the response is lost, the next attempt no longer sees it.
+    expired: Mutex<Option<Record>>,
 }
 
 impl Contender {
@@ -67,13 +63,15 @@ impl Contender {
         let mut claimed = self.join().await?;
         loop {
             // Being named is not enough, because the event may be old. Only a write of our own starts the TTL.
-            if let Some((Claim { token, expired }, sent)) = claimed {
-                if let Some(session) = expired {
-                    session_leases::delete_expired(&self.shared.api, &session);
+            if let Some((token, sent)) = claimed {
+                if let Some(holder) = self.expired().take() {
+                    session_leases::delete_if_dead(&self.shared.api, &holder.session, holder.ttl());
                 }
                 if self.session.hold(self.record.serial, sent) {
                     return Ok(token);
                 }
+            } else if let Some(label) = &self.shared.label {
+                tokio::spawn(label.clone().remove_stale(self.election.name.clone(), name.clone()));
             }
             self.wait_for_turn(name).await?;
             claimed =
@@ -82,7 +80,7 @@ impl Contender {
     }
 
     /// Puts the record into the Lease. If it is free and nobody waits, the same write claims it.
-    async fn join(&self) -> Result<Written<Claim>> {
+    async fn join(&self) -> Result<Written<FencingToken>> {
         let (timeout, mut may_wait) = (self.shared.api.timeout, self.record.value.is_some());
         loop {
             sleep_until(self.election.view().not_before).await;
@@ -107,18 +105,21 @@ impl Contender {
     }
 
     /// Changes the Lease so that we lead, if it is our turn.
-    fn claim(&self, lease: &mut ElectionLease, view: &View) -> Option<Claim> {
-        let mut expired = None;
+    fn claim(&self, lease: &mut ElectionLease, view: &View) -> Option<FencingToken> {
         match lease.position(&self.record)? {
             Position::Holder => lease.renew(),
             Position::Waiting(0) if view.is_free() => {
-                expired = lease.holder_record().map(|holder| holder.session.clone());
+                *self.expired() = lease.holder_record().cloned();
                 lease.name_next();
             }
             Position::Waiting(_) => return None,
         }
         lease.set_value(&self.value);
-        Some(Claim { token: lease.grant()?, expired })
+        lease.grant()
+    }
+
+    fn expired(&self) -> MutexGuard<'_, Option<Record>> {
+        self.expired.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the record is named, or is first in the queue of a Lease that is free.

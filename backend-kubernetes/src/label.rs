@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::log_due;
-use election_core::{Kind, LeadershipHandle, Result};
+use election_core::{ElectionName, Kind, LeadershipHandle, Result};
 use kube::api::{ListParams, ObjectList, PartialObjectMeta, Patch, PatchParams};
 use kube::core::request::Request;
 use serde::de::IgnoredAny;
@@ -47,14 +47,9 @@ impl LeaderLabel {
     /// because a request of the former leader may arrive late.
     pub(crate) async fn keep(self: Arc<Self>, lease: String, leadership: LeadershipHandle) {
         self.leaderships.lock().await.push(leadership.clone());
-        let key = format!("leader.election/{lease}");
         loop {
             let is_last = leadership.check().is_err();
-            if let Err(error) = retry(self.period, || self.correct(&key, &leadership)).await
-                && log_due(&error.reason())
-            {
-                tracing::warn!(%error, label = key, "cannot update the label of the leader's pod");
-            }
+            self.update(&lease, leadership.election()).await;
             if is_last {
                 return;
             }
@@ -62,19 +57,37 @@ impl LeaderLabel {
         }
     }
 
-    async fn correct(&self, key: &str, of: &LeadershipHandle) -> Result<()> {
+    /// Removes the label from this pod, unless this process leads.
+    ///
+    /// A leader that crashed in this pod may have left it, and its successor may be one that sets no labels.
+    pub(crate) async fn remove_stale(self: Arc<Self>, lease: String, election: ElectionName) {
+        self.update(&lease, &election).await;
+    }
+
+    async fn update(&self, lease: &str, election: &ElectionName) {
+        let key = format!("leader.election/{lease}");
+        if let Err(error) = retry(self.period, || self.correct(&key, election)).await
+            && log_due(&error.reason())
+        {
+            tracing::warn!(%error, label = key, "cannot update the label of the leader's pod");
+        }
+    }
+
+    async fn correct(&self, key: &str, election: &ElectionName) -> Result<()> {
         let mut leaderships = self.leaderships.lock().await;
         leaderships.retain(|leadership| leadership.check().is_ok());
-        if !leaderships.iter().any(|leadership| leadership.election() == of.election()) {
+        let Some(leadership) = leaderships.iter().find(|leadership| leadership.election() == election) else {
             return self.set(&self.pod, key, None).await.map(drop);
-        }
+        };
         let request = self.pods().list_metadata(&ListParams::default().labels(key));
         let labelled: ObjectList<PartialObjectMeta> = self.api.send(&self.action("list"), request).await?;
         let labelled: Vec<_> = labelled.into_iter().filter_map(|pod| pod.metadata.name).collect();
-        for other in labelled.iter().filter(|pod| **pod != self.pod) {
+        // Check before each patch: after a slow request, the other pod may be the successor's.
+        let leads = || leadership.check().is_ok();
+        for other in labelled.iter().filter(|pod| **pod != self.pod && leads()) {
             self.set(other, key, None).await?;
         }
-        if !labelled.contains(&self.pod) && !self.set(&self.pod, key, Some("true")).await? {
+        if leads() && !labelled.contains(&self.pod) && !self.set(&self.pod, key, Some("true")).await? {
             let why = format!("there is no pod {} in namespace {}: correct pod=", self.pod, self.namespace);
             return Err(error(Kind::InvalidConfig, why));
         }

@@ -58,7 +58,8 @@
 //!
 //! With `label=yes`, the pod that leads the election `billing` has the label `leader.election/billing: "true"`. Use that
 //! as a Service's selector. The leader also removes the label from all other pods, and checks once in each TTL
-//! (`the_label_follows_the_leader_also_from_a_pod_that_is_cut_off`). Routing lags behind the election, so a request must
+//! (`the_label_follows_the_leader_also_from_a_pod_that_is_cut_off`). A candidate that has to wait removes it from its
+//! own pod (`a_waiting_candidate_removes_a_stale_label_from_its_pod`). Routing lags behind the election, so a request must
 //! still check the leadership.
 //!
 //! # With client-go in the same election

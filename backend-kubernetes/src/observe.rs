@@ -80,7 +80,7 @@ impl Observe for Shared {
             let mut failure = read(self, &election).await.err();
             if failure.is_none() {
                 backoff.reset();
-                // The watch's failures from before this read are no news.
+                // Ignore watch failures from before this read.
                 failures.mark_unchanged();
             }
             while failure.is_none() {

@@ -204,7 +204,7 @@ impl KubernetesSessions {
 
     /// Removes all records of a session from these elections, each in one write that also names the next holder.
     async fn remove_records(&self, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
-        // All elections share one period of patience, so that a thousand of them fail as soon as one.
+        // All elections share one retry period, so that a thousand of them fail as soon as one.
         retry(self.api.timeout, || {
             all(elections.clone(), |election| async move {
                 let removed =

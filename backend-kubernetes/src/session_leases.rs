@@ -11,6 +11,7 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
+use tokio::time::sleep;
 
 use crate::api::{Api, Selector};
 use crate::clock::{renew_time, whole_seconds};
@@ -83,22 +84,46 @@ pub(crate) async fn delete_value(api: &Api, record: &Record) -> Result<()> {
 
 /// Deletes all Leases that belong to a session.
 pub(crate) async fn delete(api: &Api, session: &str) -> Result<()> {
-    for lease in api.list(Selector::Labels(&format!("{SESSION}={session}"))).await?.0 {
-        api.delete(&lease.name_any()).await?;
-    }
-    Ok(())
+    delete_all(api, list(api, session).await?).await
 }
 
-/// Deletes the Leases of a session that has expired, in the background. If that fails, they go with their pod.
-pub(crate) fn delete_expired(api: &Api, session: &str) {
+/// Deletes the Leases of a session in the background, unless it renews its own within `wait`: a session that has lost
+/// one record may still wait in other elections. If this fails, the Leases go with their pod.
+pub(crate) fn delete_if_dead(api: &Api, session: &str, wait: Duration) {
     let (api, session) = (api.clone(), session.to_owned());
     tokio::spawn(async move {
-        if let Err(error) = delete(&api, &session).await
+        if let Err(error) = delete_unless_renewed(&api, &session, wait).await
             && log_due(&error.reason())
         {
             tracing::warn!(%error, session, "cannot delete the Leases of an expired session");
         }
     });
+}
+
+async fn delete_unless_renewed(api: &Api, session: &str, wait: Duration) -> Result<()> {
+    // Listed first, so that a value that is stored during the wait is kept.
+    let leases = list(api, session).await?;
+    if leases.is_empty() {
+        return Ok(());
+    }
+    let before =
+        leases.iter().find(|lease| lease.name_any() == name(session)).and_then(Lease::resource_version);
+    sleep(wait).await;
+    if version(api, session).await? == before {
+        delete_all(api, leases).await?;
+    }
+    Ok(())
+}
+
+async fn list(api: &Api, session: &str) -> Result<Vec<Lease>> {
+    Ok(api.list(Selector::Labels(&format!("{SESSION}={session}"))).await?.0)
+}
+
+async fn delete_all(api: &Api, leases: Vec<Lease>) -> Result<()> {
+    for lease in leases {
+        api.delete(&lease.name_any()).await?;
+    }
+    Ok(())
 }
 
 fn name(session: &str) -> String {

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use election_core::Result;
 use election_core::backend::log_due;
@@ -62,7 +63,8 @@ async fn check(shared: &Shared, election: &Arc<Election>, own: &Record, seen: &m
                     id = record.id,
                     "removed a candidate that stopped renewing"
                 );
-                session_leases::delete_expired(&shared.api, &record.session);
+                // Its session has already been silent for a TTL.
+                session_leases::delete_if_dead(&shared.api, &record.session, Duration::ZERO);
             }
         }
         checked.insert(record.identity(), (version, since));

@@ -162,7 +162,7 @@ impl Elections {
         Ok((newest, read_at))
     }
 
-    /// Forgets the elections that are no longer used, and returns the names of two others at most.
+    /// Drops unused elections, and returns up to two of the remaining names.
     fn in_use(&self) -> Vec<String> {
         let mut used = self.used();
         used.retain(|_, election| election.strong_count() > 0);

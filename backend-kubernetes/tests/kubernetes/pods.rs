@@ -1,4 +1,4 @@
-//! Running in a pod, and the label on the leader's pod.
+//! Running in a pod, the label on the leader's pod, and manifests.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
-use testkit::kubernetes::{Access, Rule};
+use testkit::kubernetes::{Access, Kubernetes, Rule};
 use testkit::need::{self, Tool};
 use testkit::process::Process;
 use testkit::until;
@@ -91,5 +91,40 @@ async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Resul
         error.kind() == Kind::InvalidConfig && error.to_string().contains("a label allows 63"),
         "{error}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_candidate_removes_a_stale_label_from_its_pod() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let account = admin.service_account("billing", &[LEASES, PODS]).await?;
+    create_pod(&admin, "a").await?;
+    // As if a leader had crashed in this pod, and one that sets no labels had taken over.
+    admin.kubectl(&["label", "pod", "a", "leader.election/billing=true"]).await?;
+    let leader = lead(&*connect(&admin, LONG).await?).await?;
+    let restarted = connect(&account, &format!("{LONG}&label=yes&pod=a")).await?;
+    let next = Campaign::queued(&restarted, 2).await?;
+    labelled(&admin, &[]).await?;
+
+    // A candidate that waits behind a leader of its own process leaves the label.
+    leader.resign().await?;
+    let _successor = next.wins().await?;
+    labelled(&admin, &["a"]).await?;
+    let _waiting = Campaign::queued(&restarted, 2).await?;
+    labelled(&admin, &["a"]).await
+}
+
+/// It is here because the tests of `backend-paxos` have no API server.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_api_server_accepts_the_manifest_of_paxos() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let version = Kubernetes::shared().await?.version(0).await?;
+    // The manifest needs 1.31, and `cargo xtask setup` may have had to build 1.20.
+    if version.trim_start_matches('v').starts_with("1.20") {
+        return Ok(());
+    }
+    let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../backend-paxos/deploy/kubernetes.yaml");
+    let applied = admin.kubectl(&["apply", "--validate=strict", "--filename", manifest]).await?;
+    assert_eq!(applied.lines().filter(|line| line.ends_with(" created")).count(), 4, "{applied}");
     Ok(())
 }

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use election_core::{Coordinator, Leader, LeaderEvent, Loss};
-use kube::api::DeleteParams;
+use kube::api::{DeleteParams, ListParams};
 use serde_json::json;
+use testkit::until;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Campaign, ELECTION, HANG, LONG, candidates, connect, lead, leases, link, namespace, observe, patch,
-    renewed, sees, sees_leader, session_leases, ttl,
+    Campaign, ELECTION, HANG, LONG, candidates, candidates_in, connect, lead, leases, link, namespace,
+    observe, patch, renewed, sees, sees_leader, session_leases, ttl,
 };
 use crate::tap::{Hold, Tap};
 
@@ -163,6 +164,53 @@ async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> 
     candidates(&first, 1).await?;
     session_leases(&admin, 0).await?;
     Ok(leader.check().map(drop)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_live_session_whose_holder_expires_keeps_its_value_in_another_election() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let (first, third) = (connect(&admin, LONG).await?, connect(&admin, "").await?);
+    let second = Tap::connect(&admin, "timeout=60s").await?;
+    let _other_leader = Campaign::in_election(&first, "other", Vec::new()).wins().await?;
+    let _waiting = Campaign::in_election(&second.coordinator, "other", vec![7; 1000]);
+    candidates_in(&first, "other", 2).await?;
+    let leader = lead(&first).await?;
+    let _named = Campaign::queued(&second.coordinator, 2).await?;
+    let next = Campaign::queued(&third, 3).await?;
+    let _gate = second.hold(Hold::Requests).await;
+    leader.resign().await?;
+    let successor = next.wins().await?;
+    // Two TTLs. The clean-up decides after one.
+    renewed(&successor, 6).await?;
+    let listed = first.candidates("other").await?;
+    ensure!(
+        listed.len() == 2 && listed[1].value.len() == 1000,
+        "the waiting candidate is missing: {listed:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_successor_deletes_the_leases_of_a_dead_leaders_session() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let (first, second) = (connect(&admin.at(&link.endpoint()), "").await?, connect(&admin, "").await?);
+    let leader = lead(&first).await?;
+    // It waits behind itself, so no other process checks it as a waiting candidate.
+    let _other_leader = Campaign::in_election(&first, "other", Vec::new()).wins().await?;
+    let _waiting = Campaign::in_election(&first, "other", vec![7; 1000]);
+    candidates_in(&second, "other", 2).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    let session = first.session().context("no session")?;
+    link.sever();
+    let _successor = next.succeeds(&leader).await?;
+    let (leases, of_session) =
+        (leases(&admin)?, ListParams::default().labels(&format!("election/session={session}")));
+    until("the deletion of the session's Leases", HANG, || async {
+        sleep(Duration::from_millis(50)).await;
+        Ok(leases.list(&of_session).await?.items.is_empty().then_some(()))
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

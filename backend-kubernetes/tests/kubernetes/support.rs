@@ -78,9 +78,17 @@ pub(crate) async fn session_leases(admin: &Access, count: usize) -> Result<Vec<L
 
 /// Waits until the election has this many candidates.
 pub(crate) async fn candidates(coordinator: &KubernetesCoordinator, count: usize) -> Result<()> {
+    candidates_in(coordinator, ELECTION, count).await
+}
+
+pub(crate) async fn candidates_in(
+    coordinator: &KubernetesCoordinator,
+    election: &str,
+    count: usize,
+) -> Result<()> {
     until(format!("{count} candidates"), HANG, || async {
         sleep(Duration::from_millis(20)).await;
-        Ok(coordinator.candidates(ELECTION).await.is_ok_and(|all| all.len() == count).then_some(()))
+        Ok(coordinator.candidates(election).await.is_ok_and(|all| all.len() == count).then_some(()))
     })
     .await
 }
@@ -94,7 +102,11 @@ impl Campaign {
     }
 
     pub(crate) fn with_value(coordinator: &KubernetesCoordinator, value: Vec<u8>) -> Self {
-        let elector = coordinator.elector(ELECTION).expect("a valid name");
+        Self::in_election(coordinator, ELECTION, value)
+    }
+
+    pub(crate) fn in_election(coordinator: &KubernetesCoordinator, election: &str, value: Vec<u8>) -> Self {
+        let elector = coordinator.elector(election).expect("a valid name");
         Self(tokio::spawn(async move {
             loop {
                 match elector.campaign(Candidate::new("candidate")?.with_value(value.clone())?).await {
