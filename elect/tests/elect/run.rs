@@ -14,6 +14,7 @@ use testkit::{
 };
 
 use crate::{
+    machine::Cgroup,
     supervised::{Leader, child_of, death_of, ensure_dead, lines, send, ticker, ticking},
     support::{ELECT, PATIENCE, Running, Site, elect, finish, on_backends},
 };
@@ -56,6 +57,50 @@ async fn a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead(
     assert_eq!(site.records(&election).await?.len(), 1);
     assert_eq!(ticking(&site, leader.token).await?.id, "b");
     Ok(())
+}
+
+/// Lets a leader's COMMAND run `crash` while another waits. The TTL is longer than the test waits for the successor.
+async fn is_replaced_after(site: &Site, crash: &str, code: i32) -> Result<()> {
+    let url = format!("{}&ttl=5m", site.url());
+    let first = Running::start(&shell(site, &["--url", &url, "--id", "a"], &format!("{UNTIL_GO}; {crash}")))?;
+    first.prints("started").await?;
+    let second = Running::start(&shell(site, &["--url", &url, "--id", "b"], "echo replaced"))?;
+    site.candidates(&site.election("e"), 2).await?;
+    fs::write(site.folder.path().join("go"), "")?;
+    let ended = first.ended().await?;
+    assert_eq!(ended.code, Some(code), "{ended:?}");
+    second.prints("replaced").await?;
+    assert_eq!(second.ended().await?.code, Some(0));
+    Ok(())
+}
+
+/// SIGABRT is how a panic ends a program that is built with `panic = "abort"`.
+#[tokio::test]
+async fn a_command_that_aborts_is_replaced_without_the_ttl() -> Result<()> {
+    is_replaced_after(&Site::any().await?, "ulimit -c 0; kill -ABRT $$", 134).await
+}
+
+#[tokio::test]
+async fn a_command_that_runs_out_of_memory_is_replaced_without_the_ttl() -> Result<()> {
+    if !need::has(Tool::MemoryCgroup) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let name = site.folder.path().file_name().context("a folder without a name")?;
+    let cgroup = Cgroup(need::memory_cgroup().context("no memory cgroup")?.join(name));
+    fs::create_dir(&cgroup.0)?;
+    let version_1 =
+        [("memory.limit_in_bytes", "32M"), ("memory.swappiness", "0"), ("memory.oom_control", "0")];
+    let version_2 = [("memory.max", "32M"), ("memory.swap.max", "0")];
+    for (file, value) in version_1.into_iter().chain(version_2) {
+        if cgroup.0.join(file).exists() {
+            fs::write(cgroup.0.join(file), value)?;
+        }
+    }
+    let procs = cgroup.0.join("cgroup.procs");
+    let crash =
+        format!("echo $$ > '{}' && exec dd if=/dev/zero of=/dev/null bs=256M count=1", procs.display());
+    is_replaced_after(&site, &crash, 137).await
 }
 
 on_backends!(when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session);

@@ -34,6 +34,8 @@ pub enum Tool {
     Namespaces,
     /// IPv6 in network namespaces.
     Ipv6,
+    /// The right to create a cgroup with a memory limit.
+    MemoryCgroup,
     /// Python 3.
     Python,
     /// systemd, and the right to boot it in namespaces, in a cgroup of its own.
@@ -66,6 +68,7 @@ impl Tool {
             Self::Curator => "Curator",
             Self::Namespaces => "network namespaces (requires root)",
             Self::Ipv6 => "IPv6 in network namespaces (requires root and kernel support)",
+            Self::MemoryCgroup => "memory cgroup (requires root)",
             Self::Python => "Python 3",
             Self::Systemd => "systemd in namespaces (requires root)",
             Self::Cron => "cron in namespaces (requires root)",
@@ -100,6 +103,7 @@ impl Tool {
                     && on_path("ip6tables-restore").is_some()
                     && Path::new("/proc/sys/net/ipv6").exists()
             }
+            Self::MemoryCgroup => Self::Namespaces.is_present() && memory_cgroup().is_some(),
             Self::Python => on_path("python3").is_some(),
             Self::Systemd => Self::Namespaces.is_present() && Path::new("/lib/systemd/systemd").exists(),
             Self::Cron => Self::Namespaces.is_present() && on_path("cron").and(faketime()).is_some(),
@@ -130,6 +134,7 @@ pub fn has(tool: Tool) -> bool {
         Tool::Namespaces | Tool::Ipv6 | Tool::Systemd | Tool::Cron | Tool::Dpkg if !namespaces_allowed() => {
             "run the tests as root"
         }
+        Tool::MemoryCgroup => "run the tests as root, with the memory controller enabled",
         _ => "cargo xtask setup installs it",
     };
     assert!(!is_ci(), "this test needs {name}, and under CI it may not be skipped: {remedy}");
@@ -159,6 +164,22 @@ pub fn on_path(program: &str) -> Option<PathBuf> {
 pub fn faketime() -> Option<PathBuf> {
     let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
     folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|library| library.is_file())
+}
+
+/// The cgroup whose new children can have a memory limit. In version 1 that is this process's own. Version 2 allows it
+/// only in the root and in cgroups without processes, so there it is the nearest such ancestor.
+#[must_use]
+pub fn memory_cgroup() -> Option<PathBuf> {
+    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
+    if let Some((_, path)) = own.lines().find_map(|line| line.split_once(":memory:/")) {
+        return Some(Path::new("/sys/fs/cgroup/memory").join(path)).filter(|folder| folder.is_dir());
+    }
+    let own = Path::new("/sys/fs/cgroup").join(own.lines().find_map(|line| line.strip_prefix("0::/"))?);
+    let limits_children = |folder: &&Path| {
+        fs::read_to_string(folder.join("cgroup.subtree_control"))
+            .is_ok_and(|enabled| enabled.contains("memory"))
+    };
+    own.ancestors().find(limits_children).map(Path::to_owned)
 }
 
 /// The directory of the Postgres binaries. Debian has one per version.
