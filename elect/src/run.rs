@@ -307,7 +307,7 @@ impl Run {
         if code.is_none() {
             children.signal_all(Signal::KILL);
         }
-        // Before the wait for their death: a process that we may not kill can only check.
+        // Make `elect check` fail first: a process that we may not kill has no other way to learn of the loss.
         drop(file);
         deadline_file::remove(folder.path());
         match code {

@@ -35,7 +35,7 @@ pub(crate) enum Task {
     Mutants(MutantsArguments),
     /// Run the static checks: format, lints per feature set, docs, the architecture's invariants
     Check,
-    /// Inject faults into a cluster of etcd, ZooKeeper or Raft, and check every law of the contract
+    /// Inject faults into a cluster of any backend, and check every law of the contract
     ///
     /// `cargo xtask chaos --help` lists the options and has examples.
     #[command(disable_help_flag = true)]

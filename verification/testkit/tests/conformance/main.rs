@@ -1,4 +1,5 @@
-//! The laws of `election_core::conformance` on one server each of etcd, ZooKeeper and PostgreSQL, and on one Raft group.
+//! The laws of `election_core::conformance` on one server each of etcd, ZooKeeper and PostgreSQL, and on one group
+//! each of Raft and Paxos.
 #![forbid(unsafe_code)]
 #![cfg(all(
     feature = "etcd",
