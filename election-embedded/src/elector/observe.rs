@@ -24,12 +24,14 @@ impl LeaderWatch<'_> {
         // Keep the delay short, so that observers learn quickly that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut leader = self.group.leader_changes();
-        // The newest view given to the observers, and the log position of the newest view that a stream delivered.
+        // The newest view given to the observers, and the log position that the stream must not fall below.
         let (mut published, mut streamed) = (View { at: 0, leader: None }, 0);
         loop {
             if feed.read_requested().now_or_never().is_some() {
                 self.read(feed, &mut published).await?;
             }
+            // A stream is as linearizable as a read when it opens. Only later can it lag behind one.
+            streamed = streamed.max(published.at);
             let request = Request::Observe { election: self.election.into() };
             match self.group.stream(request, self.timeout).await {
                 Ok(mut items) => {
