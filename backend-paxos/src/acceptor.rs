@@ -22,6 +22,10 @@ use crate::messages::{
 /// How many bytes of chosen batches are kept for acceptors that lag. One that lags further gets the whole state.
 const LOG_BYTES: usize = 4 * MAX_BYTES;
 
+/// The same while a member catches up, which needs everything that is chosen during its state transfer. It is the size
+/// of the largest state.
+const CATCH_UP_LOG_BYTES: usize = 256 * MAX_BYTES;
+
 /// A new group starts this far above the highest index that a founder knows, because that founder may have lagged.
 /// It is less than the wall clock advances during a founding, so indices do not run ahead of the clock.
 const FOUNDING_GAP: Index = 1 << 20;
@@ -34,7 +38,7 @@ pub(crate) struct Acceptor {
     /// Added to the wall clock in [`Answer::Joined`].
     clock_offset: Index,
     replica: Replica,
-    life: Life,
+    current: IncarnationState,
     /// When this id may last have voted. A new process must assume that its predecessor did so until it started.
     last_vote: Instant,
     /// The highest index that this process has heard of, in any founding.
@@ -42,11 +46,13 @@ pub(crate) struct Acceptor {
     /// The proposer that it follows, and when it last heard from it. They matter for liveness only.
     leader: watch::Sender<Option<Ballot>>,
     last_heard: Instant,
+    /// Has a clone for each member that is catching up.
+    catching_up: Arc<()>,
 }
 
 /// What belongs to one incarnation, and is forgotten with it.
 #[derive(Debug, Default)]
-struct Life {
+struct IncarnationState {
     incarnation: Incarnation,
     /// Its founding never changes. That of a fresh process is 0, which no group has.
     promised: Ballot,
@@ -70,9 +76,20 @@ impl Acceptor {
         replica: Replica,
         now: Instant,
     ) -> Self {
-        let life = Life { incarnation: rand::rng().random(), ..Life::default() };
+        let current = IncarnationState { incarnation: rand::rng().random(), ..Default::default() };
         let leader = watch::Sender::new(None);
-        Self { id, members, clock_offset, replica, life, last_vote: now, highest: 0, leader, last_heard: now }
+        Self {
+            id,
+            members,
+            clock_offset,
+            replica,
+            current,
+            last_vote: now,
+            highest: 0,
+            leader,
+            last_heard: now,
+            catching_up: Arc::default(),
+        }
     }
 
     /// Answers a request. `now` must be read after the request has arrived.
@@ -88,7 +105,7 @@ impl Acceptor {
             Request::Accept(proposal, chosen) => self.accept(proposal.ballot, Some(proposal), chosen, now),
             Request::Heartbeat(ballot, chosen) => self.accept(*ballot, None, chosen, now),
         };
-        let Life { incarnation, promised, index, .. } = self.life;
+        let IncarnationState { incarnation, promised, index, .. } = self.current;
         Reply { answer, incarnation, promised, index }
     }
 
@@ -96,10 +113,10 @@ impl Acceptor {
     fn prepare(&mut self, ballot: Ballot, index: Index, now: Instant) -> Answer {
         // An acceptor that is ahead has dropped what it accepted in the proposer's instance, so it cannot report it.
         // One that is behind may promise: it has accepted nothing there.
-        if self.life.index > Some(index) || !self.promise(ballot, now) {
+        if self.current.index > Some(index) || !self.promise(ballot, now) {
             return Answer::Refused;
         }
-        Answer::Promised(self.life.accepted.clone())
+        Answer::Promised(self.current.accepted.clone())
     }
 
     /// Phase 2b: accepts a proposal unless it has promised a higher ballot. Without a proposal it is a heartbeat, and
@@ -112,7 +129,7 @@ impl Acceptor {
         now: Instant,
     ) -> Answer {
         // This is how a restarted process, or one that was left out of a founding, finds the living group.
-        if ballot.founding != self.life.promised.founding && self.leader().is_none() {
+        if ballot.founding != self.current.promised.founding && self.leader().is_none() {
             self.leave_for(ballot.founding);
         }
         if !self.promise(ballot, now) {
@@ -120,14 +137,14 @@ impl Acceptor {
         }
         self.learn(ballot, chosen);
         // It votes in its current instance only, so that `accepted` is all that phase 1 has to ask for.
-        if self.life.index < Some(chosen.index) {
+        if self.current.index < Some(chosen.index) {
             return Answer::Behind;
         }
-        if self.life.index > Some(chosen.index) {
+        if self.current.index > Some(chosen.index) {
             return Answer::Refused;
         }
         if let Some(proposal) = proposal {
-            self.life.accepted = Some(proposal.clone());
+            self.current.accepted = Some(proposal.clone());
         }
         let through = self.accepted_under(ballot).map_or(chosen.index, |batch| batch.end());
         self.highest = self.highest.max(through);
@@ -138,26 +155,26 @@ impl Acceptor {
     /// Raises the promise to `ballot`; false if it is higher already. Every message of a proposer does that, not just
     /// `Prepare`: an acceptor that missed phase 1 could otherwise replace what it has accepted by an older proposal.
     fn promise(&mut self, ballot: Ballot, now: Instant) -> bool {
-        if ballot.founding != self.life.promised.founding || ballot < self.life.promised {
+        if ballot.founding != self.current.promised.founding || ballot < self.current.promised {
             return false;
         }
-        if ballot > self.life.promised {
-            // At once, under this lock: from here on the state may change behind the back of the own proposer.
+        if ballot > self.current.promised {
+            // Stop serving under this lock: another proposer may now change the state.
             self.replica.stop_leading();
-            self.life.promised = ballot;
+            self.current.promised = ballot;
         }
         self.follow(ballot, now);
         true
     }
 
-    /// Applies what the proposer of `ballot` reports as chosen, and returns the outcomes of the own accepted batch.
+    /// Applies what the proposer of `ballot` reports as chosen, and returns the outcomes of this member's accepted batch.
     pub(crate) fn learn(&mut self, ballot: Ballot, chosen: &Chosen) -> Vec<Outcome> {
         // A ballot proposes one batch per instance, and moves on only when that is chosen. What was accepted under
         // another ballot may have lost.
         let own = self.accepted_under(ballot).filter(|batch| batch.end() <= chosen.index).cloned();
         let outcomes = own.map(|batch| self.apply(batch)).unwrap_or_default();
         for batch in &chosen.missed {
-            if self.life.index == Some(batch.start) {
+            if self.current.index == Some(batch.start) {
                 self.apply(batch.clone());
             }
         }
@@ -165,21 +182,22 @@ impl Acceptor {
     }
 
     fn apply(&mut self, batch: Arc<Batch>) -> Vec<Outcome> {
-        let (node, life) = (self.id, &mut self.life);
-        let founding = life.promised.founding;
+        let (node, current) = (self.id, &mut self.current);
+        let founding = current.promised.founding;
         tracing::trace!(name: "paxos.chosen", node, founding, index = batch.start, ?batch, "a batch is chosen");
         let commands = (batch.start + 1..).zip(&batch.commands);
         let outcomes = commands.map(|(index, command)| self.replica.apply(index, command)).collect();
         self.replica.skip(batch.end());
-        (life.index, life.accepted) = (Some(batch.end()), None);
-        life.seats.extend(&batch.seats);
-        if batch.seats.get(&node) == Some(&life.incarnation) {
+        (current.index, current.accepted) = (Some(batch.end()), None);
+        current.seats.extend(&batch.seats);
+        if batch.seats.get(&node) == Some(&current.incarnation) {
             tracing::info!(name: "paxos.seated", node, founding, "this member has its seat, and votes");
         }
-        life.log_bytes += batch.size();
-        life.log.push_back(batch);
-        while life.log_bytes > LOG_BYTES {
-            life.log_bytes -= life.log.pop_front().map_or(life.log_bytes, |oldest| oldest.size());
+        current.log_bytes += batch.size();
+        current.log.push_back(batch);
+        let limit = if Arc::strong_count(&self.catching_up) > 1 { CATCH_UP_LOG_BYTES } else { LOG_BYTES };
+        while current.log_bytes > limit {
+            current.log_bytes -= current.log.pop_front().map_or(current.log_bytes, |oldest| oldest.size());
         }
         self.trace_state();
         outcomes
@@ -189,8 +207,8 @@ impl Acceptor {
     fn trace_state(&self) {
         tracing::trace!(
             name: "paxos.state",
-            founding = self.life.promised.founding,
-            index = self.life.index,
+            founding = self.current.promised.founding,
+            index = self.current.index,
             state = self.replica.with_state(State::encode).ok().as_deref(),
             "the state has changed"
         );
@@ -209,9 +227,10 @@ impl Acceptor {
         if !self.promise(ballot, now) {
             return false;
         }
-        if self.life.index < Some(index) {
-            let Life { incarnation, promised, .. } = self.life;
-            self.life = Life { incarnation, promised, index: Some(index), seats, ..Life::default() };
+        if self.current.index < Some(index) {
+            let IncarnationState { incarnation, promised, .. } = self.current;
+            self.current =
+                IncarnationState { incarnation, promised, index: Some(index), seats, ..Default::default() };
             self.replica.install(state, index, self.members.clone());
             self.trace_state();
             if self.is_seated() {
@@ -227,14 +246,14 @@ impl Acceptor {
         if !self.is_silent(now) {
             return Answer::Refused;
         }
-        if founding != self.life.promised.founding {
+        if founding != self.current.promised.founding {
             // Liveness only: let a rival founder finish.
             if self.leader().is_some() {
                 return Answer::Refused;
             }
             self.leave_for(founding);
         }
-        if self.life.index.is_none() {
+        if self.current.index.is_none() {
             self.follow(Ballot { founding, node: founder, ..Ballot::default() }, now);
         }
         Answer::Joined { floor: (wall_micros() + self.clock_offset).max(self.highest + FOUNDING_GAP) }
@@ -249,8 +268,8 @@ impl Acceptor {
     /// no way back: an incarnation belongs to one founding.
     fn leave_for(&mut self, founding: FoundingId) {
         tracing::info!(name: "paxos.reincarnated", node = self.id, founding, "this member joins a group, with an empty state");
-        let promised = Ballot { founding, ..Ballot::default() };
-        self.life = Life { incarnation: rand::rng().random(), promised, ..Life::default() };
+        let (incarnation, promised) = (rand::rng().random(), Ballot { founding, ..Ballot::default() });
+        self.current = IncarnationState { incarnation, promised, ..Default::default() };
         self.replica.install(State::default(), 0, Vec::new());
     }
 
@@ -288,47 +307,52 @@ impl Acceptor {
     }
 
     pub(crate) fn incarnation(&self) -> Incarnation {
-        self.life.incarnation
+        self.current.incarnation
     }
 
     pub(crate) fn promised(&self) -> Ballot {
-        self.life.promised
+        self.current.promised
     }
 
     pub(crate) fn index(&self) -> Option<Index> {
-        self.life.index
+        self.current.index
     }
 
     pub(crate) fn seats(&self) -> &Seats {
-        &self.life.seats
+        &self.current.seats
     }
 
     /// Whether its own state says that its answers count.
     pub(crate) fn is_seated(&self) -> bool {
-        self.life.seats.get(&self.id) == Some(&self.life.incarnation)
+        self.current.seats.get(&self.id) == Some(&self.current.incarnation)
     }
 
     /// The batch that it has accepted in its current instance, if that was under `ballot`.
     pub(crate) fn accepted_under(&self, ballot: Ballot) -> Option<&Arc<Batch>> {
-        self.life
+        self.current
             .accepted
             .as_ref()
             .filter(|accepted| accepted.ballot == ballot)
             .map(|accepted| &accepted.batch)
     }
 
+    /// Lets the log grow to [`CATCH_UP_LOG_BYTES`] until the result is dropped.
+    pub(crate) fn keep_log(&self) -> Arc<()> {
+        self.catching_up.clone()
+    }
+
     /// About [`MAX_BYTES`] of the batches that were chosen after `index`; `None` if the log does not reach back to it.
     pub(crate) fn chosen_after(&self, index: Index) -> Option<Vec<Arc<Batch>>> {
-        if Some(index) >= self.life.index {
+        if Some(index) >= self.current.index {
             return Some(Vec::new());
         }
-        let first = self.life.log.binary_search_by_key(&index, |batch| batch.start).ok()?;
+        let first = self.current.log.binary_search_by_key(&index, |batch| batch.start).ok()?;
         let mut bytes = 0;
         let fits = |batch: &&Arc<Batch>| {
             let fits = bytes < MAX_BYTES;
             bytes += batch.size();
             fits
         };
-        Some(self.life.log.range(first..).take_while(fits).cloned().collect())
+        Some(self.current.log.range(first..).take_while(fits).cloned().collect())
     }
 }

@@ -7,7 +7,7 @@ use election_core::session_file::SessionFile;
 use election_core::{Error, Result, Timing};
 use election_embedded::config::{Group, Schemes, Transport, session_timing, validate_session};
 use election_embedded::network::Security;
-use election_embedded::state_machine::{INDEX_BITS, MAX_EPOCH};
+use election_embedded::state_machine::{INDEX_BITS, MAX_EPOCH, Member};
 use election_embedded::url::{GroupUrl, number};
 
 /// The longest TTL of a session, and therefore how long members wait before they found a group: at the first start,
@@ -20,6 +20,9 @@ pub const MAX_TTL: Duration = Duration::from_secs(5);
 /// The name of this backend in errors and logs.
 pub(crate) const BACKEND: &str = "paxos";
 const SCHEMES: Schemes = Schemes { plain: "paxos", tls: "paxos+tls" };
+
+/// Separates the two parts of [`PaxosConfig::cluster_and_list`].
+pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 
 /// The parameters, for the message about an unknown one.
 const KNOWN: &str = "node, listen, epoch, cluster, heartbeat, ttl, drift, margin, timeout, ca, cert, key, plaintext, session_file";
@@ -36,7 +39,7 @@ const KNOWN: &str = "node, listen, epoch, cluster, heartbeat, ttl, drift, margin
 #[derive(Debug, Clone, PartialEq)]
 pub struct PaxosConfig {
     /// Every member as `host:port` or `id@host:port`. Without an id, a member's id is its position in the list, from 1.
-    /// All members must list the same ids.
+    /// All members must list the same ids with the same addresses, spelled alike.
     pub members: Vec<String>,
     /// The group's name. Processes that carry another one are refused.
     pub cluster: String,
@@ -185,6 +188,28 @@ impl PaxosConfig {
             listen: self.node.as_ref().and_then(|node| node.listen.as_deref()),
             transport: &self.transport,
         }
+    }
+
+    pub(crate) fn voters(&self) -> Vec<Member> {
+        self.group().by_id().into_iter().map(|(id, address)| Member { id, address, votes: true }).collect()
+    }
+
+    /// The members as `id@host:port,…`, in the order of their ids.
+    pub(crate) fn list(&self) -> String {
+        let entry = |(id, address)| format!("{id}@{address}");
+        self.group().by_id().into_iter().map(entry).collect::<Vec<_>>().join(",")
+    }
+
+    /// What a process with a member gives as its cluster in every handshake, its client's too, so that it is refused
+    /// wherever the list differs. Majorities of different lists need not intersect, and one wrong address may lead into
+    /// another group. The list is hashed (FNV-1a), because a handshake is small.
+    pub(crate) fn cluster_and_list(&self) -> String {
+        let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        format!(
+            "{}{LIST_SEPARATOR}{:016x}",
+            self.cluster,
+            self.list().bytes().fold(0xcbf2_9ce4_8422_2325, step)
+        )
     }
 
     pub(crate) fn security(&self) -> Result<Security> {

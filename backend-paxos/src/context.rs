@@ -9,7 +9,7 @@ use election_core::clock::Instant;
 use election_embedded::network::{
     self, BootInfo, CallError, Failure, Hello, NodeClient, NodeClientConfig, Response, Security, Sender,
 };
-use election_embedded::state_machine::{Member, NodeId, Replica};
+use election_embedded::state_machine::{NodeId, Replica};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rand::Rng;
@@ -48,7 +48,7 @@ impl Context {
         let client = |(peer, address): (&NodeId, &String)| {
             let client = NodeClient::new(NodeClientConfig {
                 address: address.clone(),
-                hello: Hello::new(&config.cluster, Sender::Member { id, boot }, *peer),
+                hello: Hello::new(&config.cluster_and_list(), Sender::Member { id, boot }, *peer),
                 security: security.clone(),
                 verify_peer: None,
                 runtime: Handle::current(),
@@ -57,8 +57,8 @@ impl Context {
         };
         let peers = list.iter().filter(|(peer, _)| **peer != id).map(client).collect();
         let ids = list.keys().copied().collect();
-        let members = list.into_iter().map(|(id, address)| Member { id, address, votes: true }).collect();
-        let acceptor = Acceptor::new(id, members, own.clock_offset(), replica.clone(), Instant::now());
+        let acceptor =
+            Acceptor::new(id, config.voters(), own.clock_offset(), replica.clone(), Instant::now());
         Self { id, ids, config, boot, replica, peers, acceptor: Mutex::new(acceptor) }
     }
 
@@ -84,7 +84,7 @@ impl Context {
         message: &Message,
     ) -> Result<T, CallError> {
         let peer = self.peers.get(&node).ok_or_else(|| messages::malformed("it names no other member"))?;
-        let request = network::Request::Peer(messages::encode(&(&self.ids, message))?);
+        let request = network::Request::Peer(messages::encode(message)?);
         match peer.call(request, CALL_TIMEOUT).await {
             Ok(Response::Peer(bytes)) => Ok(messages::decode(&bytes)?),
             Ok(other) => Err(messages::malformed(format!("{other:?}")).into()),

@@ -57,7 +57,8 @@ impl PaxosCoordinator {
         let service = member.as_ref().map(|member| member.service.clone());
         let own = service.clone().map(|service| (service.ctx.id, service as Arc<dyn LocalNode>));
         let attempt = config.attempt_timeout();
-        let group = || ClusterClient::new(&config.cluster, &config.group().by_id(), own, attempt, &security);
+        let cluster = if own.is_some() { config.cluster_and_list() } else { config.cluster.clone() };
+        let group = || ClusterClient::new(&cluster, &config.group().by_id(), own, attempt, &security);
         let observe = config.quorum_timeout() + config.session.attempt_timeout;
         let timeouts = Timeouts { session: config.session, request: config.timeout, observe };
         let shutdown = async move {

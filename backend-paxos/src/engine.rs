@@ -36,10 +36,10 @@ impl PaxosEngine {
         self.role.send_replace(role);
     }
 
-    /// Waits until this member has such a role.
-    pub(crate) async fn role(&self, such: impl FnMut(&Role) -> bool) {
+    /// Waits until this member has a role that matches.
+    pub(crate) async fn role(&self, matches: impl FnMut(&Role) -> bool) {
         // The sender lives as long as self.
-        self.role.subscribe().wait_for(such).await.ok();
+        self.role.subscribe().wait_for(matches).await.ok();
     }
 
     fn proposer(&self) -> Result<Arc<Proposer>, Failure> {

@@ -151,9 +151,6 @@ pub(crate) enum Message {
     Follow,
 }
 
-/// A message, after the ids in its sender's member list. Majorities of different lists need not intersect.
-pub(crate) type Envelope = (Vec<NodeId>, Message);
-
 pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Failure> {
     postcard::to_stdvec(message).map(Bytes::from).map_err(malformed)
 }

@@ -67,9 +67,9 @@ impl Tally {
         self.seats.get(&node) == Some(&vote.incarnation)
     }
 
-    /// How many seated acceptors have cast such a vote.
-    fn count(&self, such: impl Fn(&Vote) -> bool) -> usize {
-        self.votes.iter().filter(|(node, vote)| self.is_seated(**node, vote) && such(vote)).count()
+    /// How many seated acceptors have cast a vote that matches.
+    fn count(&self, matches: impl Fn(&Vote) -> bool) -> usize {
+        self.votes.iter().filter(|(node, vote)| self.is_seated(**node, vote) && matches(vote)).count()
     }
 }
 
@@ -197,7 +197,7 @@ impl Proposer {
         // their votes serve as its phase 1.
         self.tally.send_modify(|tally| tally.seats.retain(|node, _| !batch.seats.contains_key(node)));
         let end = batch.end();
-        self.ask(Some(batch))?;
+        self.request_votes(Some(batch))?;
         self.majority(|vote| vote.through == end).await;
         let (outcomes, seats) = {
             let mut acceptor = self.acceptor()?;
@@ -220,14 +220,14 @@ impl Proposer {
     /// Has a majority confirm the ballot, in answer to requests that are sent after this call. No higher ballot had
     /// finished phase 1 by then. Returns the index up to which batches are chosen.
     pub(crate) async fn confirm(&self) -> Option<Index> {
-        let (sequence, index) = self.ask(None)?;
+        let (sequence, index) = self.request_votes(None)?;
         let confirmed = self.majority(|vote| vote.sequence >= sequence);
         self.stepped_down.run_until_cancelled(confirmed).await.map(|()| index)
     }
 
-    /// Gets the own acceptor's vote, for a batch or a heartbeat, and wakes the links to get the others'. Returns the
+    /// Gets this member's vote, for a batch or a heartbeat, and wakes the links to get the others'. Returns the
     /// new sequence number, and the index.
-    fn ask(&self, batch: Option<Arc<Batch>>) -> Option<(u64, Index)> {
+    fn request_votes(&self, batch: Option<Arc<Batch>>) -> Option<(u64, Index)> {
         let mut acceptor = self.acceptor()?;
         let index = acceptor.index()?;
         let reply =
@@ -244,7 +244,7 @@ impl Proposer {
         }
     }
 
-    /// Notes a reply if it is a vote, and returns how far that reaches.
+    /// Records a vote, and returns its index.
     fn record(&self, node: NodeId, sequence: u64, reply: &Reply) -> Option<Index> {
         let Answer::Voted { through } = reply.answer else { return None };
         let vote = Vote { incarnation: reply.incarnation, sequence, through, received: Instant::now() };
@@ -257,9 +257,9 @@ impl Proposer {
         Some(through)
     }
 
-    async fn majority(&self, such: impl Fn(&Vote) -> bool) {
+    async fn majority(&self, matches: impl Fn(&Vote) -> bool) {
         // The sender lives as long as self.
-        self.tally.subscribe().wait_for(|tally| self.ctx.is_majority(tally.count(&such))).await.ok();
+        self.tally.subscribe().wait_for(|tally| self.ctx.is_majority(tally.count(&matches))).await.ok();
     }
 
     /// Keeps another acceptor up to date, one request at a time, and collects its votes.
@@ -267,6 +267,8 @@ impl Proposer {
         let (ctx, mut asked) = (&*self.ctx, self.sequence.subscribe());
         // How far it is believed to have the batches. If that is wrong, it answers `Behind`.
         let mut through = self.acceptor()?.index()?;
+        // Held from a state transfer until it votes or fails. If the log moved on, it would need the state again.
+        let mut kept_log = None;
         loop {
             let sequence = *asked.borrow_and_update();
             let request = {
@@ -276,19 +278,23 @@ impl Proposer {
                 self.request(batch.cloned(), Chosen { index: acceptor.index()?, missed })
             };
             let Ok(reply) = ctx.send::<Reply>(node, &Message::Paxos(request)).await else {
+                kept_log.take();
                 sleep(ctx.config.heartbeat).await;
                 continue;
             };
             if let Some(voted) = self.record(node, sequence, &reply) {
                 through = voted;
+                kept_log.take();
                 timeout(ctx.config.heartbeat, asked.changed()).await.ok();
             } else if reply.promised.founding == self.ballot.founding && reply.promised > self.ballot {
                 return None;
             } else if reply.answer != Answer::Behind {
+                kept_log.take();
                 sleep(ctx.config.heartbeat).await;
             } else if let Some(index) = reply.index.filter(|index| self.can_send_batches_after(*index)) {
                 through = index;
             } else {
+                kept_log.replace(self.acceptor()?.keep_log());
                 let snapshot = state_transfer::Snapshot::of(&*self.acceptor()?, &ctx.replica)?;
                 self.tally.send_modify(|tally| tally.receiving.extend([(node, reply.incarnation)]));
                 let taken = snapshot.send(ctx, node).await;
@@ -336,7 +342,7 @@ impl Proposer {
         }
     }
 
-    /// The own acceptor, unless it has promised another ballot since.
+    /// This member's acceptor, unless it has promised another ballot since.
     fn acceptor(&self) -> Option<MutexGuard<'_, Acceptor>> {
         let acceptor = self.ctx.acceptor();
         (acceptor.promised() == self.ballot && acceptor.incarnation() == self.ballot.incarnation)

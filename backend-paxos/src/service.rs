@@ -9,8 +9,8 @@ use bytes::Bytes;
 use election_core::backend::log_due;
 use election_embedded::client_service::ClientService;
 use election_embedded::network::{
-    Answer, BootInfo, ConnectionInfo, Failure, Handler, HandshakeError, Hello, LocalNode, Principal, Request,
-    Response, Security, Sender, Status, authenticate,
+    Answer, BootInfo, ConnectionInfo, Failure, Handler, HandshakeError, Hello, Identity, LocalNode,
+    Principal, Request, Response, Security, Sender, Status, authenticate,
 };
 use election_embedded::read_index::ReadIndex;
 use election_embedded::state_machine::NodeId;
@@ -20,9 +20,10 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::config::LIST_SEPARATOR;
 use crate::context::Context;
 use crate::engine::{PaxosEngine, Role};
-use crate::messages::{Envelope, Message, decode, encode};
+use crate::messages::{Message, decode, encode};
 use crate::state_transfer;
 
 /// How long a [`Message::Follow`] is held. The server does not learn when a follower gives up on one.
@@ -80,21 +81,35 @@ impl PaxosService {
     async fn serve_member(&self, id: NodeId, boot: BootInfo, request: Request) -> Result<Response, Failure> {
         self.detect_duplicate(id, boot.nonce);
         match request {
-            Request::Peer(envelope) => self.serve_message(id, decode(&envelope)?).await.map(Response::Peer),
+            Request::Peer(message) => self.serve_message(decode(&message)?).await.map(Response::Peer),
             Request::Confirm => self.read_index().await.map(Response::Confirmed),
             _ => Err(Failure::Forbidden { why: "not a request between members".into() }),
         }
     }
 
-    async fn serve_message(&self, sender: NodeId, (ids, message): Envelope) -> Result<Bytes, Failure> {
-        let Context { id, ids: own, .. } = &*self.ctx;
-        if ids != *own {
-            let why = format!(
-                "node {sender} lists the ids {ids:?}, node {id} lists {own:?}: stop all members, and start them \
-                 with one list"
-            );
-            return Err(Failure::Forbidden { why });
+    /// Refuses a member, and the client in its process, unless it has this member's list. Returns the `Hello` with the
+    /// bare name of the cluster.
+    fn check_list(&self, hello: &Hello) -> Result<Hello, HandshakeError> {
+        let config = &self.ctx.config;
+        let name = hello.cluster.split_once(LIST_SEPARATOR).map_or(hello.cluster.as_str(), |(name, _)| name);
+        let has_member = name != hello.cluster || matches!(hello.sender, Sender::Member { .. });
+        if has_member && name == config.cluster && hello.cluster != config.cluster_and_list() {
+            let list = config.list();
+            if log_due("paxos list") {
+                tracing::error!(
+                    list,
+                    "refused a member whose list has other ids or addresses: correct its list, or stop all members, \
+                     and start them with one list"
+                );
+            }
+            let (theirs, ours) =
+                (format!("{name}{LIST_SEPARATOR}{list}"), format!("{name} with this process's list"));
+            return Err(HandshakeError::Cluster { theirs, ours });
         }
+        Ok(Hello::new(name, hello.sender, hello.target))
+    }
+
+    async fn serve_message(&self, message: Message) -> Result<Bytes, Failure> {
         match message {
             Message::Paxos(request) => encode(&self.ctx.handle(&request)),
             Message::State(chunk) => encode(&self.snapshots.receive(&self.ctx, chunk).await?),
@@ -154,8 +169,7 @@ impl PaxosService {
 
     fn status(&self) -> Status {
         let (leader, replica) = (self.leader(), &self.ctx.replica);
-        let (totals, observers, members) =
-            (replica.totals(), replica.observers(), replica.members().borrow().clone());
+        let (totals, observers) = (replica.totals(), replica.observers());
         let acceptor = self.ctx.acceptor();
         let (promised, index) = (acceptor.promised(), acceptor.index().unwrap_or(0));
         Status {
@@ -163,7 +177,8 @@ impl PaxosService {
             incarnation: acceptor.incarnation(),
             nonce: self.ctx.boot.nonce,
             list: self.ctx.config.group().by_id(),
-            members,
+            // Even before a founding: a client asks each address only once whether they all belong to one group.
+            members: self.ctx.config.voters(),
             leader,
             term: promised.round,
             last: acceptor.accepted_under(promised).map_or(index, |batch| batch.end()),
@@ -184,7 +199,20 @@ impl Handler for PaxosService {
         hello: &Hello,
         origin: &Result<Principal, String>,
     ) -> Result<Principal, HandshakeError> {
-        authenticate(hello, origin, &self.ctx.config.cluster, self.ctx.id)
+        let Context { id, ids, config, .. } = &*self.ctx;
+        let principal = authenticate(&self.check_list(hello)?, origin, &config.cluster, *id)?;
+        let node = match hello.sender {
+            Sender::Member { id, .. } => Some(id),
+            Sender::Client => principal.node(),
+        };
+        // A member may replace the state, and its certificate is an administrator's too.
+        match node.filter(|node| !ids.contains(node)) {
+            Some(node) => Err(HandshakeError::Identity {
+                shown: Identity::Node(node).name(&config.cluster),
+                claimed: format!("a member, but the members are {ids:?}"),
+            }),
+            None => Ok(principal),
+        }
     }
 
     fn boot(&self) -> BootInfo {

@@ -29,14 +29,14 @@ pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>) {
         if let Some(ballot) = followed {
             tokio::select! {
                 _ = leader.changed() => {}
-                () = lost(&ctx, ballot) => ctx.acceptor().suspect(ballot),
+                () = proposer_lost(&ctx, ballot) => ctx.acceptor().suspect(ballot),
             }
             continue;
         }
         let plan = tokio::select! {
             biased;
             _ = leader.changed() => continue,
-            plan = poll(&ctx) => plan,
+            plan = pre_vote(&ctx) => plan,
         };
         engine.set_role(Role::Candidate);
         let ballot = match plan {
@@ -64,7 +64,7 @@ pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>) {
 
 /// Completes when the proposer of `ballot` has stepped down, its connection has closed, or it has missed three
 /// heartbeats. A crashed process is noticed within a round trip, because its kernel closes the connection.
-async fn lost(ctx: &Context, ballot: Ballot) {
+async fn proposer_lost(ctx: &Context, ballot: Ballot) {
     let gone = async { while ctx.send(ballot.node, &Message::Follow).await.unwrap_or(false) {} };
     let silent = async {
         loop {
@@ -83,7 +83,7 @@ async fn lost(ctx: &Context, ballot: Ballot) {
 
 /// Asks until a majority would support a takeover or a founding, then waits for its turn. Asking first changes nothing,
 /// so a member that has merely lost its own link to the proposer does not depose it.
-async fn poll(ctx: &Context) -> Plan {
+async fn pre_vote(ctx: &Context) -> Plan {
     let started = Instant::now();
     let decide = |replies: &Replies| {
         let plan = decide(ctx, replies);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_embedded::Engine;
-use election_embedded::network::Failure;
+use election_embedded::network::{Failure, Handler, HandshakeError, Hello, Identity, Principal, Sender};
 use election_embedded::state_machine::{Command, Replica, State};
 use tokio::sync::oneshot;
 
@@ -15,6 +15,7 @@ use crate::context::Context;
 use crate::engine::PaxosEngine;
 use crate::messages::{Answer, Ballot, Batch, Chosen, FoundingId, Index, Proposal, Request, Seats};
 use crate::proposer;
+use crate::service::PaxosService;
 
 const START: Instant = Instant::from_nanos(1_000_000_000);
 const MS: Duration = Duration::from_millis(1);
@@ -192,4 +193,44 @@ async fn a_member_refuses_a_ttl_that_a_founding_would_not_wait_for() {
         |ttl: Duration| engine.write(Command::OpenSession { nonce: 1, ttl_ms: ttl.as_millis() as u64 });
     assert!(matches!(open(MAX_TTL + MS).await, Err(Failure::Forbidden { .. })));
     assert!(matches!(open(MAX_TTL).await, Err(Failure::NotLeader { .. })));
+}
+
+#[tokio::test]
+async fn an_id_outside_the_list_is_refused_in_the_handshake() {
+    let ctx = alone();
+    let engine = Arc::new(PaxosEngine::new(ctx.clone()));
+    let service = PaxosService::new(ctx.clone(), engine, &ctx.config.security().unwrap());
+    for id in [1, 9] {
+        let member = Hello::new(&ctx.config.cluster_and_list(), Sender::Member { id, boot: ctx.boot }, 1);
+        let client = Hello::new(&ctx.config.cluster, Sender::Client, 1);
+        let certificate = Ok(Principal::Certificate(Identity::Node(id)));
+        let plaintext = Ok(Principal::address([127, 0, 0, 1].into()));
+        for (hello, origin) in [(&member, &certificate), (&member, &plaintext), (&client, &certificate)] {
+            let answer = service.authenticate(hello, origin).await;
+            assert!(
+                matches!((id, &answer), (1, Ok(_)) | (9, Err(HandshakeError::Identity { .. }))),
+                "{id}: {answer:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_log_is_kept_while_a_member_catches_up() {
+    let mut acceptor = seated();
+    let choose = |acceptor: &mut Acceptor| {
+        // A batch of a mebibyte.
+        let commands =
+            vec![Command::ExpireSessions { sessions: Vec::new() }; (1 << 20) / size_of::<Command>()];
+        let batch = Arc::new(Batch { start: acceptor.index().unwrap(), commands, seats: Seats::new() });
+        acceptor.learn(ballot(1), &Chosen { index: batch.end(), missed: vec![batch] });
+    };
+    let kept = acceptor.keep_log();
+    for _ in 0..6 {
+        choose(&mut acceptor);
+    }
+    assert!(acceptor.chosen_after(FIRST).is_some());
+    drop(kept);
+    choose(&mut acceptor);
+    assert!(acceptor.chosen_after(FIRST).is_none());
 }

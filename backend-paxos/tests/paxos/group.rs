@@ -7,12 +7,17 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
-use election_embedded::network::{CallError, ClusterClient, Failure, Request, Security, SessionKey};
+use election_embedded::network::{
+    CallError, ClusterClient, Failure, Request, Response, Security, SessionKey,
+};
 use election_paxos::{MAX_TTL, PaxosAdmin, PaxosConfig, PaxosCoordinator, PaxosMember};
 use tempfile::NamedTempFile;
 use testkit::ports::Port;
 use testkit::until;
-use tokio::time::timeout;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 /// Far above every bound.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -219,5 +224,120 @@ async fn a_second_process_under_one_id_is_reported_and_gets_no_seat() -> Result<
     logged("two processes run as one member").await?;
     group.ready().await?;
     assert_eq!(twin.leader(), None);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_a_wrong_address_is_not_served_by_the_other_group() -> Result<()> {
+    let (other, own) = (Group::founded(1).await?, Group::of(3)?);
+    let mut config = own.config("&node=2")?;
+    config.members[0] = other.addresses().remove(0);
+    config.timeout = Duration::from_secs(3);
+    let astray = PaxosCoordinator::connect(config).await?;
+    assert!(astray.elector("e")?.campaign(Candidate::new("a")?).await.is_err());
+    assert_eq!(astray.session_id(), None);
+    logged(&format!("with the member list 1@{}", other.addresses()[0])).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_reports_its_list_before_a_founding() -> Result<()> {
+    let mut group = Group::of(3)?;
+    group.start(1).await?;
+    let members = (1..).zip(group.addresses()).collect();
+    let client = ClusterClient::new("election", &members, None, PATIENCE, &Security::Plaintext);
+    let Response::Status(status) = client.call(Request::Status, PATIENCE).await? else {
+        anyhow::bail!("no status")
+    };
+    assert_eq!(
+        status.members.into_iter().map(|member| member.address).collect::<Vec<_>>(),
+        group.addresses()
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_of_many_chunks_is_transferred_under_writes() -> Result<()> {
+    let mut group = Group::founded(3).await?;
+    let (client, mut leaderships) = (group.client().await?, Vec::new());
+    for number in 0..256 {
+        let candidate = Candidate::new("a")?.with_value(vec![0; MAX_VALUE_BYTES])?;
+        leaderships.push(lead(&client, &format!("e{number}"), candidate).await?);
+    }
+    let proposer = group.ready().await?;
+    let restarted = proposer % 3 + 1;
+    group.stop(restarted).await?;
+    group.start(restarted).await?;
+    let write = async {
+        for byte in (1..=u8::MAX).cycle() {
+            let writes =
+                leaderships[..4].iter().map(|leadership| leadership.set_value(vec![byte; MAX_VALUE_BYTES]));
+            futures::future::try_join_all(writes).await?;
+        }
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        written = write => written?,
+        ready = group.ready() => ready.map(drop)?,
+    }
+    // Only the restarted member's vote makes a majority now.
+    group.stop(proposer).await?;
+    let later = lead(&client, "other", Candidate::new("a")?).await?;
+    for leadership in &leaderships {
+        assert!(later.token() > leadership.check()?);
+    }
+    Ok(())
+}
+
+/// Forwards connections until it is dropped, at no more than 4 MiB per second towards `to`.
+async fn slow_link(from: &Port, to: &Port) -> Result<JoinSet<Result<()>>> {
+    let (listener, to) = (TcpListener::bind(from.address()).await?, to.address());
+    let forward = move |mut near: TcpStream| async move {
+        let mut far = TcpStream::connect(to).await?;
+        let ((mut requests, mut to_near), (mut replies, mut to_far)) = (near.split(), far.split());
+        let slowly = async {
+            let mut buffer = vec![0; 64 * 1024];
+            while let length @ 1.. = requests.read(&mut buffer).await? {
+                to_far.write_all(&buffer[..length]).await?;
+                sleep(Duration::from_micros(length as u64 / 4)).await;
+            }
+            std::io::Result::Ok(())
+        };
+        tokio::select! {
+            ended = slowly => ended,
+            ended = tokio::io::copy(&mut replies, &mut to_near) => ended.map(drop),
+        }
+    };
+    let mut link = JoinSet::new();
+    link.spawn(async move {
+        let mut connections = JoinSet::new();
+        loop {
+            connections.spawn(forward(listener.accept().await?.0));
+        }
+    });
+    Ok(link)
+}
+
+/// The transfer takes longer than a proposer otherwise goes on without a majority.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proposer_finishes_a_slow_transfer_that_its_majority_needs() -> Result<()> {
+    let (mut group, behind) = (Group::of(3)?, Port::lease()?);
+    group.start(1).await?;
+    group.start(2).await?;
+    group.ready().await?;
+    let mut link = slow_link(&group.ports[2], &behind).await?;
+    let third = PaxosMember::start(&group.config(&format!("&node=3&listen={}", behind.address()))?).await?;
+    timeout(PATIENCE, third.ready()).await?;
+    link.shutdown().await;
+    let (client, mut leaderships) = (group.client().await?, Vec::new());
+    for number in 0..192 {
+        let candidate = Candidate::new("a")?.with_value(vec![0; MAX_VALUE_BYTES])?;
+        leaderships.push(lead(&client, &format!("e{number}"), candidate).await?);
+    }
+    let follower = 3 - group.ready().await?;
+    group.stop(follower).await?;
+    let _link = slow_link(&group.ports[2], &behind).await?;
+    timeout(PATIENCE, third.ready()).await?;
+    let later = lead(&group.client().await?, "other", Candidate::new("a")?).await?;
+    assert!(later.token().get() - leaderships[0].token().get() < 1 << 20, "a new group was founded");
     Ok(())
 }

@@ -361,7 +361,7 @@ impl ClusterClient {
 
     /// Checks that all seeds belong to one cluster, since two clusters would elect two leaders in each election.
     /// Returns when every seed has answered once. A process with a local member skips this check, because the members
-    /// compare their lists when they form the cluster.
+    /// compare their lists: on Raft when they form the cluster, on Paxos in every handshake, this client's too.
     pub async fn verify_single_cluster(&self) {
         let mut pending =
             if self.local.is_some() { Clients::new() } else { self.members.temporary_seed_clients() };
