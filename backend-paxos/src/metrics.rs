@@ -14,14 +14,14 @@ const ALL: &[Metric] = &[
         LEADER_ID,
         MetricType::Gauge,
         Unit::Count,
-        "id of the proposer that this member follows, 0 without one or without a seat",
+        "id of the proposer that this member follows, 0 if there is none or this member may not vote yet",
     ),
     (IS_LEADER, MetricType::Gauge, Unit::Count, "1 while this member serves as the proposer"),
     (
         VOTERS,
         MetricType::Gauge,
         Unit::Count,
-        "seated members that answer this proposer, itself included; 0 on the others",
+        "voting members that answer this proposer, itself included; 0 on the others",
     ),
     (LEADERSHIPS, MetricType::Counter, Unit::Count, "times that this member became the proposer"),
     (
