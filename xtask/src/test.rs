@@ -35,8 +35,8 @@ const LONG: Duration = Duration::from_secs(20);
 /// With more failures than this, none is repeated and the run fails.
 const FLAKY: usize = 10;
 
-/// Most tests wait for a session to expire, so several programs can share even two cores.
-const PROGRAMS_AT_ONCE: usize = 3;
+/// Most tests wait for a session to expire, so two programs can share two cores. Three make tests miss deadlines.
+const PROGRAMS_AT_ONCE: usize = 2;
 
 /// Runs the tests after making sure that they find what they need.
 pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
@@ -71,8 +71,8 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     let has_library = programs.iter().any(Binary::is_library);
     steps.run("run the tests", || {
         let (alone, mut shared): (Vec<_>, Vec<_>) = programs.into_iter().partition(tiers::runs_alone);
-        // The longest go first, so that none of them is left to run by itself at the end.
-        shared.sort_by_key(|program| (program.package != "testkit", program.is_library()));
+        // Unit tests are short, so they go last and fill the gaps.
+        shared.sort_by_key(Binary::is_library);
         let mut done = run_programs(shared, &arguments.filter, PROGRAMS_AT_ONCE)?;
         done.extend(run_programs(alone, &arguments.filter, 1)?);
         repeat_failures(&mut done)?;

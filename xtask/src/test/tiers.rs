@@ -32,6 +32,9 @@ const EVERY: &str = "*";
 
 /// The test programs that keep all cores busy, and would make the tests of others miss their deadlines.
 const ALONE: &[(&str, &str)] = &[
+    ("testkit", "chaos"),
+    ("testkit", "clusters"),
+    ("testkit", "conformance"),
     ("election-raft", "failover"),
     ("election-raft", "many_elections"),
     ("election-raft", "flood"),
