@@ -43,7 +43,8 @@ impl Unit {
         if !need::has(Tool::Namespaces) {
             return Ok(None);
         }
-        let cgroup = Cgroup::new(site.folder.path())?;
+        // `elect revoke` knows a unit by this suffix.
+        let cgroup = Cgroup::new(&site.folder.path().with_extension("service"))?;
         Self::SUBGROUPS.iter().try_for_each(|name| fs::create_dir(cgroup.0.join(name)))?;
         Ok(Some(Self(cgroup)))
     }
