@@ -4,10 +4,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use election_core::{Kind, Result};
 use http::Uri;
+use hyper_util::client::legacy::{self, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
 use kube::Client;
+use kube::client::ConfigExt;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use tokio::sync::Mutex;
 use tokio_rustls::rustls::crypto::ring;
+use tower::{BoxError, ServiceBuilder};
 
 use crate::config::Config;
 use crate::error::{error, invalid, with_causes};
@@ -100,7 +104,27 @@ async fn build(config: kube::Config, kind: Kind) -> Result<Client> {
     // and changes nothing, if the application has installed one.
     let _ = ring::default_provider().install_default();
     // It reads files, and may run a credential plugin.
-    let built = tokio::task::spawn_blocking(|| Client::try_from(config).map_err(|cause| with_causes(&cause)));
+    let built = tokio::task::spawn_blocking(|| client(config).map_err(|cause| with_causes(&cause)));
     let built = built.await.unwrap_or_else(|cause| Err(cause.to_string()));
     built.map_err(|cause| error(kind, format!("cannot use the certificates or the credentials: {cause}")))
+}
+
+/// Like kube's own client, but with `TCP_NODELAY`. Without it, the first request on each connection waits some 40 ms for
+/// the acknowledgement of the TLS handshake (the bench "crash under elect revoke").
+fn client(config: kube::Config) -> kube::Result<Client> {
+    if config.proxy_url.is_some() {
+        return Client::try_from(config);
+    }
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(config.connect_timeout);
+    let tls = config.rustls_https_connector_with_connector(tcp)?;
+    let service = ServiceBuilder::new()
+        .layer(config.base_uri_layer())
+        .option_layer(config.auth_layer()?)
+        .layer(config.extra_headers_layer()?)
+        .map_err(BoxError::from)
+        .service(legacy::Client::builder(TokioExecutor::new()).build(tls));
+    Ok(Client::new(service, config.default_namespace))
 }
