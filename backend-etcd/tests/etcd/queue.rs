@@ -59,8 +59,9 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
     Ok(())
 }
 
+/// etcd serves a watch that starts in the past only every 100 ms, and counts it as slow until then.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_handover_to_a_candidate_that_just_joined_is_fast() -> Result<()> {
+async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let first = connect(&etcd, "ttl=5s").await?;
     // The second candidate's watch request arrives 10 ms after its join was answered.
@@ -68,31 +69,18 @@ async fn a_handover_to_a_candidate_that_just_joined_is_fast() -> Result<()> {
     let second = election_etcd::connect(&format!("etcd://{}?ttl=5s", proxy.endpoint())).await?;
     proxy.delay(Direction::ToServer, Duration::from_millis(10));
     let admin = etcd.admin().await?;
-    let (mut times, mut writes) = (Vec::new(), Vec::new());
-    for round in 0..20 {
+    for _ in 0..20 {
         let leadership = win(&first, "billing", "first").await?;
         let waiter = spawn_campaign(&second.elector("billing")?, "second");
-        // Advance the revision past that of the join. A watch that started there would be delayed by up to 100 ms.
-        let entered = Instant::now();
-        while entered.elapsed() < Duration::from_millis(40) {
-            let start = Instant::now();
+        let joined = Instant::now();
+        while joined.elapsed() < Duration::from_millis(40) {
+            // This moves the revision of the join into the past.
             admin.put("noise", b"x").await?;
-            writes.push(start.elapsed());
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            assert_eq!(etcd.metric(0, "etcd_debugging_mvcc_slow_watcher_total").await?, 0.0);
         }
-        let start = Instant::now();
         leadership.resign().await?;
-        let won = within(waiter).await???;
-        times.push(start.elapsed());
-        assert!(won.token().get() > round);
-        won.resign().await?;
+        within(waiter).await???.resign().await?;
     }
-    times.sort();
-    writes.sort();
-    let write = writes[writes.len() * 4 / 5];
-    println!("handover: four in five within {:?}, max {:?}; writes: {write:?}", times[15], times[19]);
-    // Use the 80th percentile, not the median: the wait for etcd's 100 ms catch-up loop would often be short.
-    assert!(times[15] < write + Duration::from_millis(40), "{times:?}, and a write {write:?}");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! [`EventLog`]: the log lines and metrics that the Raft leader emits for the entries that it applies.
+//! [`EventLog`]: the log lines and metrics that the group's leader emits for the entries that it applies.
 //!
 //! Expiries, removals by an administrator, and the leader changes that they cause are logged at info level, so that a
 //! failover can be traced. Routine changes, which happen thousands of times a second, are logged at debug level.
@@ -12,8 +12,8 @@ use super::command::{Command, Effect};
 use super::state::State;
 use crate::metrics;
 
-/// The limit of info lines per second, counted separately for sessions and for elections. Logging blocks the Raft
-/// leader, and the expiry of one session may change 100,000 elections.
+/// The limit of info lines per second, counted separately for sessions and for elections. Logging blocks the
+/// group's leader, and the expiry of one session may change 100,000 elections.
 const LINES_PER_SECOND: usize = 16;
 
 /// Counts the lines logged in the current second.
@@ -89,7 +89,7 @@ mod tests {
     use super::super::tests::Machine;
     use super::*;
 
-    /// A slow log sink blocks the Raft leader, and the other members would elect a new one.
+    /// A slow log sink blocks the group's leader, and the other members would elect a new one.
     #[test]
     fn a_thousand_expired_leaderships_log_few_lines() {
         let mut machine = Machine::default();
@@ -100,6 +100,8 @@ mod tests {
         machine.campaign(waiting, 0, "e0");
         let expiry = Command::ExpireSessions { sessions: vec![leading] };
         machine.apply(expiry.clone());
+        // With only one subscriber, tracing lets a test on another thread disable a log line for all threads.
+        let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap());
         tracing::subscriber::with_default(subscriber.finish(), || {
