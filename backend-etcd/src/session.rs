@@ -339,8 +339,8 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
             session.unregister(record);
         }
     }
-    // A reconfigured server may grant a shorter TTL than the session's timing assumes. Backdate the proof by the
-    // validity that this costs.
+    // A reconfigured server may grant a shorter TTL than the session assumes. Backdate the proof by the difference, so
+    // that the deadline matches the granted TTL.
     let timing = state.timing();
     let less = timing.validity().saturating_sub(Timing { ttl: granted.ttl, ..*timing }.validity());
     state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;

@@ -79,7 +79,7 @@ impl Contender {
         }
     }
 
-    /// Puts the record into the Lease. If it is free and nobody waits, the same write claims it.
+    /// Puts the record into the Lease. If it is free and no candidate waits, the same write claims it.
     async fn join(&self) -> Result<Written<FencingToken>> {
         let (timeout, mut may_wait) = (self.shared.api.timeout, self.record.value.is_some());
         loop {

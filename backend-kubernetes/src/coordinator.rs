@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::campaign::campaign;
 use crate::config::Config;
 use crate::error::{BACKEND, invalid};
-use crate::label::LeaderLabel;
+use crate::pod_label::LeaderLabel;
 use crate::observe::candidates;
 use crate::pod::Pod;
 use crate::rights::Rights;

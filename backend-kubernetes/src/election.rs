@@ -81,10 +81,10 @@ impl Election {
         self.view.subscribe()
     }
 
-    /// Takes in the state of the Lease at a revision, unless a later one is known.
+    /// Updates the view with the Lease at `revision`, unless the view is already as recent.
     ///
-    /// `read_sent` is given for a linearizable read. If that was sent after the last message arrived, it is newer
-    /// whatever its revision: revisions go back when a cluster is restored from a backup.
+    /// `read_sent` is the send time of a linearizable read. A read sent after the view's last update is accepted even
+    /// with a lower revision, because restoring a cluster from a backup lowers revisions.
     pub(crate) fn learn(
         self: &Arc<Self>,
         object: Option<Lease>,
@@ -174,7 +174,8 @@ impl Election {
         let view = self.view();
         let (mut lease, version) = (ElectionLease::clone(&view.lease), view.lease.version);
         let (changed, exists) = (change(&mut lease, &view)?, view.lease.uid().is_some());
-        // A request without a response may still arrive. Replacing the version first makes it fail.
+        // An earlier write that got no response may still be applied. Then write even if nothing has changed: the new
+        // version makes that write's compare-and-swap fail.
         let is_in_doubt = exists && self.attempted.load(Ordering::SeqCst) == version;
         if changed.is_none() && !is_in_doubt {
             return Ok(Some(None));
@@ -210,7 +211,8 @@ impl Election {
         lease.ttl().unwrap_or(self.timing.ttl).mul_f64(1.0 + self.timing.drift)
     }
 
-    /// Keeps the view alive, for campaigns that start after those which saw the deletion have failed.
+    /// Keeps this `Election` alive until `instant`, so that a new campaign still respects `not_before` after all
+    /// campaigns that saw the deletion have ended.
     fn keep_until(self: &Arc<Self>, instant: Instant) {
         let election = self.clone();
         tokio::spawn(async move {

@@ -98,7 +98,7 @@ mod connection;
 mod coordinator;
 mod election;
 mod error;
-mod label;
+mod pod_label;
 mod lease;
 mod names;
 mod observe;

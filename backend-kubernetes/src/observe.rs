@@ -25,8 +25,8 @@ fn leader(view: &View) -> Option<Leader> {
             let value = record.value.clone().unwrap_or_default().0.into();
             Some(Leader { id: record.id.clone(), value, token: record.token? })
         }
-        // It has no token. This number is above the tokens before it, whose grants lie between them and this version,
-        // and below the next, which is this version or a later one.
+        // A foreign holder has no token, so report `holder_since - 1`. Each earlier token is below the version that its
+        // grant wrote, which is below `holder_since`. The next token is at least `holder_since`.
         Holder::Foreign(identity) => {
             let token = FencingToken::new(view.holder_since.saturating_sub(1));
             Some(Leader { id: identity.clone(), value: Bytes::new(), token })
@@ -84,7 +84,7 @@ impl Observe for Shared {
                 failures.mark_unchanged();
             }
             while failure.is_none() {
-                // Nobody removes a crashed leader that has no successor. It counts as gone once a read, sent after its
+                // A crashed leader without a successor is never removed. It counts as gone once a read, sent after its
                 // TTL, has shown no renewal: silence alone could be the watch's fault.
                 let view = views.borrow_and_update().clone();
                 let leader = leader(&view).filter(|_| sent < view.expires);

@@ -106,7 +106,7 @@ impl Session {
     /// Ends the leadership of a record that is no longer the holder.
     pub(crate) fn depose(&self, serial: u64) {
         let mut records = self.records();
-        // Without a leadership to end, the entry must go on holding the deadline back.
+        // If the leadership is not registered yet, keep the entry: its last renewal must still limit the deadline.
         if let Some(leadership) = records.get(&serial).and_then(|entry| entry.leadership.as_ref()) {
             leadership.end(Loss::Deposed);
             records.remove(&serial);
@@ -165,7 +165,7 @@ impl Session {
         Ok(())
     }
 
-    /// Moves the deadline as far as `sent`, and the last renewal of every Lease that is held, allow.
+    /// Extends the deadline, counting from the earliest of `sent` and the last renewal of each held Lease.
     fn prove(&self, sent: Instant) {
         let records = self.records();
         let oldest = records.values().filter_map(|entry| entry.renewed).fold(sent, Instant::min);
@@ -204,7 +204,7 @@ impl KubernetesSessions {
 
     /// Removes all records of a session from these elections, each in one write that also names the next holder.
     async fn remove_records(&self, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
-        // All elections share one retry period, so that a thousand of them fail as soon as one.
+        // All elections share one retry period, so the time to fail does not grow with their number.
         retry(self.api.timeout, || {
             all(elections.clone(), |election| async move {
                 let removed =

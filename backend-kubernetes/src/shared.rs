@@ -6,7 +6,7 @@ use election_core::Timing;
 use election_core::backend::{BusyWarning, Observers, RequestLimiter, Sessions};
 
 use crate::api::Api;
-use crate::label::LeaderLabel;
+use crate::pod_label::LeaderLabel;
 use crate::rights::Rights;
 use crate::session::KubernetesSessions;
 use crate::watch::Elections;

@@ -50,7 +50,8 @@ async fn check(shared: &Shared, election: &Arc<Election>, own: &Record, seen: &m
         let sent = Instant::now();
         let version = session_leases::version(&shared.api, &record.session).await?;
         permit.answered();
-        // By record, because a session renews its Lease only while it waits.
+        // Keyed by record, not by session: a session renews its Lease only while it waits, so time observed for an
+        // earlier record must not count against a new one.
         let unchanged = seen.get(&record.identity()).filter(|(before, _)| *before == version);
         let since = unchanged.map_or_else(Instant::now, |(_, since)| *since);
         is_suspicious |= sent >= since + record.ttl() / 2;

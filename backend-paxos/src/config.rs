@@ -200,9 +200,9 @@ impl PaxosConfig {
         self.group().by_id().into_iter().map(entry).collect::<Vec<_>>().join(",")
     }
 
-    /// What a process with a member gives as its cluster in every handshake, its client's too, so that it is refused
-    /// wherever the list differs. Majorities of different lists need not intersect, and one wrong address may lead into
-    /// another group. The list is hashed (FNV-1a), because a handshake is small.
+    /// The cluster name plus a hash (FNV-1a) of the member list. A process that embeds a member sends this in every
+    /// handshake, including its client's, so that members with a different list reject it. Majorities of different
+    /// lists need not intersect, and a wrong address may belong to another group.
     pub(crate) fn cluster_and_list(&self) -> String {
         let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         format!(

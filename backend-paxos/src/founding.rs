@@ -3,7 +3,7 @@
 //! The founders cannot know what an earlier group has promised. So they wait until it cannot matter:
 //!
 //! 1. A process joins a founding only if its id has not voted for [`MAX_TTL`](crate::MAX_TTL). A new process counts
-//!    from its start. That limit is a constant, because nobody remembers the settings of an earlier group.
+//!    from its start. That limit is a constant, because no member remembers the settings of an earlier group.
 //! 2. It leaves its old group *when it joins*, and draws a new incarnation. If it stayed until the new group worked,
 //!    it could help the old one to a majority again in between.
 //! 3. When a majority of the ids has joined, the founder seats exactly these incarnations in an empty state. From there

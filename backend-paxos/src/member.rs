@@ -105,7 +105,8 @@ impl PaxosMember {
     }
 }
 
-/// Listens, serves and takes part in the protocol. Drops `refused` once it listens, or sends why it never will.
+/// Runs the server and the protocol. Drops `refused` once the port is bound, or sends it the error if binding fails
+/// permanently.
 async fn run(
     service: Arc<PaxosService>,
     engine: Arc<PaxosEngine>,

@@ -1,8 +1,9 @@
 //! The [`Proposer`] of "Paxos Made Simple", as the leader of section 3: it runs phase 1 once for all instances to
 //! come, and then phase 2 for one batch after the other.
 //!
-//! Its own acceptor votes first, by the same rules as any other. While that has promised this ballot it has learned
-//! from no other, so the state of this member is exactly what this proposer has had chosen.
+//! The local acceptor votes first, by the same rules as any other. As long as its promise is this ballot, it has
+//! learned nothing from another proposer, so the local state holds exactly the batches chosen up to this proposer's
+//! latest.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
@@ -140,9 +141,9 @@ impl Proposer {
         if let Some(batch) = unfinished {
             self.choose(batch).await?;
         }
-        // The barrier: a batch of its own. After it, no earlier proposal can be chosen any more. The unfinished batch
-        // is no substitute: if it had been chosen, a minority may hold a proposal for the next instance, such as an
-        // expiry, and a later proposer would finish that after this one has renewed the session.
+        // Commit an empty batch as a barrier: after it, no earlier proposal can be chosen. Re-proposing the unfinished
+        // batch is not enough. If that batch was already chosen, a minority may hold a proposal for the next instance,
+        // such as a session expiry. A later proposer could commit that expiry after we have renewed the session.
         self.choose(self.batch(Vec::new(), Seats::new())?).await?;
         // Gives every session a full TTL from now, which is after every renewal that an earlier proposer has proven.
         let term = self.acceptor().map(|_locked| self.ctx.replica.start_leading())?;
@@ -267,7 +268,8 @@ impl Proposer {
         let (ctx, mut asked) = (&*self.ctx, self.sequence.subscribe());
         // How far it is believed to have the batches. If that is wrong, it answers `Behind`.
         let mut through = self.acceptor()?.index()?;
-        // Held from a state transfer until it votes or fails. If the log moved on, it would need the state again.
+        // Retains the log from the start of a state transfer until the peer votes or fails. If the log were trimmed
+        // meanwhile, the peer would need another transfer.
         let mut kept_log = None;
         loop {
             let sequence = *asked.borrow_and_update();
@@ -314,7 +316,8 @@ impl Proposer {
     /// Completes when no majority has been in contact for a while. The acceptors that this proposer still reaches must
     /// be free to follow another one, or to fall silent for a founding.
     async fn majority_lost(&self) {
-        // `excused` is the last time at which a majority could not have voted yet.
+        // The timeout counts from `excused`: the start, or the last time that the majority depended on a state
+        // transfer.
         let (mut excused, patience) = (Instant::now(), self.ctx.config.quorum_timeout());
         loop {
             sleep(self.ctx.config.heartbeat).await;
@@ -323,8 +326,8 @@ impl Proposer {
                 |vote: &Vote| vote.incarnation == self.ballot.incarnation || now < vote.received + patience;
             let voters = tally.count(is_recent);
             metrics::set(metrics::VOTERS, voters as u64);
-            // A large state takes longer than that to transfer. If the majority depends on its recipient, stepping down
-            // would only start the transfer again, for ever.
+            // A state transfer can outlast the quorum timeout. Do not step down while its recipient is needed for a
+            // majority, or the transfer would restart forever.
             let receiving = tally.receiving.iter().filter(|(node, incarnation)| {
                 tally.seats.get(node) == Some(incarnation) && !tally.votes.get(node).is_some_and(is_recent)
             });

@@ -205,7 +205,7 @@ impl Handler for PaxosService {
             Sender::Member { id, .. } => Some(id),
             Sender::Client => principal.node(),
         };
-        // A member may replace the state, and its certificate is an administrator's too.
+        // Reject unlisted ids on client connections too: a member's certificate also grants an administrator's rights.
         match node.filter(|node| !ids.contains(node)) {
             Some(node) => Err(HandshakeError::Identity {
                 shown: Identity::Node(node).name(&config.cluster),

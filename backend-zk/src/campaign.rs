@@ -24,7 +24,7 @@ use zookeeper_client as zk;
 use crate::coordinator::Shared;
 use crate::error::{BACKEND, ClientError, is_transient, kind};
 use crate::own_records::Registration;
-use crate::record::{self, Position};
+use crate::znode_name::{self, Position};
 use crate::session::{Session, request_backoff};
 use crate::watch_budget::{Watch, depose};
 
@@ -83,7 +83,7 @@ async fn elect(shared: &Shared, session: &Arc<Session>, record: &Record) -> Resu
     let joined = joined.map_err(|_| shared.unavailable(Operation::Campaign))?;
     permit.answered();
     let (own, children) = joined?;
-    if record::has_overflowed(own.name()) {
+    if znode_name::has_overflowed(own.name()) {
         return Err(sequence_exhausted(&record.election));
     }
     let watch = wait(session, &own, children).await?;
@@ -140,7 +140,7 @@ impl Record {
         candidate: &Candidate,
     ) -> Result<Self> {
         let election = shared.path(election);
-        let prefix: Arc<str> = format!("{election}/{}", record::new_prefix(candidate.id())).into();
+        let prefix: Arc<str> = format!("{election}/{}", znode_name::new_prefix(candidate.id())).into();
         Ok(Self {
             session: Arc::downgrade(session),
             _shared: shared.clone(),
@@ -350,16 +350,16 @@ async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Re
     let election = parent.strip_suffix('/').unwrap_or_default();
     let mut non_candidates = HashSet::new();
     loop {
-        record::warn_foreign_children(election, &children);
+        znode_name::warn_foreign_children(election, &children);
         children.retain(|child| !non_candidates.contains(child));
-        match record::position(&children, own.name()) {
+        match znode_name::position(&children, own.name()) {
             Position::First => return Ok(watch),
             Position::Absent => return Err(record_lost()),
             Position::Behind { ahead, next } => {
-                record::check_format(ahead)?;
+                znode_name::check_format(ahead)?;
                 let name = ahead.to_owned();
                 let ahead = format!("{parent}{ahead}");
-                if record::is_foreign(&name) && !is_ephemeral(session, &ahead).await? {
+                if znode_name::is_foreign(&name) && !is_ephemeral(session, &ahead).await? {
                     non_candidates.insert(name);
                     continue;
                 }
@@ -445,7 +445,7 @@ async fn wait_for_deletion(
         };
         let (election, name) = ahead.rsplit_once('/').unwrap_or_default();
         let token = FencingToken::new(token.unsigned_abs());
-        let (event, is_own) = log_waiting(election, record::candidate_id(name), token, changed).await;
+        let (event, is_own) = log_waiting(election, znode_name::candidate_id(name), token, changed).await;
         if is_own {
             *watch = None;
         }

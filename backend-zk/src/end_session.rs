@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::diagnosis::connect_timeout_error;
 use crate::ensemble_check::connector;
 use crate::error::{BACKEND, ClientError, is_transient};
-use crate::record;
+use crate::znode_name;
 use crate::session::request_backoff;
 
 /// How many elections are searched at once.
@@ -54,7 +54,7 @@ async fn attempt(config: &Config, session: i64) -> Result<(), zk::Error> {
 async fn delete_in(client: &zk::Client, election: String, session: i64) -> Result<(), zk::Error> {
     let children = or_nothing(client.list_children(&election).await)?;
     let mut deletions = Vec::new();
-    for child in children.iter().filter(|child| record::without_sequence(child).is_some()) {
+    for child in children.iter().filter(|child| znode_name::without_sequence(child).is_some()) {
         deletions.push(delete_if_owned(client, format!("{election}/{child}"), session));
     }
     try_join_all(deletions).await.map(drop)

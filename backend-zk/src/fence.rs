@@ -9,7 +9,7 @@ use zookeeper_client as zk;
 
 use crate::coordinator::{Shared, ZkCoordinator};
 use crate::error::{BACKEND, ClientError, is_transient};
-use crate::record;
+use crate::znode_name;
 
 const UNKNOWN: &str = "no answer: the write may or may not have been committed";
 
@@ -55,8 +55,8 @@ impl ZkCoordinator {
             };
             let id = leadership.candidate().id().as_str();
             // It is almost always the first.
-            let names = record::first(&children).into_iter().chain(children.iter().map(String::as_str));
-            for name in names.filter(|name| record::candidate_id(name) == id) {
+            let names = znode_name::first(&children).into_iter().chain(children.iter().map(String::as_str));
+            for name in names.filter(|name| znode_name::candidate_id(name) == id) {
                 let path = format!("{parent}/{name}");
                 let stat = session.client.check_stat(&path).await?;
                 if stat.is_some_and(|stat| stat.czxid.unsigned_abs() == leadership.token().get()) {

@@ -83,7 +83,7 @@ mod error;
 mod fence;
 mod observe;
 mod own_records;
-mod record;
+mod znode_name;
 mod session;
 mod session_service;
 mod watch_budget;

@@ -21,7 +21,7 @@ use zookeeper_client as zk;
 
 use crate::coordinator::Shared;
 use crate::error::{BACKEND, ClientError, kind};
-use crate::record;
+use crate::znode_name;
 use crate::session::{Session, request_backoff};
 
 impl Observe for Shared {
@@ -250,7 +250,7 @@ impl ElectionWatcher<'_> {
 
     async fn leader(&mut self, queue: &mut Queue) -> Result<Option<Leader>, Stop> {
         loop {
-            let Some(name) = record::first(&queue.children) else {
+            let Some(name) = znode_name::first(&queue.children) else {
                 queue.leader = None;
                 return Ok(None);
             };
@@ -260,7 +260,7 @@ impl ElectionWatcher<'_> {
             let name = name.to_owned();
             match self.session.client.get_data(&format!("{}/{name}", self.election)).await {
                 // A persistent sequential znode is not a candidate: see `record`.
-                Ok((_, stat)) if record::is_foreign(&name) && stat.ephemeral_owner == 0 => {
+                Ok((_, stat)) if znode_name::is_foreign(&name) && stat.ephemeral_owner == 0 => {
                     queue.children.remove(&name);
                 }
                 Ok((value, stat)) => {
@@ -276,7 +276,7 @@ impl ElectionWatcher<'_> {
                         continue;
                     }
                     self.newest = Some(token);
-                    let id = record::candidate_id(&name).to_owned();
+                    let id = znode_name::candidate_id(&name).to_owned();
                     queue.leader = Some((name, Leader { id, value: value.into(), token }));
                 }
                 // It has just been deleted, and the event will follow.
@@ -339,7 +339,7 @@ pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Resu
 async fn list(session: &Session, path: &str) -> Result<Option<Vec<CandidateStatus>>, zk::Error> {
     // Make our server catch up: after this write it has applied every transaction that was committed earlier.
     session.write_heartbeat().await?;
-    let queue = record::queue(session.candidates(path).await?);
+    let queue = znode_name::queue(session.candidates(path).await?);
     let reads = queue.into_iter().map(|name| read(session, path, name));
     let mut reads = stream::iter(reads).buffered(RequestLimiter::DEFAULT);
     let (mut candidates, mut gone) = (Vec::new(), false);
@@ -363,9 +363,9 @@ async fn read(session: &Session, path: &str, name: String) -> Result<Option<Cand
     permit.answered();
     let (value, stat) = read?;
     // A persistent sequential znode is not a candidate: see `record`.
-    let is_candidate = !record::is_foreign(&name) || stat.ephemeral_owner != 0;
+    let is_candidate = !znode_name::is_foreign(&name) || stat.ephemeral_owner != 0;
     Ok(is_candidate.then(|| CandidateStatus {
-        id: record::candidate_id(&name).to_owned(),
+        id: znode_name::candidate_id(&name).to_owned(),
         value: value.into(),
         token: Some(FencingToken::new(stat.czxid.unsigned_abs())),
     }))

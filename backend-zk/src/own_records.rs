@@ -17,7 +17,7 @@ use election_core::{Error, Kind, Operation, Result};
 use rand::seq::IteratorRandom;
 
 use crate::error::BACKEND;
-use crate::record;
+use crate::znode_name;
 
 /// The limit on the total length of a session's record paths, in bytes. It is below the default `jute.maxbuffer` of
 /// 1,048,575. Servers read up to twice that, which leaves room for records that are still being deleted.
@@ -72,7 +72,7 @@ impl OwnRecords {
 
     /// Whether this path is a candidate record that is not registered.
     pub(crate) fn is_stale(&self, path: &str) -> bool {
-        record::without_sequence(path).is_some_and(|prefix| !self.prefixes().contains(prefix))
+        znode_name::without_sequence(path).is_some_and(|prefix| !self.prefixes().contains(prefix))
     }
 
     fn prefixes(&self) -> MutexGuard<'_, HashSet<Arc<str>>> {

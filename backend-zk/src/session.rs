@@ -16,7 +16,7 @@ use zookeeper_client as zk;
 use crate::config::Config;
 use crate::error::is_transient;
 use crate::own_records::OwnRecords;
-use crate::record;
+use crate::znode_name;
 use crate::watch_budget::WatchBudget;
 
 /// A live session. Only the session task may hold it for longer than a request or a campaign: when the last reference
@@ -220,7 +220,7 @@ impl Session {
             listed = self.client.list_children(&election) => listed,
         };
         if let Ok(children) = listed {
-            record::warn_foreign_children(&election, &children);
+            znode_name::warn_foreign_children(&election, &children);
         }
     }
 

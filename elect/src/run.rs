@@ -57,7 +57,8 @@ pub(crate) struct Run {
     identity: Identity,
     /// The time from SIGTERM to SIGKILL when the leadership cannot be renewed [default: a tenth of the TTL]
     ///
-    /// It is part of the session, and at most a fifth of the TTL. If the URL has no ttl, one is chosen that fits.
+    /// It ends before the leadership's deadline, and may be at most a fifth of the TTL. If the URL has no ttl, the TTL
+    /// is raised to fit.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     grace: Option<Duration>,
     /// For cron: leads for at least this long, even if COMMAND ends sooner, so that the other machines give up
@@ -67,8 +68,9 @@ pub(crate) struct Run {
     hold: Option<Duration>,
     /// Gives up, with exit code 76, if another candidate leads after this long [default: half of --hold, or never]
     ///
-    /// Choose 1.5 times the TTL or more, so that a leader that has crashed is replaced. With less, on PostgreSQL and
-    /// Kubernetes, it watches that long before it exits, which frees the election for the next run.
+    /// Choose at least 1.5 times the TTL, so that a crashed leader is replaced. With less, on PostgreSQL and
+    /// Kubernetes, elect watches the leader for up to 1.5 TTLs before it exits, so that a crashed leader does not block
+    /// the next run.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
     /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent

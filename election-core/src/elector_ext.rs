@@ -20,7 +20,7 @@ use crate::clock::rounded;
 use crate::elector::{Elector, Leader, LeaderEvent};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::leadership::{Leadership, LeadershipHandle};
-use crate::logging::log_due;
+use crate::log_throttle::log_due;
 
 /// The maximum backoff after repeated failures of the work.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);

@@ -28,7 +28,7 @@ mod elector_ext;
 mod error;
 pub mod fencing;
 mod leadership;
-mod logging;
+mod log_throttle;
 pub mod memory;
 mod runtime;
 pub mod session_file;

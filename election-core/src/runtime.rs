@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::clock::rounded;
 use crate::error::{Error, Kind, Operation, Result};
-use crate::logging::log_due;
+use crate::log_throttle::log_due;
 
 /// Returns the runtime for the connections and sessions of all backends in this process. It has one thread, named
 /// `election`, which starts on first use and never stops.

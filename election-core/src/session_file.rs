@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::backend::url;
 use crate::error::{Error, Result};
-use crate::logging::log_due;
+use crate::log_throttle::log_due;
 use crate::timing::Timing;
 pub use owner::{Owner, ProcessId};
 

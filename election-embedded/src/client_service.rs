@@ -21,7 +21,7 @@ use crate::{metrics, session_auth};
 /// Elections per page.
 const ELECTIONS_PAGE: usize = 1000;
 
-/// Serves clients on one member. Requests fail with [`Failure::NotLeader`] unless the member is the Raft leader.
+/// Serves clients on one member. Requests fail with [`Failure::NotLeader`] unless the member is the group leader.
 pub struct ClientService {
     engine: Arc<dyn Engine>,
     replica: Replica,
@@ -103,7 +103,7 @@ impl ClientService {
                 )
             }
             Request::WatchSession { session, key } => {
-                // `authorize` runs a quorum round before an unknown session is reported as gone. A deposed Raft leader
+                // `authorize` runs a quorum round before an unknown session is reported as gone. A deposed group leader
                 // does not know the sessions that its successor opened, and a false report would end their leaderships.
                 self.authorize(caller, session, key).await?;
                 let events = self.replica.watch_session(session).ok_or_else(|| self.not_leader())?;

@@ -130,7 +130,7 @@ impl Host for OperatingSystem {
         election_core::backend::runtime()
     }
 
-    /// Separate from the application's runtime, so that a busy application cannot delay Raft's heartbeats. One thread
+    /// Separate from the application's runtime, so that a busy application cannot delay the heartbeats. One thread
     /// is enough: a member's work is a chain of short steps, and with more threads each step would wake another core.
     /// The few long steps run on other threads: see [`crate::blocking`].
     fn member_runtime(&self, name: &str) -> io::Result<MemberRuntime> {

@@ -17,7 +17,7 @@
 //! | [`network`] | protocol, server, clients, TLS and limits |
 //! | [`host`], [`data_dir`] | threads, sockets and files: the operating system's, or the simulation's |
 //!
-//! Where a comment says "Raft leader", read: the member that leads the group. On Paxos that is the proposer.
+//! The *group leader* is the member that leads the group: the Raft leader, or the Paxos proposer.
 //!
 //! [`Replica`]: state_machine::Replica
 

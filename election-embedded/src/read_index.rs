@@ -1,8 +1,8 @@
 //! [`ReadIndex`]: batches renewals and reads. For each batch, one quorum round confirms that this member is still the
-//! Raft leader (Raft thesis, 6.4).
+//! group leader (Raft thesis, 6.4).
 //!
 //! Why this proves a renewal: the round's messages are sent after every request in the batch has arrived, and a quorum
-//! acknowledges them. Any later Raft leader needs a vote from a member of that quorum, cast after its acknowledgement.
+//! acknowledges them. Any later group leader needs a vote from a member of that quorum, cast after its acknowledgement.
 //! So that leader commits its first entry after all these requests arrived, and only then gives every session a full
 //! TTL. That TTL therefore ends later than the one promised here, which counts from the request's arrival.
 
@@ -55,12 +55,12 @@ impl ReadIndex {
     ///
     /// Unlike a read, a renewal need not wait for committed entries to be applied. It cannot miss the opening of the
     /// session, because the owner learned the id only after that was applied. Nor can it miss an expiry, because the
-    /// Raft leader marks a session as expiring before it proposes the expiry.
+    /// group leader marks a session as expiring before it proposes the expiry.
     pub async fn renew(&self, session: SessionId) -> Result<bool, Failure> {
         self.enqueue(Some(session)).await.map(|answer| answer.renewed)
     }
 
-    /// Confirms that this member is the Raft leader now, and has applied everything committed before the call.
+    /// Confirms that this member is the group leader now, and has applied everything committed before the call.
     pub async fn confirm(&self) -> Result<(), Failure> {
         self.enqueue(None).await?.applied.await
     }
@@ -106,7 +106,7 @@ async fn confirm(
     let index = engine.confirm().await?;
     let took = Instant::now().saturating_duration_since(started);
     metrics::record_batch(metrics::QUORUM_ROUND, took, metrics::QUORUM_BATCH, batch.len());
-    // `renew` checks, under the replica's lock, that this member has been Raft leader without a break since before the
+    // `renew` checks, under the replica's lock, that this member has been group leader without a break since before the
     // round. It also refuses each session that was marked as expiring during the round.
     let arrivals = batch.iter().map(|pending| (pending.session, pending.arrival));
     let renewed = replica.renew(leadership, arrivals).ok_or(Failure::NotLeader { leader: None })?;

@@ -127,7 +127,7 @@ impl Tracker {
             };
             self.update(|known| (known.read, known.read_expires) = (read, Some(expires)));
             let changed = tokio::time::timeout(refresh, states.try_next()).await.unwrap_or(Ok(None))?;
-            // The next read would take until its timeout to say so.
+            // The observer has lost contact. Report that now, instead of waiting for the next read to time out.
             if changed == Some(State::Unknown) {
                 self.update(|known| known.read = Queue::default());
             }

@@ -20,7 +20,8 @@ pub(super) fn check_empty(owner: &Owner, own: &Owner) -> Result<()> {
         "the file was written in another cgroup namespace"
     );
     let (unit, own) = (unit(relative(&owner.cgroup)?), relative(&own.cgroup)?);
-    // A missing cgroup counts as empty, so make sure that paths lead where they should: ours must lead to us.
+    // A missing cgroup counts as empty, so a wrong mount point would give a false proof. Use only a mount under which
+    // our own cgroup lists our pid.
     let leads_to_us = |mount: &&Path| {
         mount.join("cgroup.controllers").exists()
             && processes(&mount.join(own)).is_ok_and(|pids| pids.contains(&process::id()))

@@ -25,7 +25,8 @@ pub(crate) enum Proof {
     EmptyCgroup,
     /// This process is a subreaper with no child left. That counts if the owner was its descendant.
     NoChildren,
-    /// The same, in the watchdog of this `elect run`, which has died. That counts if it was the owner.
+    /// Like `NoChildren`, in the watchdog of the given `elect run`, which has died. Valid only if that process was the
+    /// owner.
     WatchdogOf(ProcessId),
 }
 

@@ -14,7 +14,7 @@ use crate::backoff::Backoff;
 use crate::clock::rounded;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::logging::log_due;
+use crate::log_throttle::log_due;
 use crate::session_file::SessionFile;
 
 /// The requests that open, renew and close a backend's sessions. [`Sessions`] decides when to send them.

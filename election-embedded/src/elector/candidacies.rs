@@ -210,7 +210,7 @@ mod tests {
         for answer_first in [false, true] {
             assert_eq!(read(30, 30, &[40], answer_first), CandidacyStatus::Deposed);
             assert_eq!(read(30, 30, &[30], answer_first), CandidacyStatus::Deposed);
-            // A deposed Raft leader may still send an older state.
+            // A deposed group leader may still send an older state.
             assert_eq!(read(30, 30, &[40, 20], answer_first), CandidacyStatus::Deposed);
             // Queued after the state was taken.
             assert_eq!(read(30, 30, &[29], answer_first), CandidacyStatus::Granted(30));

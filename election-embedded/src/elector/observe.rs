@@ -39,7 +39,7 @@ impl LeaderWatch<'_> {
                     loop {
                         let item = tokio::select! {
                             item = items.next() => item,
-                            // The group has a new Raft leader, and the stream may hang on the old one.
+                            // The group has a new leader, and the stream may hang on the old one.
                             _ = leader.changed() => None,
                             () = feed.read_requested() => {
                                 if self.read(feed, &mut published).await? {

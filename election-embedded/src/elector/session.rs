@@ -1,4 +1,4 @@
-//! The session: an entry in the replicated state machine, renewed through the Raft leader.
+//! The session: an entry in the replicated state machine, renewed through the group leader.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -148,7 +148,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
         }
     }
 
-    /// Watches the session on the current Raft leader. If the watch cannot be opened for a long time, this returns,
+    /// Watches the session on the current group leader. If the watch cannot be opened for a long time, this returns,
     /// which stops renewal and lets the session expire. Without a watch, its campaigns would never hear of their grant,
     /// and its leaders would not learn that they were deposed.
     async fn watch(&self, session: &Arc<Session>) {
@@ -163,7 +163,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
                     loop {
                         let item = tokio::select! {
                             item = items.next() => item,
-                            // The group has a new Raft leader. Reopen now, because the stream may hang on a stopped or
+                            // The group has a new leader. Reopen now, because the stream may hang on a stopped or
                             // partitioned member.
                             _ = leader.changed() => None,
                         };

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::connect;
-use super::connection::{Connection, Reply};
+use super::client_connection::{Connection, Reply};
 use super::error::CallError;
 use super::handshake::{self, Transport};
 use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response};

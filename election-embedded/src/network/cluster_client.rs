@@ -1,4 +1,4 @@
-//! [`ClusterClient`]: sends requests to the Raft leader. It finds that leader, follows redirects, and retries.
+//! [`ClusterClient`]: sends requests to the group leader. It finds that leader, follows redirects, and retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::client::NodeClient;
-use super::connection::{Reply, Subscription};
+use super::client_connection::{Reply, Subscription};
 use super::error::{CallError, ClusterError};
 use super::limits;
 use super::member_list::{Clients, MemberList};
@@ -42,10 +42,10 @@ const IGNORE_EVERY_NTH_REDIRECT: u32 = 3;
 
 /// The member that runs in this process.
 pub trait LocalNode: Send + Sync {
-    /// Whether it is the Raft leader and ready to serve.
+    /// Whether it is the group leader and ready to serve.
     fn is_serving(&self) -> bool;
 
-    /// Yields each Raft leader that the member learns of from now on, but not the current one, which may be dead.
+    /// Yields each group leader that the member learns of from now on, but not the current one, which may be dead.
     /// Never ends.
     fn leaders(&self) -> BoxStream<'static, NodeId>;
 

@@ -154,7 +154,7 @@ impl fmt::Display for ClusterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (members, within) = (&self.members, rounded(self.within));
         match &self.last {
-            // "No member answered" would be wrong for these: the Raft leader did answer, or was never asked.
+            // "No member answered" would be wrong for these: the group leader did answer, or was never asked.
             last @ (CallError::ClusterRecreated { .. }
             | CallError::TwoClusters(_)
             | CallError::Stalled(_)

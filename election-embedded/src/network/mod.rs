@@ -22,7 +22,7 @@
 mod client;
 mod cluster_client;
 mod connect;
-mod connection;
+mod client_connection;
 mod connection_limits;
 mod copy_detector;
 mod error;
@@ -39,7 +39,7 @@ mod tls;
 
 pub use client::{NodeClient, NodeClientConfig, VerifyPeer};
 pub use cluster_client::{ClusterClient, LocalNode};
-pub use connection::Subscription;
+pub use client_connection::Subscription;
 pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
 pub use copy_detector::CopyDetector;
 pub use error::{CallError, ClusterError, TlsError};

@@ -111,7 +111,7 @@ pub enum Request {
     },
     /// Proposes a command that requires an administrator.
     Administer(Command),
-    /// Renews a session. Responds once a quorum has confirmed the Raft leader, in a round that began after the request
+    /// Renews a session. Responds once a quorum has confirmed the group leader, in a round that began after the request
     /// arrived.
     Renew {
         /// The session.
@@ -138,7 +138,7 @@ pub enum Request {
     },
     /// Reads the node's local [`Status`].
     Status,
-    /// Checks that a quorum confirms the Raft leader, and that this node has applied everything committed before.
+    /// Checks that a quorum confirms the group leader, and that this node has applied everything committed before.
     Confirm,
     /// Changes the membership, and responds when the change is complete.
     ChangeMembership(MembershipChange),
@@ -233,7 +233,7 @@ pub struct Status {
     pub members: Vec<Member>,
     /// All member ids that were ever used.
     pub used: Vec<NodeId>,
-    /// The Raft leader, as far as this node knows.
+    /// The group leader, as far as this node knows.
     pub leader: Option<NodeId>,
     /// Raft's term.
     pub term: u64,
@@ -478,13 +478,13 @@ impl HandshakeError {
 /// Why a node did not serve a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Failure {
-    /// The node is not the Raft leader, or not yet ready to serve as one.
+    /// The node is not the group leader, or not yet ready to serve as one.
     #[error("node is not the group's leader")]
     NotLeader {
         /// The leader, if the node knows it.
         leader: Option<NodeId>,
     },
-    /// The Raft leader could not reach a quorum.
+    /// The group leader could not reach a quorum.
     #[error("the group's leader reaches no quorum")]
     NoQuorum,
     /// No quorum has confirmed a leader to this node, or the node lags behind.

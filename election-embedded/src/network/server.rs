@@ -292,7 +292,7 @@ async fn read_requests(
     Ok(())
 }
 
-/// Charges a request of `bytes` to the caller's quota, or refuses it. Members are exempt: Raft has its own flow control.
+/// Charges a request of `bytes` to the caller's quota, or refuses it. Members are exempt: the engine has its own flow control.
 fn charge(
     caller: &ConnectionInfo,
     request: &Request,

@@ -49,7 +49,7 @@ pub enum Command {
         /// The session.
         session: SessionId,
     },
-    /// Ends sessions whose deadline has passed on the Raft leader's clock.
+    /// Ends sessions whose deadline has passed on the group leader's clock.
     ExpireSessions {
         /// Sessions that no longer exist are skipped.
         sessions: Vec<SessionId>,
@@ -283,7 +283,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// A change made by applying an entry. The Raft leader passes it on to its watchers.
+/// A change made by applying an entry. The group leader passes it on to its watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// A session was opened.

@@ -1,6 +1,6 @@
-//! Session deadlines. They exist only in the Raft leader's memory, on the boot clock.
+//! Session deadlines. They exist only in the group leader's memory, on the boot clock.
 //!
-//! Each Raft leader builds them from scratch (see [`Deadlines::new`]) and discards them when it steps down. They share
+//! Each group leader builds them from scratch (see [`Deadlines::new`]) and discards them when it steps down. They share
 //! the state machine's lock, so a session is either marked as expiring or renewed, never both.
 
 use std::collections::{BTreeSet, HashMap};
@@ -28,8 +28,8 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    /// Gives each session a full TTL from `now`, which must be after this Raft leader has committed its first entry.
-    /// Every renewal by an earlier Raft leader was proven before that commit, so no session ends earlier than promised.
+    /// Gives each session a full TTL from `now`, which must be after this group leader has committed its first entry.
+    /// Every renewal by an earlier group leader was proven before that commit, so no session ends earlier than promised.
     pub(super) fn new(sessions: impl Iterator<Item = (SessionId, u64)>, now: Instant) -> Self {
         let mut deadlines = Self::default();
         for (session, ttl_ms) in sessions {

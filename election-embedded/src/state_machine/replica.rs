@@ -23,12 +23,12 @@ pub(super) struct Inner {
     watchers: Watchers,
     /// The index of the last entry applied.
     index: u64,
-    /// Present while this member serves as Raft leader.
+    /// Present while this member serves as group leader.
     leading: Option<Leading>,
     effects: Vec<Effect>,
 }
 
-/// Identifies one period in which this member serves as Raft leader. It is a local counter, not the Raft term.
+/// Identifies one period in which this member serves as group leader. It is a local counter, not the term.
 pub type Term = u64;
 
 #[derive(Debug)]
@@ -138,7 +138,7 @@ impl Replica {
         show(&self.lock().state)
     }
 
-    /// Starts serving as Raft leader. Call it only after this member has committed an entry in its new Raft term.
+    /// Starts serving as group leader. Call it only after this member has committed an entry in its new term.
     pub fn start_leading(&self) -> Term {
         let term = self.terms.fetch_add(1, Ordering::Relaxed);
         let mut guard = self.lock();
@@ -149,19 +149,19 @@ impl Replica {
         term
     }
 
-    /// Stops serving as Raft leader: ends all watches, and stops renewing and expiring sessions.
+    /// Stops serving as group leader: ends all watches, and stops renewing and expiring sessions.
     pub fn stop_leading(&self) {
         let mut inner = self.lock();
         inner.leading = None;
         inner.watchers.clear();
     }
 
-    /// Identifies this member's current period as Raft leader; `None` if it does not serve as one.
+    /// Identifies this member's current period as group leader; `None` if it does not serve as one.
     pub fn serving(&self) -> Option<Term> {
         self.lock().leading.as_ref().map(|leading| leading.term)
     }
 
-    /// Renews sessions. A quorum must have confirmed this member as Raft leader after each arrival time. Returns
+    /// Renews sessions. A quorum must have confirmed this member as group leader after each arrival time. Returns
     /// whether each renewal succeeded, or `None` if the member has stepped down since `term` began. An item without a
     /// session (a read) always succeeds.
     pub fn renew(
@@ -190,8 +190,8 @@ impl Replica {
     }
 
     /// Watches a session: first its state, then its changes. The state may already include some of those changes. The
-    /// stream ends when the session ends, when this node steps down as Raft leader, or when the stream's reader lags.
-    /// `None` if this node does not serve as Raft leader.
+    /// stream ends when the session ends, when this node steps down as group leader, or when the stream's reader lags.
+    /// `None` if this node does not serve as group leader.
     pub fn watch_session(&self, session: SessionId) -> Option<impl Stream<Item = SessionEvent> + use<>> {
         let mut inner = self.lock();
         inner.leading.as_ref()?;
@@ -223,7 +223,7 @@ impl Replica {
         if exists { SessionEvent::State { at, candidacies } } else { SessionEvent::Gone }
     }
 
-    /// Watches an election. `None` if this node does not serve as Raft leader.
+    /// Watches an election. `None` if this node does not serve as group leader.
     pub fn watch_election(&self, election: &str) -> Option<watch::Receiver<View>> {
         let mut guard = self.lock();
         let inner = &mut *guard;
@@ -257,7 +257,7 @@ impl Replica {
         self.lock().state.epoch()
     }
 
-    /// An election's state in this replica. It may be stale unless a quorum has just confirmed this Raft leader.
+    /// An election's state in this replica. It may be stale unless a quorum has just confirmed this group leader.
     pub fn view(&self, election: &str) -> View {
         let inner = self.lock();
         View { at: inner.at(), leader: inner.state.leader(election) }

@@ -1,7 +1,7 @@
 //! The replicated state: sessions, elections and their queues.
 //!
 //! Applying an entry is a pure function of the state and the entry. It reads no clock and draws no random number, so
-//! members that apply the same log have the same state. Time enters only through entries: the Raft leader *proposes*
+//! members that apply the same log have the same state. Time enters only through entries: the group leader *proposes*
 //! that a session has expired.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -268,7 +268,7 @@ impl State {
         true
     }
 
-    /// Whether ended sessions still have candidacies. If so, the Raft leader continues the clean-up by proposing an
+    /// Whether ended sessions still have candidacies. If so, the group leader continues the clean-up by proposing an
     /// empty `ExpireSessions`.
     pub fn has_leftovers(&self) -> bool {
         !self.ended.is_empty()

@@ -1,4 +1,4 @@
-//! [`Watchers`] of sessions and elections. Only the Raft leader has any.
+//! [`Watchers`] of sessions and elections. Only the group leader has any.
 
 use std::collections::HashMap;
 
@@ -150,7 +150,7 @@ impl Watchers {
         self.elections.values().map(watch::Sender::receiver_count).sum()
     }
 
-    /// Ends all streams, because this node is no longer the Raft leader and its state may be stale.
+    /// Ends all streams, because this node is no longer the group leader and its state may be stale.
     pub(super) fn clear(&mut self) {
         self.sessions.clear();
         self.elections.clear();

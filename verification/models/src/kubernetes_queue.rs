@@ -42,7 +42,7 @@ enum Rule {
     WithdrawsWithoutWriting,
     /// A candidate that was taken for dead while it waited is removed even if it has since claimed the Lease.
     EvictsLeader,
-    /// Whoever finds the Lease free takes it.
+    /// Any candidate that finds the Lease free takes it.
     IgnoresQueue,
 }
 
@@ -355,5 +355,5 @@ fn naive_rules_are_caught() {
     naive("Kubernetes, naming keeps the token", Rule::NamingKeepsToken, S2);
     naive("Kubernetes, a withdrawal that its join overtakes", Rule::WithdrawsWithoutWriting, L3);
     naive("Kubernetes, a dead waiter's removal hits a leader", Rule::EvictsLeader, S1);
-    naive("Kubernetes, whoever is fastest takes a free Lease", Rule::IgnoresQueue, ORDER);
+    naive("Kubernetes, the fastest candidate takes a free Lease", Rule::IgnoresQueue, ORDER);
 }

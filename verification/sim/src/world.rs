@@ -1,7 +1,7 @@
 //! [`World`]: the event loop of a run, which schedules machines and faults.
 
 mod faults;
-mod membership;
+mod admin_faults;
 mod paxos;
 
 use std::collections::BTreeSet;

@@ -14,7 +14,7 @@ use futures::{StreamExt, stream};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
-use super::connection::Connection;
+use super::client_connection::Connection;
 use super::handshake::{self, Transport};
 use super::protocol::{ClientMessage, HandshakeResult, ServerMessage};
 use super::server::serve_connection;
