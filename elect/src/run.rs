@@ -158,7 +158,8 @@ impl Run {
 
     /// Adds what the URL lacks: a TTL for the grace time, and a session file for the watchdog. Returns that file too.
     fn complete_url(&self, given: &str, own_file: PathBuf) -> Result<(String, PathBuf)> {
-        let mut added = Vec::from_iter(grace::ttl_parameter(self.grace, parameter(given, "ttl").as_deref())?);
+        let ttl = grace::ttl_parameter(self.grace, given, parameter(given, "ttl").as_deref())?;
+        let mut added = Vec::from_iter(ttl);
         let file = match parameter(given, "session_file").filter(|file| !file.is_empty()) {
             Some(file) => path::absolute(file)?,
             None => {

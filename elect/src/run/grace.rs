@@ -17,14 +17,20 @@ use crate::supervise::watchdog::Stop;
 /// on ZooKeeper, the deadline is at times less than a third of the TTL away.
 const TTL_PER_GRACE: u32 = 5;
 
-/// The lowest TTL that is chosen for a grace time.
-const LOWEST_TTL: Duration = Duration::from_secs(5);
+/// The lowest TTL that is chosen for a grace time. It is never below the backend's default.
+fn lowest_ttl(url: &str) -> Duration {
+    Duration::from_secs(match url.split(':').next() {
+        Some("kubernetes") => 15,
+        Some("zk") => 6,
+        _ => 5,
+    })
+}
 
 /// Returns the parameter that the URL needs for `grace`, if any. `ttl` is the value that it has.
-pub(super) fn ttl_parameter(grace: Option<Duration>, ttl: Option<&str>) -> Result<Option<String>> {
+pub(super) fn ttl_parameter(grace: Option<Duration>, url: &str, ttl: Option<&str>) -> Result<Option<String>> {
     let Some(grace) = grace else { return Ok(None) };
     let needed = grace.saturating_mul(TTL_PER_GRACE);
-    let Some(ttl) = ttl else { return Ok(Some(format!("ttl={}ms", needed.max(LOWEST_TTL).as_millis()))) };
+    let Some(ttl) = ttl else { return Ok(Some(format!("ttl={}ms", needed.max(lowest_ttl(url)).as_millis()))) };
     let ttl = url::duration("ttl", ttl)?;
     ensure!(
         needed <= ttl,
@@ -55,5 +61,24 @@ impl Grace {
 
     pub(super) fn before(self, deadline: Instant) -> Stop {
         Stop::new(deadline - self.for_killing, self.grace)
+    }
+}
+
+#[cfg(all(test, feature = "etcd", feature = "kubernetes", feature = "postgres", feature = "zk"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_grace_time_does_not_shorten_the_default_ttl() -> Result<()> {
+        for (url, default) in [
+            ("etcd://h", election::etcd::Config::default().ttl),
+            ("kubernetes://", election::kubernetes::Config::default().ttl),
+            ("postgres://h", election::postgres::Config::default().ttl),
+            ("zk://h", election::zookeeper::Config::default().ttl),
+        ] {
+            let chosen = ttl_parameter(Some(Duration::from_millis(100)), url, None)?;
+            assert_eq!(chosen, Some(format!("ttl={}ms", default.as_millis())), "{url}");
+        }
+        Ok(())
     }
 }
