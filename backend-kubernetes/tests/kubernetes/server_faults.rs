@@ -108,6 +108,8 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
     let Some(admin) = namespace().await? else { return Ok(()) };
     let (account, name) = (admin.service_account("limited", &[LEASES]).await?, admin.namespace());
     let tap = Tap::connect(&account, "ttl=30m&timeout=3s").await?;
+    let leading = Tap::connect(&account, &format!("ttl={}ms", (ttl() * 10).as_millis())).await?;
+    let leader = lead(&leading.coordinator).await?;
     // The account's requests get one seat, and are rejected while it is taken.
     let is_old = Kubernetes::shared().await?.version(0).await?.starts_with("v1.20.");
     let version = format!("flowcontrol.apiserver.k8s.io/{}", if is_old { "v1beta1" } else { "v1" });
@@ -151,7 +153,11 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
     assert!(rejected.iter().all(|exchange| exchange.status == 429), "{rejected:?}");
     assert!(rejected.is_sorted_by(|a, b| a.sent + Duration::from_secs(1) <= b.sent), "{rejected:?}");
     let campaign = Campaign::start(&tap.coordinator);
+    // A leader whose renewal was rejected goes on if the overload ends before its deadline.
+    leading.sends(1, |exchange| exchange.is_election_write && exchange.status == 429).await?;
     slow_link.cut().await?;
+    renewed(&leader, 1).await?;
+    leader.resign().await?;
     campaign.wins().await.map(drop)
 }
 

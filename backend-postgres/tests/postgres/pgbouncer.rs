@@ -1,4 +1,5 @@
-//! The backend behind PgBouncer in transaction mode: laws of every topic that needs no server of its own, and the fence.
+//! The backend behind PgBouncer in transaction mode: laws of every topic that needs no server of its own, the fence,
+//! and a restart.
 
 use anyhow::{Result, ensure};
 use election_core::Kind;
@@ -7,7 +8,7 @@ use testkit::conformance::postgres::pooled;
 use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
 
-use crate::support::{Campaign, LONG, client, connect, lead, start, ttl};
+use crate::support::{Campaign, LONG, client, connect, lead, renewed, start, ttl};
 
 macro_rules! laws {
     ($($topic:ident::$law:ident)*) => {$(
@@ -45,5 +46,23 @@ async fn the_fence_holds_without_notifications() -> Result<()> {
     let _successor = waiting.wins().await?;
     let error = coordinator.fence().lock(&connection.transaction().await?, &handle).await.unwrap_err();
     ensure!(error.kind() == Kind::NotLeader, "{error}");
+    Ok(())
+}
+
+/// Our connections stay open, and the errors are the pooler's.
+#[tokio::test]
+async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let pooler = PgBouncer::start(&postgres, 2).await?;
+    let (servers, parameters) = ([pooler.endpoint()], format!("ttl={}ms&listen=no", (ttl() * 5).as_millis()));
+    let (first, second) = (connect(&servers, &parameters).await?, connect(&servers, &parameters).await?);
+    let leader = lead(&first, "e").await?;
+    let mut waiting = Campaign::queued(&second, "e").await?;
+    postgres.restart(0).await?;
+    renewed(&leader).await?;
+    waiting.keeps_waiting(ttl() / 3).await?;
+    let token = leader.check()?;
+    leader.resign().await?;
+    ensure!(waiting.wins().await?.token() > token);
     Ok(())
 }

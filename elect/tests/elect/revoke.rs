@@ -1,6 +1,7 @@
 //! `elect revoke`, with services that use the library.
 
 use std::{
+    collections::HashMap,
     fs,
     os::unix::fs::{PermissionsExt, chown},
     process::Command,
@@ -215,21 +216,32 @@ async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_servic
     Ok(())
 }
 
-/// With TLS, and a TTL that the test would not outlast.
+/// With a TTL that the test would not outlast.
 #[tokio::test]
 async fn the_session_of_a_dead_raft_member_is_ended_through_the_others() -> Result<()> {
+    revoke_a_member(|members, node| format!("rafts://{members}?ttl=5m&data=data-{node}")).await
+}
+
+#[tokio::test]
+async fn the_session_of_a_dead_paxos_member_is_ended_through_the_others() -> Result<()> {
+    revoke_a_member(|members, _| format!("paxos+tls://{members}?ttl=5s&heartbeat=100ms")).await
+}
+
+async fn revoke_a_member(url: impl Fn(&str, usize) -> String) -> Result<()> {
     let site = Site::any().await?;
     let ports = [Port::lease()?, Port::lease()?, Port::lease()?];
     let members = ports.iter().map(|port| port.address().to_string()).collect::<Vec<_>>().join(",");
     let certificates = testkit::tls::RaftCertificates::new(3)?;
     let member = |node: usize| {
         let (id, tls) = (format!("m{node}"), certificates.query(&format!("node-{node}")));
-        let url = format!("rafts://{members}?ttl=5m&timeout=30s&node={node}&data=data-{node}&{tls}");
-        service(&site, &url, "e", &id, &[ELECT, "revoke", &format!("{id}.session"), "--"])
+        let url = format!("{}&timeout=30s&node={node}&{tls}", url(&members, node));
+        let service = service(&site, &url, "e", &id, &[ELECT, "revoke", &format!("{id}.session"), "--"])?;
+        anyhow::Ok((id, service))
     };
-    let _members = [member(1)?, member(2)?, member(3)?];
+    let mut members = (1..=3).map(member).collect::<Result<HashMap<_, _>>>()?;
     let leader = claiming(&site, 0).await?;
     send(leader.pids[0], Signal::KILL)?;
+    assert_says(&members.remove(&leader.id).context("no such member")?.ended().await?, 137, "ended the session");
     assert_ne!(claiming(&site, leader.token).await?.id, leader.id);
     Ok(())
 }

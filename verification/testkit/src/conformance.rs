@@ -410,12 +410,13 @@ pub mod raft {
         Candidate, Coordinator, ElectionName, FencingToken,
         conformance::{Fixture, Needs, Process},
     };
-    use election_raft::{CandidateRecord, RaftAdmin, RaftConfig};
+    use election::paxos::{MAX_TTL, PaxosAdmin, PaxosConfig};
+    use election_raft::{Admin, CandidateRecord, RaftAdmin, RaftConfig};
     use futures::future::try_join_all;
 
     use super::ServerFixture;
     use crate::{
-        READY_WITHIN, WorkDir,
+        Backend, READY_WITHIN, WorkDir,
         ports::Port,
         raft::{RaftCluster, RaftOptions},
         service::{RaftService, Shared, raft_takeover, slowed},
@@ -457,17 +458,17 @@ pub mod raft {
         let options = RaftOptions::paxos(program).secure();
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Paxos group");
-        let ttl = slowed(TTL).min(election::paxos::MAX_TTL);
+        let ttl = slowed(TTL).min(MAX_TTL);
         Some(ServerFixture::new(RaftService::new(members, ttl).expect("a valid configuration")))
     }
 
-    /// A fixture whose first process is the embedded Raft leader; later processes are clients.
+    /// A fixture whose first process embeds the group leader; later processes are clients.
     ///
     /// Every law gets its own group inside the test process, so the first process's requests never use the network.
     /// This fixture cannot cut links or stop the service.
     pub struct Members {
-        admin: Arc<RaftAdmin>,
-        /// The Raft leader, until a law asks for its first process.
+        admin: Admin,
+        /// The group leader, until a law asks for its first process.
         leader: Mutex<Option<Arc<dyn Coordinator>>>,
         /// The other members, which keep the group alive after the first process has closed.
         _others: Vec<Arc<dyn Coordinator>>,
@@ -478,11 +479,11 @@ pub mod raft {
     }
 
     impl Members {
-        /// Forms a group.
+        /// Forms a group of Raft or Paxos.
         ///
         /// # Errors
         /// When it does not form.
-        pub async fn form() -> Result<Self> {
+        pub async fn form(backend: Backend) -> Result<Self> {
             static CERTIFICATES: OnceLock<RaftCertificates> = OnceLock::new();
             let count = members();
             let certificates =
@@ -490,19 +491,25 @@ pub mod raft {
             let folder = WorkDir::new("members-")?;
             let ports = (0..count).map(|_| Port::lease()).collect::<Result<Vec<_>>>()?;
             let list: Vec<String> = ports.iter().map(|port| port.address().to_string()).collect();
-            let (list, ttl) = (list.join(","), slowed(TTL).as_millis());
-            let url = |who: &str| format!("rafts://{list}?ttl={ttl}ms&{}", certificates.query(who));
+            let (list, ttl) = (list.join(","), slowed(TTL).min(MAX_TTL).as_millis());
+            let is_paxos = backend == Backend::Paxos;
+            let scheme = if is_paxos { "paxos+tls" } else { "rafts" };
+            let url = |who: &str| format!("{scheme}://{list}?ttl={ttl}ms&{}", certificates.query(who));
             let member = |id| {
-                let (url, data) = (url(&format!("node-{id}")), folder.path().display());
-                let url = format!("{url}&node={id}&data={data}/{id}");
+                let data = if is_paxos { String::new() } else { format!("&data={}/{id}", folder.path().display()) };
+                let url = format!("{}&node={id}{data}", url(&format!("node-{id}")));
                 async move { election::connect(&url).await }
             };
             let mut others = try_join_all((1..=count).map(member)).await?;
-            let admin = RaftAdmin::new(&RaftConfig::from_url(&url("admin"))?)?;
-            let leader = until("a Raft leader", READY_WITHIN, || async { Ok(admin.status().await.leader) });
+            let admin = if is_paxos {
+                Admin::clone(&*PaxosAdmin::new(&PaxosConfig::from_url(&url("admin"))?)?)
+            } else {
+                Admin::clone(&*RaftAdmin::new(&RaftConfig::from_url(&url("admin"))?)?)
+            };
+            let leader = until("a group leader", READY_WITHIN, || async { Ok(admin.status().await.leader) });
             let leader = others.remove(usize::try_from(leader.await?)? - 1);
             Ok(Self {
-                admin: Arc::new(admin),
+                admin,
                 leader: Mutex::new(Some(leader)),
                 _others: others,
                 client: url("client"),
@@ -532,7 +539,7 @@ pub mod raft {
         }
 
         fn ttl(&self) -> Duration {
-            slowed(TTL)
+            slowed(TTL).min(MAX_TTL)
         }
 
         fn takeover_bound(&self) -> Duration {
@@ -579,7 +586,7 @@ pub mod raft {
 
     struct MemberProcess {
         coordinator: Arc<dyn Coordinator>,
-        admin: Arc<RaftAdmin>,
+        admin: Admin,
     }
 
     impl MemberProcess {

@@ -85,6 +85,9 @@ async fn postgres_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
         "failover",
         "kill-leader",
+        "cut-leader",
+        "end-waiter",
+        "suspend",
         "pause-leader",
         "kill-server",
         "pause-server",

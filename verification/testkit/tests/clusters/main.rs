@@ -1,4 +1,4 @@
-//! The conformance laws on three servers, on an embedded Raft member, on a Raft group of five, and on Kubernetes.
+//! The conformance laws on three servers, on an embedded member of Raft or Paxos, on a Raft group of five, and on Kubernetes.
 #![forbid(unsafe_code)]
 #![cfg(all(
     feature = "etcd",
@@ -11,6 +11,7 @@
 mod etcd;
 mod kubernetes;
 mod library_comparison;
+mod paxos_members;
 mod raft_five;
 mod raft_members;
 mod zk;

@@ -1,10 +1,10 @@
 //! The conformance laws with a process that embeds the Raft leader, except those that cut links or stop the service.
 
 use election_core::conformance::{Fixture, Needs, conformance_tests};
-use testkit::conformance::raft::Members;
+use testkit::{Backend, conformance::raft::Members};
 
 async fn members(_needs: Needs) -> Option<impl Fixture> {
-    Some(Members::form().await.expect("a group"))
+    Some(Members::form(Backend::Raft).await.expect("a group"))
 }
 
 conformance_tests! { @themes (members)

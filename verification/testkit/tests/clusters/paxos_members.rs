@@ -1,0 +1,27 @@
+//! The laws of cancellation and closing, with a process that embeds the Paxos proposer. Each waits 5 s for its group, so
+//! the other laws run only on clients.
+
+use election_core::conformance::{Fixture, Needs, conformance_tests};
+use testkit::{Backend, conformance::raft::Members};
+
+async fn members(_needs: Needs) -> Option<impl Fixture> {
+    Some(Members::form(Backend::Paxos).await.expect("a group"))
+}
+
+conformance_tests! { @themes (members)
+    cancel Shared {
+        a_campaign_dropped_anywhere_leaves_nothing
+        a_waiting_campaign_dropped_anywhere_leaves_nothing
+        a_campaign_dropped_while_it_wins_leaves_nothing
+    }
+    leaks Own {
+        an_observation_dropped_anywhere_leaves_nothing
+    }
+    resign Shared {
+        a_resign_dropped_anywhere_resigns
+    }
+    close Shared {
+        close_ends_everything
+        a_dropped_close_still_closes
+    }
+}
