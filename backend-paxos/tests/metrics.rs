@@ -17,7 +17,8 @@ async fn they_show_a_founding_and_a_member_that_is_down() -> Result<()> {
     let ports = [Port::lease()?, Port::lease()?, Port::lease()?];
     let list = ports.iter().map(|port| port.address().to_string()).collect::<Vec<_>>().join(",");
     let start = async |id: u64| {
-        PaxosMember::start(&PaxosConfig::from_url(&format!("paxos://{list}?heartbeat=200ms&node={id}"))?).await
+        PaxosMember::start(&PaxosConfig::from_url(&format!("paxos://{list}?heartbeat=200ms&node={id}"))?)
+            .await
     };
     let _founders = (start(1).await?, start(2).await?);
     shows("election_paxos_foundings_total 1").await?;

@@ -24,9 +24,9 @@ use zookeeper_client as zk;
 use crate::coordinator::Shared;
 use crate::error::{BACKEND, ClientError, is_transient, kind};
 use crate::own_records::Registration;
-use crate::znode_name::{self, Position};
 use crate::session::{Session, request_backoff};
 use crate::watch_budget::{Watch, depose};
+use crate::znode_name::{self, Position};
 
 /// An uncontested leader sets the watch on its record only after this delay, so that a short leadership costs just
 /// two requests. A deletion during the delay is noticed at its end, by the read that sets the watch.

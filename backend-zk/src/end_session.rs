@@ -14,8 +14,8 @@ use crate::config::Config;
 use crate::diagnosis::connect_timeout_error;
 use crate::ensemble_check::connector;
 use crate::error::{BACKEND, ClientError, is_transient};
-use crate::znode_name;
 use crate::session::request_backoff;
+use crate::znode_name;
 
 /// How many elections are searched at once.
 const CONCURRENT_ELECTIONS: usize = 64;

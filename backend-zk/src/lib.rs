@@ -83,10 +83,10 @@ mod error;
 mod fence;
 mod observe;
 mod own_records;
-mod znode_name;
 mod session;
 mod session_service;
 mod watch_budget;
+mod znode_name;
 
 use std::sync::Arc;
 

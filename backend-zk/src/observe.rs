@@ -21,8 +21,8 @@ use zookeeper_client as zk;
 
 use crate::coordinator::Shared;
 use crate::error::{BACKEND, ClientError, kind};
-use crate::znode_name;
 use crate::session::{Session, request_backoff};
+use crate::znode_name;
 
 impl Observe for Shared {
     const BACKEND: &'static str = BACKEND;

@@ -16,8 +16,8 @@ use zookeeper_client as zk;
 use crate::config::Config;
 use crate::error::is_transient;
 use crate::own_records::OwnRecords;
-use crate::znode_name;
 use crate::watch_budget::WatchBudget;
+use crate::znode_name;
 
 /// A live session. Only the session task may hold it for longer than a request or a campaign: when the last reference
 /// is dropped, the client closes the session and the servers delete its records.

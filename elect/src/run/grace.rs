@@ -30,7 +30,9 @@ fn lowest_ttl(url: &str) -> Duration {
 pub(super) fn ttl_parameter(grace: Option<Duration>, url: &str, ttl: Option<&str>) -> Result<Option<String>> {
     let Some(grace) = grace else { return Ok(None) };
     let needed = grace.saturating_mul(TTL_PER_GRACE);
-    let Some(ttl) = ttl else { return Ok(Some(format!("ttl={}ms", needed.max(lowest_ttl(url)).as_millis()))) };
+    let Some(ttl) = ttl else {
+        return Ok(Some(format!("ttl={}ms", needed.max(lowest_ttl(url)).as_millis())));
+    };
     let ttl = url::duration("ttl", ttl)?;
     ensure!(
         needed <= ttl,

@@ -241,7 +241,11 @@ async fn revoke_a_member(url: impl Fn(&str, usize) -> String) -> Result<()> {
     let mut members = (1..=3).map(member).collect::<Result<HashMap<_, _>>>()?;
     let leader = claiming(&site, 0).await?;
     send(leader.pids[0], Signal::KILL)?;
-    assert_says(&members.remove(&leader.id).context("no such member")?.ended().await?, 137, "ended the session");
+    assert_says(
+        &members.remove(&leader.id).context("no such member")?.ended().await?,
+        137,
+        "ended the session",
+    );
     assert_ne!(claiming(&site, leader.token).await?.id, leader.id);
     Ok(())
 }

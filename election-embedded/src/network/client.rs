@@ -11,8 +11,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::connect;
 use super::client_connection::{Connection, Reply};
+use super::connect;
 use super::error::CallError;
 use super::handshake::{self, Transport};
 use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response};

@@ -20,9 +20,9 @@
 //! times as much per request, and would need `protoc`.
 
 mod client;
+mod client_connection;
 mod cluster_client;
 mod connect;
-mod client_connection;
 mod connection_limits;
 mod copy_detector;
 mod error;
@@ -38,8 +38,8 @@ mod tests;
 mod tls;
 
 pub use client::{NodeClient, NodeClientConfig, VerifyPeer};
-pub use cluster_client::{ClusterClient, LocalNode};
 pub use client_connection::Subscription;
+pub use cluster_client::{ClusterClient, LocalNode};
 pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
 pub use copy_detector::CopyDetector;
 pub use error::{CallError, ClusterError, TlsError};

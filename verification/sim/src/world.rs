@@ -1,7 +1,7 @@
 //! [`World`]: the event loop of a run, which schedules machines and faults.
 
-mod faults;
 mod admin_faults;
+mod faults;
 mod paxos;
 
 use std::collections::BTreeSet;

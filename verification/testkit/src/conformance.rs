@@ -406,11 +406,11 @@ pub mod raft {
 
     use anyhow::{Context, Result};
     use async_trait::async_trait;
+    use election::paxos::{MAX_TTL, PaxosAdmin, PaxosConfig};
     use election_core::{
         Candidate, Coordinator, ElectionName, FencingToken,
         conformance::{Fixture, Needs, Process},
     };
-    use election::paxos::{MAX_TTL, PaxosAdmin, PaxosConfig};
     use election_raft::{Admin, CandidateRecord, RaftAdmin, RaftConfig};
     use futures::future::try_join_all;
 
@@ -496,7 +496,8 @@ pub mod raft {
             let scheme = if is_paxos { "paxos+tls" } else { "rafts" };
             let url = |who: &str| format!("{scheme}://{list}?ttl={ttl}ms&{}", certificates.query(who));
             let member = |id| {
-                let data = if is_paxos { String::new() } else { format!("&data={}/{id}", folder.path().display()) };
+                let data =
+                    if is_paxos { String::new() } else { format!("&data={}/{id}", folder.path().display()) };
                 let url = format!("{}&node={id}{data}", url(&format!("node-{id}")));
                 async move { election::connect(&url).await }
             };
