@@ -69,8 +69,6 @@ pub async fn run(
 ) -> Result<Outcome> {
     let histories = settings.histories();
     fs::create_dir_all(&histories).with_context(|| format!("cannot create {}", histories.display()))?;
-    // Create the sink before the workers race to do so.
-    Sink::open(&settings.sink())?;
     progress.now("starting the servers and the workers");
     let cluster = Cluster::start(settings).await?;
     let identity =

@@ -187,6 +187,8 @@ impl Cluster {
     pub async fn start(settings: Settings) -> Result<Self> {
         let settings = Arc::new(settings);
         fs::create_dir_all(settings.histories())?;
+        // Create the sink before the workers race to do so.
+        crate::worker::Sink::open(&settings.sink())?;
         let net = Net::of(settings.family)?;
         let servers = net.hosts("server", settings.servers)?;
         let name = if settings.backend.is_embedded() { format!("{ROOT}.chaos") } else { "chaos".to_owned() };
