@@ -65,7 +65,7 @@ pub(crate) enum Task {
 
 const TEST_EXAMPLES: &str = "\
 Examples:
-  cargo xtask test                              what a change can break: ten minutes after the build
+  cargo xtask test                              what a change can break: seven minutes after the build
   cargo xtask test --all                        everything, as in CI
   cargo xtask test -p testkit                   one package
   cargo xtask test -- observe                   tests with `observe` in their name
