@@ -18,7 +18,7 @@ struct Inner {
     batches: BTreeMap<(Founding, u64), u64>,
     /// The digest of the state at each index.
     states: BTreeMap<(Founding, u64), u64>,
-    /// The state with the highest index.
+    /// The state with the highest index, among the foundings that have chosen a batch.
     newest: (u64, State),
     /// The running members that have a seat, and know it.
     seated: BTreeMap<NodeId, Founding>,
@@ -70,6 +70,9 @@ impl PaxosChecker {
     /// A member has this encoded state at `index`, after a batch or a transfer.
     pub(crate) fn on_state(&self, member: NodeId, founding: Founding, index: u64, state: &[u8]) {
         let inner = &mut *self.lock();
+        // A founder that loses to a rival has an empty state, perhaps at a higher index than the rival's.
+        let has_chosen =
+            inner.batches.range((founding.clone(), 0)..=(founding.clone(), index)).next().is_some();
         if let Some(first) = inner.states.insert((founding, index), digest(&state)) {
             inner.compared += 1;
             if first != digest(&state) {
@@ -77,7 +80,7 @@ impl PaxosChecker {
                     .violations
                     .push(format!("at index {index} member {member} has another state than the others"));
             }
-        } else if index > inner.newest.0 {
+        } else if has_chosen && index > inner.newest.0 {
             match State::decode(state) {
                 Ok(state) => inner.newest = (index, state),
                 Err(error) => {
