@@ -335,7 +335,13 @@ fn unrecorded(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
         for claim in &run.claims {
             let held =
                 claim.start.latest <= snapshot.began && claim.last_check.earliest >= snapshot.ended + depose;
-            if held && !snapshot.tokens.contains(&claim.token) {
+            // `after_deletion` judges these, and allows for faults that delay the notification.
+            let deletes_it = |injected: &FaultSpan| {
+                is_deletion(injected)
+                    && injected.fault.token == Some(claim.token)
+                    && injected.began <= snapshot.ended
+            };
+            if held && !snapshot.tokens.contains(&claim.token) && !run.faults.iter().any(deletes_it) {
                 let message = format!(
                     "{} claimed with token {} from {} until {}, and had no record at {}, where the records were {:?}",
                     run.name(claim.process),
@@ -357,14 +363,15 @@ fn unrecorded(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     violations
 }
 
-/// Finds checks that succeeded after the notification of a deletion was due. Ignores deletions that may not have
-/// happened.
+/// Whether the fault has deleted a record, or may have.
+fn is_deletion(injected: &FaultSpan) -> bool {
+    injected.fault.effect == Effect::Deposes && injected.fault.exercised != Some(false)
+}
+
+/// Finds checks that succeeded after the notification of a deletion was due.
 fn after_deletion(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let mut violations = Vec::new();
-    let deletes = |injected: &&FaultSpan| {
-        injected.fault.effect == Effect::Deposes && injected.fault.exercised != Some(false)
-    };
-    for injected in run.faults.iter().filter(deletes) {
+    for injected in run.faults.iter().filter(|injected| is_deletion(injected)) {
         let Some(token) = injected.fault.token else { continue };
         let due = run.notified_by(injected, &metadata.bounds);
         let check = run.events.iter().zip(&run.writer).find(|(event, _)| {
