@@ -23,7 +23,6 @@ impl LeaderWatch<'_> {
     pub(super) async fn run(&self, feed: &mut LeaderFeed) -> Result<Infallible> {
         // Keep the delay short, so that observers learn quickly that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
-        let mut leader = self.group.leader_changes();
         // The newest view given to the observers, and the log position that the stream must not fall below.
         let (mut published, mut streamed) = (View { at: 0, leader: None }, 0);
         loop {
@@ -35,12 +34,9 @@ impl LeaderWatch<'_> {
             let request = Request::Observe { election: self.election.into() };
             match self.group.stream(request, self.timeout).await {
                 Ok(mut items) => {
-                    leader.mark_unchanged();
                     loop {
                         let item = tokio::select! {
                             item = items.next() => item,
-                            // The group has a new leader, and the stream may hang on the old one.
-                            _ = leader.changed() => None,
                             () = feed.read_requested() => {
                                 if self.read(feed, &mut published).await? {
                                     continue;

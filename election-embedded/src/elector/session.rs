@@ -152,22 +152,13 @@ impl<B: Backend> SessionService for SessionClient<B> {
     /// which stops renewal and lets the session expire. Without a watch, its campaigns would never hear of their grant,
     /// and its leaders would not learn that they were deposed.
     async fn watch(&self, session: &Arc<Session>) {
-        let mut leader = self.group.leader_changes();
         let (mut last_watched, give_up_after) =
             (Instant::now(), (session.timing.ttl * 2).max(WATCH_TIMEOUT * 3));
         loop {
             let request = Request::WatchSession { session: session.id, key: session.key };
             match self.group.stream(request, WATCH_TIMEOUT).await {
                 Ok(mut items) => {
-                    leader.mark_unchanged();
-                    loop {
-                        let item = tokio::select! {
-                            item = items.next() => item,
-                            // The group has a new leader. Reopen now, because the stream may hang on a stopped or
-                            // partitioned member.
-                            _ = leader.changed() => None,
-                        };
-                        let Some(Item::Session(event)) = item else { break };
+                    while let Some(Item::Session(event)) = items.next().await {
                         if let Some(at) = event.at() {
                             self.group.observe_position(at);
                         }

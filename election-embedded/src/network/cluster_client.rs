@@ -120,8 +120,16 @@ impl ClusterClient {
     }
 
     /// Like [`call`](Self::call), for a request that opens a stream.
+    ///
+    /// The stream ends when another request finds a new leader, because it may hang on the old one. It also ends when
+    /// the seeds turn out to belong to two clusters.
     pub async fn stream(&self, request: Request, within: Duration) -> Result<Subscription, ClusterError> {
-        Ok(self.send(request, within, &mut false).await?.1)
+        let (_, Subscription(items)) = self.send(request, within, &mut false).await?;
+        let mut leader = self.leader.subscribe();
+        // Two clusters may have been found while the request was in flight, before we subscribed.
+        self.check_single_cluster()?;
+        let changed = async move { leader.changed().await };
+        Ok(Subscription(items.map(|items| items.take_until(changed).boxed())))
     }
 
     /// Tries one member after another until one answers as leader.
@@ -312,11 +320,6 @@ impl ClusterClient {
         self.replace_guess(guess, self.members.after(guess));
     }
 
-    /// Changes whenever any request is answered by a different leader than the previous one.
-    pub fn leader_changes(&self) -> watch::Receiver<NodeId> {
-        self.leader.subscribe()
-    }
-
     /// Raises the watermark (the highest log position seen) to a position that a stream or a read has reported.
     pub fn observe_position(&self, position: u64) {
         self.watermark.raise(position);
@@ -340,17 +343,9 @@ impl ClusterClient {
     /// Keeps the member list up to date. Never returns.
     pub async fn follow_members(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
-        let mut leader = self.leader_changes();
         loop {
             if let Ok(mut items) = self.stream(Request::WatchMembers, WATCH_MEMBERS_TIMEOUT).await {
-                leader.mark_unchanged();
-                loop {
-                    let item = tokio::select! {
-                        item = items.next() => item,
-                        // The old leader may be paused or partitioned, in which case its stream hangs.
-                        _ = leader.changed() => None,
-                    };
-                    let Some(Item::Members(members)) = item else { break };
+                while let Some(Item::Members(members)) = items.next().await {
                     backoff.reset();
                     self.update_members(&members);
                 }

@@ -183,8 +183,8 @@ fn view() -> View {
     View { at: 300, leader: Some(leader) }
 }
 
-pub fn responses() -> Vec<Response> {
-    let status = Status {
+pub fn status() -> Status {
+    Status {
         formed: true,
         pristine: false,
         joins: true,
@@ -202,7 +202,10 @@ pub fn responses() -> Vec<Response> {
         sessions: 5,
         elections: 6,
         observers: 7,
-    };
+    }
+}
+
+pub fn responses() -> Vec<Response> {
     let leader = Some((text("worker-1"), 300));
     let election = ElectionSummary { election: text("billing"), leader, candidates: 2 };
     let entry = QueueEntry {
@@ -219,7 +222,7 @@ pub fn responses() -> Vec<Response> {
         Response::Renewed(true),
         Response::View(view()),
         Response::View(View { at: 300, leader: None }),
-        Response::Status(status),
+        Response::Status(status()),
         Response::Confirmed(301),
         Response::Members(vec![member()]),
         Response::Elections(vec![election]),

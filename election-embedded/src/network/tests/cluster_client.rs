@@ -4,12 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::sync::mpsc;
 
 use crate::network::cluster_client::{MAX_READS, MAX_WRITES, Watermark};
-use crate::network::{CallError, ClusterClient, Failure, HandshakeError, Request, Response, Security};
-use crate::state_machine::{Command, View};
+use crate::network::{
+    CallError, ClusterClient, Failure, HandshakeError, Request, Response, Security, Status,
+};
+use crate::state_machine::{Command, Member, View};
 use crate::testing::members as testing;
+use crate::testing::messages::status;
 
 fn read() -> Request {
     Request::Read { election: "e".into() }
@@ -151,4 +155,23 @@ fn concurrent_responses_may_be_reordered_but_positions_never_go_back() {
     assert!(error.contains("formed anew") && error.contains("(6 after 7)"), "{error}");
     // After the epoch is raised.
     watermark.check(watermark.get(), 1 << 44).unwrap();
+}
+
+#[tokio::test]
+async fn a_stream_that_is_still_opening_fails_when_two_clusters_are_found() {
+    let member_of = |cluster: &'static str| {
+        testing::answering(move |request| match request {
+            Request::Status => {
+                let members = vec![Member { id: 1, address: format!("{cluster}:7001"), votes: true }];
+                Ok(Response::Status(Status { members, ..status() }))
+            }
+            _ => Ok(Response::Done),
+        })
+    };
+    let client = client(vec![member_of("one").await, member_of("other").await]);
+    let mut opening = client.stream(Request::WatchMembers, Duration::from_secs(30)).boxed();
+    assert!((&mut opening).now_or_never().is_none());
+    client.verify_single_cluster().await;
+    let Err(error) = opening.await else { panic!("the stream stays open") };
+    assert!(matches!(error.last, CallError::TwoClusters(_)), "{error}");
 }
