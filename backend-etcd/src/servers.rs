@@ -522,8 +522,8 @@ impl ClusterId {
 ///
 /// Two clusters in one URL would elect two leaders. So every response must carry the same cluster id as the first one.
 /// Equal ids do not rule out a copy of the cluster, so servers are also *compared*: a lease granted through one must be
-/// revocable through another. Reachable servers are compared before the first session opens, and the others in the
-/// background as soon as they respond.
+/// revocable through another. Servers that grant a lease in time are compared before the first session opens. One that
+/// is down, slow or without a leader is compared in the background, as soon as it grants one.
 ///
 /// A single endpoint is not compared, even if its name resolves to several servers, because they cannot be addressed
 /// individually. Its responses are still checked, so a replaced cluster is detected.
@@ -557,7 +557,7 @@ impl Servers {
         )))
     }
 
-    /// Waits until the reachable servers have been compared. A server that is silent for `patience` counts as down.
+    /// Waits until the available servers have been compared. A server that is silent for `patience` counts as down.
     /// Only the first call waits.
     ///
     /// # Errors

@@ -124,6 +124,8 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
 async fn a_copy_of_another_member_is_refused() -> Result<()> {
     let Some(production) = three().await? else { return Ok(()) };
     log();
+    // Without their leader, the others would be unavailable for a while, and would be compared only later.
+    production.promote(0).await?;
     production.kill(1)?;
     let folder = WorkDir::new("copy-")?;
     let copied =

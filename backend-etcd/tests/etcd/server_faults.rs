@@ -178,7 +178,8 @@ async fn a_leadership_survives_a_server_restart() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
-    let coordinator = connect(&etcd, "ttl=10s").await?;
+    // The waiter's first requests may still be in flight when the server dies, and must outlast etcd's election.
+    let coordinator = connect(&etcd, "ttl=10s&timeout=9s").await?;
     let mut held = Vec::new();
     for election in 0..10 {
         held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
