@@ -8,6 +8,7 @@ use std::{
     env,
     ffi::OsStr,
     io::{self, BufRead, BufReader, Read},
+    panic::resume_unwind,
     process::{Command, Stdio},
     sync::{Mutex, mpsc},
     thread,
@@ -27,7 +28,7 @@ use crate::{
 };
 pub(crate) use tally::SAFETY_BROKEN;
 use tally::{Counts, Tally};
-use tiers::Selection;
+use tiers::{LAWS, Selection};
 
 /// The summary lists test programs that took at least this long.
 const LONG: Duration = Duration::from_secs(20);
@@ -43,7 +44,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     let mut selection = Selection::default();
     let mut provided = Provided::default();
     steps.run("what the tests need", || {
-        selection = tiers::select(arguments.all, &arguments.packages)?;
+        selection = tiers::select(arguments)?;
         let needs = if arguments.all { machine::with_kubernetes() } else { machine::EVERYTHING.to_vec() };
         provided = machine::provide_if_possible(&needs)?;
         Ok(())
@@ -51,7 +52,37 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     if steps.any_failed() {
         return;
     }
-    let cargo_test = || provided.to(Run::cargo().args(["test", "--all-features"]).args(&selection.packages));
+    let Selection { packages, features, programs, filter } = &selection;
+    let cargo_test = || {
+        let packages = packages.iter().map(|package| format!("--package={package}"));
+        provided.to(Run::cargo().args(["test"]).args(packages).args(features))
+    };
+    let mut laws = Vec::new();
+    if packages.iter().any(|package| package == LAWS.0) {
+        steps.run("build the conformance laws", || {
+            laws = binaries::build(cargo_test().args(["--test", LAWS.1]))?;
+            Ok(())
+        });
+    }
+    if steps.any_failed() {
+        return;
+    }
+    let (mut done, mut others) = (Vec::new(), Vec::new());
+    let name = if laws.is_empty() { "build the tests" } else { "run the laws, and build the other tests" };
+    steps.run(name, || {
+        thread::scope(|scope| {
+            // At the lowest priority, so that the compiler makes no law miss a deadline.
+            let build =
+                scope.spawn(|| binaries::build(cargo_test().args(programs).under("nice", ["-n", "19"])));
+            done = run_programs(laws, filter, 1)?;
+            others = build.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+            others.retain(|program| !program.is(LAWS.0, LAWS.1));
+            Ok(())
+        })
+    });
+    if steps.any_failed() {
+        return;
+    }
     let mut seeds = None;
     if arguments.all && arguments.packages.is_empty() && arguments.filter.is_empty() {
         steps.run("start the simulation of Raft and Paxos groups", || {
@@ -59,22 +90,13 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
             Ok(())
         });
     }
-    // A step of its own, so that no test competes with the compiler.
-    let mut programs = Vec::new();
-    steps.run("build the tests", || {
-        programs = binaries::build(cargo_test().args(&selection.programs))?;
-        Ok(())
-    });
-    if steps.any_failed() {
-        return;
-    }
-    let has_library = programs.iter().any(Binary::is_library);
+    let has_library = others.iter().any(Binary::is_library);
     steps.run("run the tests", || {
-        let (alone, mut shared): (Vec<_>, Vec<_>) = programs.into_iter().partition(tiers::runs_alone);
+        let (alone, mut shared): (Vec<_>, Vec<_>) = others.into_iter().partition(tiers::runs_alone);
         // Unit tests are short, so they go last and fill the gaps.
         shared.sort_by_key(Binary::is_library);
-        let mut done = run_programs(shared, &arguments.filter, PROGRAMS_AT_ONCE)?;
-        done.extend(run_programs(alone, &arguments.filter, 1)?);
+        done.extend(run_programs(shared, filter, PROGRAMS_AT_ONCE)?);
+        done.extend(run_programs(alone, filter, 1)?);
         repeat_failures(&mut done)?;
         report(&done)
     });
@@ -177,8 +199,11 @@ fn report(done: &[(Binary, Tally)]) -> Result<()> {
         if tally.took() >= LONG {
             println!("{:>7.1} s  {program}", tally.took().as_secs_f64());
         }
-        for flaky in tally.flaky() {
-            println!("{} {program}: {flaky}: failed, then passed by itself", bold("FLAKY"));
+        for test in tally.flaky() {
+            println!("{} {program}: {test} passed by itself, after: {}", bold("FLAKY"), tally.reason(test));
+        }
+        for test in tally.failures() {
+            println!("{} {program}: {test}: {}", bold("FAILED"), tally.reason(test));
         }
         for (what, tests) in tally.missing() {
             *missing.entry(what).or_default() += tests;

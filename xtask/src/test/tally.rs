@@ -23,6 +23,10 @@ pub(super) struct Tally {
     failures: Vec<String>,
     /// The failed test whose output is being read.
     current_test: String,
+    /// The first error or panic message of each failed test.
+    reasons: BTreeMap<String, String>,
+    /// Whether the previous line announced a panic, whose message is on the next one.
+    after_panic: bool,
     /// Tests that saw a safety violation.
     broken: BTreeSet<String>,
     /// Tests that failed, and passed when repeated.
@@ -46,6 +50,10 @@ impl Tally {
     /// Takes note of one line of output.
     pub(super) fn add(&mut self, line: &str) {
         let line = line.trim();
+        let after_panic = std::mem::replace(&mut self.after_panic, line.contains(" panicked at "));
+        if after_panic || line.starts_with("Error: ") {
+            self.reasons.entry(self.current_test.clone()).or_insert_with(|| line.to_owned());
+        }
         if let Some(counts) = line.strip_prefix("test result: ") {
             self.counts.add(counts);
         } else if let Some(test) =
@@ -87,6 +95,11 @@ impl Tally {
 
     pub(super) fn failures(&self) -> &[String] {
         &self.failures
+    }
+
+    /// Why a test failed, in one line. Its full output is far up in the log.
+    pub(super) fn reason(&self, test: &str) -> &str {
+        self.reasons.get(test).map_or("see above", String::as_str)
     }
 
     pub(super) fn flaky(&self) -> &[String] {
@@ -184,6 +197,24 @@ test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fin
         assert_eq!(
             [failed, passed].iter().map(Tally::counts).sum::<Counts>().to_string(),
             "14 passed, 1 failed, 3 skipped"
+        );
+    }
+
+    #[test]
+    fn the_reason_of_a_failure_is_its_error_or_its_panic() {
+        let failed = tally(
+            "---- a stdout ----
+a line of the log
+Error: timed out
+---- b stdout ----
+thread 'b' (7) panicked at tests/b.rs:1:2:
+two leaders
+stack backtrace:",
+            false,
+        );
+        assert_eq!(
+            ["a", "b", "c"].map(|test| failed.reason(test)),
+            ["Error: timed out", "two leaders", "see above"]
         );
     }
 

@@ -4,6 +4,7 @@ use anyhow::{Result, ensure};
 
 use crate::{
     binaries::Binary,
+    cli::TestArguments,
     metadata::{self, Package},
 };
 
@@ -13,7 +14,7 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
     ("testkit", "servers"),
     ("testkit", "interop"),
     ("examples", EVERY),
-    ("elect", "elect"),
+    ("elect", EVERY),
     ("models", EVERY),
     ("testkit", "chaos"),
     ("testkit", "hard_cases"),
@@ -22,7 +23,7 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
     ("election-raft", "many_sessions"),
     ("election-zookeeper", "load"),
     ("election-postgres", "postgres"),
-    ("election-kubernetes", "kubernetes"),
+    ("election-kubernetes", EVERY),
     ("bench", EVERY),
     ("sim", EVERY),
     ("xtask", EVERY),
@@ -30,11 +31,17 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
 
 const EVERY: &str = "*";
 
+/// Modules of the other test programs that also need `--all` or a filter: faults of whole clusters, and load.
+const SLOW_MODULES: &[&str] =
+    &["certificate_rotation", "cluster_identity", "ensemble_identity", "scale", "server_faults"];
+
+/// The conformance laws: package and test program. They mostly wait, so the other programs are built meanwhile.
+pub(super) const LAWS: (&str, &str) = ("testkit", "conformance");
+
 /// The test programs that keep all cores busy, and would make the tests of others miss their deadlines.
 const ALONE: &[(&str, &str)] = &[
     ("testkit", "chaos"),
     ("testkit", "clusters"),
-    ("testkit", "conformance"),
     ("election-raft", "failover"),
     ("election-raft", "many_elections"),
     ("election-raft", "flood"),
@@ -47,51 +54,73 @@ pub(super) fn runs_alone(program: &Binary) -> bool {
     ALONE.iter().any(|(package, target)| program.is(package, target))
 }
 
-/// What to test, as arguments for cargo.
+/// What to test.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     pub(super) packages: Vec<String>,
-    /// Empty: all programs of these packages.
+    /// Arguments for cargo.
+    pub(super) features: Vec<String>,
+    /// Arguments for cargo. Empty: all programs of these packages.
     pub(super) programs: Vec<String>,
+    /// Arguments for the test programs.
+    pub(super) filter: Vec<String>,
 }
 
-/// `asked`: only these packages; none means every one.
-pub(super) fn select(all: bool, asked: &[String]) -> Result<Selection> {
-    let packages = metadata::packages()?;
+pub(super) fn select(arguments: &TestArguments) -> Result<Selection> {
+    let (mut packages, asked, filter) =
+        (metadata::packages()?, &arguments.packages, arguments.filter.clone());
     for name in asked {
         ensure!(packages.iter().any(|package| package.name == *name), "there is no package {name}");
     }
-    let packages = packages.into_iter().filter(|package| asked.is_empty() || asked.contains(&package.name));
-    if all {
-        let packages = flags("--package", packages.map(|package| package.name));
-        return Ok(Selection { packages, programs: Vec::new() });
+    packages.retain(|package| asked.is_empty() || asked.contains(&package.name));
+    if arguments.all {
+        let packages = packages.into_iter().map(|package| package.name).collect();
+        return Ok(Selection {
+            packages,
+            features: vec!["--all-features".to_owned()],
+            programs: Vec::new(),
+            filter,
+        });
     }
-    let packages: Vec<Package> = packages.filter(|package| !is_listed(&package.name, EVERY)).collect();
+    packages.retain(|package| !is_listed(&package.name, EVERY));
     ensure!(!packages.is_empty(), "the tests of {} run only with --all", asked.join(", "));
-    let always = packages.iter().flat_map(|package| {
-        package.tests.iter().filter(move |test| !is_listed(&package.name, test)).cloned()
+    let features = packages.iter().flat_map(without_kubernetes).collect::<Vec<_>>().join(",");
+    let programs = packages.iter().flat_map(|package| {
+        package
+            .tests
+            .iter()
+            .filter(move |test| !is_listed(&package.name, test))
+            .map(|test| format!("--test={test}"))
     });
-    let programs = ["--lib".to_owned()].into_iter().chain(flags("--test", always)).collect();
-    let packages = flags("--package", packages.iter().map(|package| package.name.clone()));
-    Ok(Selection { packages, programs })
+    let skips = SLOW_MODULES.iter().map(|module| format!("--skip={module}::"));
+    Ok(Selection {
+        packages: packages.iter().map(|package| package.name.clone()).collect(),
+        features: vec!["--no-default-features".to_owned(), format!("--features={features}")],
+        programs: ["--lib".to_owned()].into_iter().chain(programs).collect(),
+        filter: if filter.is_empty() { skips.collect() } else { filter },
+    })
+}
+
+/// All features but those for Kubernetes, whose client takes long to compile. `default` may include them.
+fn without_kubernetes(package: &Package) -> impl Iterator<Item = String> {
+    let features =
+        package.features.iter().filter(|name| *name != "default" && !name.starts_with("kubernetes"));
+    features.map(|feature| format!("{}/{feature}", package.name))
 }
 
 fn is_listed(package: &str, test: &str) -> bool {
     ONLY_WITH_ALL.contains(&(package, test))
 }
 
-fn flags(flag: &str, values: impl Iterator<Item = String>) -> Vec<String> {
-    values.flat_map(|value| [flag.to_owned(), value]).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::run::Run;
 
     #[test]
     fn every_listed_program_exists() -> Result<()> {
         let packages = metadata::packages()?;
-        for (package, test) in ONLY_WITH_ALL.iter().chain(ALONE) {
+        for (package, test) in ONLY_WITH_ALL.iter().chain(ALONE).chain([&LAWS]) {
             let exists = |it: &Package| {
                 it.name == *package && ([EVERY, "lib"].contains(test) || it.tests.iter().any(|it| it == test))
             };
@@ -101,14 +130,36 @@ mod tests {
     }
 
     #[test]
+    fn every_listed_module_exists() -> Result<()> {
+        let files = Run::new("git").args(["ls-files", ":/*/tests/*"]).output()?;
+        for module in SLOW_MODULES {
+            assert!(files.contains(&format!("/{module}.rs")), "there is no test module {module}");
+        }
+        Ok(())
+    }
+
+    fn selection(all: bool, package: &str, filter: &[&str]) -> Result<Selection> {
+        let filter = filter.iter().map(ToString::to_string).collect();
+        select(&TestArguments { all, packages: vec![package.to_owned()], filter })
+    }
+
+    #[test]
     fn long_tests_are_built_only_with_all() -> Result<()> {
-        let always = select(false, &["election-zookeeper".to_owned()])?;
-        assert_eq!(always.packages, ["--package", "election-zookeeper"]);
-        assert_eq!(always.programs, ["--lib", "--test", "zk"]);
-        assert_eq!(select(true, &["election-zookeeper".to_owned()])?.programs, [""; 0]);
-        let error = |asked: &str| select(false, &[asked.to_owned()]).unwrap_err().to_string();
+        assert_eq!(selection(false, "election-zookeeper", &[])?.programs, ["--lib", "--test=zk"]);
+        assert_eq!(selection(true, "election-zookeeper", &[])?.programs, [""; 0]);
+        let features = selection(false, "election", &[])?.features.concat();
+        assert!(features.contains("election/etcd") && !features.contains("kubernetes"), "{features}");
+        let error = |package| selection(false, package, &[]).unwrap_err().to_string();
         assert_eq!(error("models"), "the tests of models run only with --all");
         assert_eq!(error("modles"), "there is no package modles");
+        Ok(())
+    }
+
+    #[test]
+    fn slow_modules_run_with_all_or_a_filter() -> Result<()> {
+        assert!(selection(false, "election-etcd", &[])?.filter.contains(&"--skip=scale::".to_owned()));
+        assert_eq!(selection(false, "election-etcd", &["scale"])?.filter, ["scale"]);
+        assert_eq!(selection(true, "election-etcd", &[])?.filter, [""; 0]);
         Ok(())
     }
 }
