@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use election_core::clock::Instant;
 use election_embedded::state_machine::{Incarnation, Member, NodeId, Outcome, Replica, State};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::watch;
 
 use crate::clock::wall_micros;

@@ -12,7 +12,7 @@ use election_embedded::network::{
 use election_embedded::state_machine::{NodeId, Replica};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use rand::Rng;
+use rand::RngExt;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::time::sleep;

@@ -21,7 +21,7 @@
 
 use election_core::clock::Instant;
 use election_embedded::state_machine::State;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::timeout;
 
 use crate::context::{Context, Replies};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::clock::Instant;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use crate::config::MAX_TTL;

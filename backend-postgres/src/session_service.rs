@@ -7,7 +7,7 @@ use election_core::backend::{SessionService, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant};
 use election_core::session_file::SessionFile;
 use election_core::{Error, Kind, Operation, Result};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::config::millis;
 use crate::database::{Database, Row};

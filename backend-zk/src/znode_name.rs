@@ -15,7 +15,7 @@ use std::fmt::Write as _;
 
 use election_core::backend::{check_record_format, log_due, record_id};
 use election_core::{CandidateId, Result};
-use rand::Rng;
+use rand::RngExt;
 
 const PROTECTED: &str = "_c_";
 const LATCH: &str = "latch-";

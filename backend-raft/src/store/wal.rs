@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use election_embedded::data_dir::{DataFile, Directory};
 use openraft::entry::RaftEntry;
-use rand::Rng;
+use rand::RngExt;
 use serde::{Deserialize, Serialize};
 
 use super::checksum;

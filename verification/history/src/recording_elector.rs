@@ -18,7 +18,7 @@ use election_core::{
     Loss, Operation, fencing::Fenced,
 };
 use futures::FutureExt;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::{Event, Op, Phase, Recorder, Stamp};
@@ -55,7 +55,7 @@ pub enum Leave {
 
 impl Leave {
     /// Picks `Resign` and `Drop` with the given probabilities, and `Stay` otherwise.
-    pub fn draw(rng: &mut impl Rng, resign: f64, drop: f64) -> Self {
+    pub fn draw(rng: &mut impl RngExt, resign: f64, drop: f64) -> Self {
         match rng.random_range(0.0..1.0) {
             drawn if drawn < resign => Self::Resign,
             drawn if drawn < resign + drop => Self::Drop,

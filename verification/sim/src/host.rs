@@ -14,7 +14,7 @@ use election_embedded::testing::disk::SimulatedDisk;
 use futures::future::{self, BoxFuture};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::runtime::Handle;
 use tokio::sync::SetOnce;

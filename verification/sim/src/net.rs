@@ -19,7 +19,7 @@ use election_embedded::host::{Listener, Socket};
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 

@@ -12,7 +12,7 @@ use election_core::{Coordinator, Error, Kind};
 use futures::future::{join, join_all};
 use history::{Event, Op, Phase};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

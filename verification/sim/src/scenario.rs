@@ -5,7 +5,7 @@ use std::time::Duration;
 use election_core::{ElectionName, Timing};
 use election_paxos::{MAX_TTL, PaxosConfig, Transport};
 use election_raft::{Join, Profile, RaftConfig};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::net::{MILLI, address_of};

@@ -7,7 +7,7 @@ use election_core::fencing::{Fence, Fenced, MemoryFence};
 use election_core::{ElectionName, FencingToken};
 use history::checker::SinkRow;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
 
 use crate::net::MILLI;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use history::checker::LeftoverRecord;
 use history::{Event, Op, Phase};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
 use crate::clock::MachineClock;

@@ -287,7 +287,7 @@ async fn try_fault(
     let kind = faults::find(row.fault)?;
     let mut rng = StdRng::seed_from_u64(number as u64);
     // Hit a random phase of the renewal interval.
-    sleep(cluster.ttl().mul_f64(rand::Rng::random(&mut rng))).await;
+    sleep(cluster.ttl().mul_f64(rand::RngExt::random(&mut rng))).await;
 
     let mut fault = kind.make(rng);
     fault.aim(cluster).await?;

@@ -14,7 +14,7 @@ use std::{fmt, time::Duration};
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use history::{Effect, Stamp, checker};
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 
 use crate::{
     Backend,

@@ -18,7 +18,7 @@ use clap::{Parser, ValueEnum};
 use election_core::{Backoff, Coordinator, Elector};
 use futures::StreamExt;
 use history::{Event, Identity, Op, Phase, Recorder, View, failed, next_incarnation};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
@@ -95,7 +95,7 @@ pub enum Mode {
 pub struct Range(Duration, Duration);
 
 impl Range {
-    fn draw(self, rng: &mut impl Rng) -> Duration {
+    fn draw(self, rng: &mut impl RngExt) -> Duration {
         rng.random_range(self.0..=self.1)
     }
 }

@@ -7,7 +7,7 @@ use election_embedded::admin::Admin;
 use election_paxos::PaxosAdmin;
 use election_raft::RaftAdmin;
 use history::{Effect, Fault, Phase};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use election_core::{Candidate, ElectionName, Elector, Leadership};
 use history::{Leave, Phase, RecordedHandle, RecordingElector};
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 use tokio::time::sleep;
 
 use crate::journal::Recorder;

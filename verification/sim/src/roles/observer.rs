@@ -6,7 +6,7 @@ use std::time::Duration;
 use election_core::Elector;
 use futures::StreamExt;
 use history::{Event, Op, Phase, View};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 

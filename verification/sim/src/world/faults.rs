@@ -3,7 +3,7 @@
 use election_embedded::testing::disk::Faults;
 use history::{Effect, Fault, Phase};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::World;
 use crate::machine::End;

@@ -4,7 +4,7 @@
 //! goes on just before the members may found: the next faults hit the founding itself.
 
 use election_paxos::MAX_TTL;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use history::Effect;
-use rand::{Rng, rngs::StdRng, seq::SliceRandom};
+use rand::{RngExt, rngs::StdRng, seq::SliceRandom};
 use tokio::time::timeout;
 
 use super::{Aim, Exercise, Fault, Injected, Role, Victim, names, no_target, replaced};

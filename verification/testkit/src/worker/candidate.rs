@@ -12,7 +12,7 @@ use std::{
 use anyhow::Result;
 use election_core::{Backoff, Candidate, Elector, ElectorExt, Kind, LeadershipHandle};
 use history::{Event, Leave, Op, Phase, RecordedHandle, Recorder, RecordingElector};
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 use tokio::{
     task::{JoinHandle, spawn_blocking},
     time::sleep,
