@@ -65,7 +65,7 @@ pub(crate) enum Task {
 
 const TEST_EXAMPLES: &str = "\
 Examples:
-  cargo xtask test                              what a change can break: seven minutes after the build
+  cargo xtask test                              what a change can break: six minutes after the build
   cargo xtask test --all                        everything, as in CI
   cargo xtask test -p testkit                   one package
   cargo xtask test -- observe                   tests with `observe` in their name
@@ -79,7 +79,7 @@ Environment:
 /// What to test.
 #[derive(Debug, Args)]
 pub(crate) struct TestArguments {
-    /// Also clusters of servers, faults on them, other clients, load, models, benches, simulation
+    /// Also Kubernetes, `elect`, clusters of servers, faults on them, other clients, load, models, benches, simulation
     #[arg(long)]
     pub(crate) all: bool,
     /// Only this package; may be given more than once

@@ -18,6 +18,7 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
     ("models", EVERY),
     ("testkit", "chaos"),
     ("testkit", "hard_cases"),
+    ("election-raft", "failover"),
     ("election-raft", "many_elections"),
     ("election-raft", "flood"),
     ("election-raft", "many_sessions"),
@@ -31,9 +32,16 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
 
 const EVERY: &str = "*";
 
-/// Modules of the other test programs that also need `--all` or a filter: faults of whole clusters, and load.
-const SLOW_MODULES: &[&str] =
-    &["certificate_rotation", "cluster_identity", "ensemble_identity", "scale", "server_faults"];
+/// Modules of the other test programs that also need `--all` or a filter: faults and changes of whole clusters, and load.
+const SLOW_MODULES: &[&str] = &[
+    "certificate_rotation",
+    "cluster_identity",
+    "ensemble_identity",
+    "membership",
+    "recovery",
+    "scale",
+    "server_faults",
+];
 
 /// The conformance laws: package and test program. They mostly wait, so the other programs are built meanwhile.
 pub(super) const LAWS: (&str, &str) = ("testkit", "conformance");
