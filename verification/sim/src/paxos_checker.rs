@@ -141,3 +141,17 @@ impl Group for PaxosChecker {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_of_a_founding_that_chose_nothing_is_not_the_newest() {
+        let (checker, state) = (PaxosChecker::new(3), State::default().encode().unwrap());
+        checker.on_batch(1, "winner".into(), 10, "a batch");
+        checker.on_state(1, "winner".into(), 11, &state);
+        checker.on_state(2, "loser".into(), 20, &state);
+        assert_eq!(checker.lock().newest.0, 11);
+    }
+}

@@ -406,12 +406,12 @@ pub mod raft {
 
     use anyhow::{Context, Result};
     use async_trait::async_trait;
-    use election::paxos::{MAX_TTL, PaxosAdmin, PaxosConfig};
+    use election::paxos::MAX_TTL;
     use election_core::{
         Candidate, Coordinator, ElectionName, FencingToken,
         conformance::{Fixture, Needs, Process},
     };
-    use election_raft::{Admin, CandidateRecord, RaftAdmin, RaftConfig};
+    use election_raft::{Admin, CandidateRecord};
     use futures::future::try_join_all;
 
     use super::ServerFixture;
@@ -419,7 +419,7 @@ pub mod raft {
         Backend, READY_WITHIN, WorkDir,
         ports::Port,
         raft::{RaftCluster, RaftOptions},
-        service::{RaftService, Shared, raft_takeover, slowed},
+        service::{RaftService, Shared, embedded_admin, raft_takeover, slowed},
         tls::RaftCertificates,
         until,
     };
@@ -502,11 +502,7 @@ pub mod raft {
                 async move { election::connect(&url).await }
             };
             let mut others = try_join_all((1..=count).map(member)).await?;
-            let admin = if is_paxos {
-                Admin::clone(&*PaxosAdmin::new(&PaxosConfig::from_url(&url("admin"))?)?)
-            } else {
-                Admin::clone(&*RaftAdmin::new(&RaftConfig::from_url(&url("admin"))?)?)
-            };
+            let admin = embedded_admin(&url("admin"))?;
             let leader = until("a group leader", READY_WITHIN, || async { Ok(admin.status().await.leader) });
             let leader = others.remove(usize::try_from(leader.await?)? - 1);
             Ok(Self {

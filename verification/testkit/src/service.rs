@@ -375,6 +375,16 @@ pub(crate) fn raft_takeover(ttl: Duration) -> Duration {
     ttl * 2 + Profile::Default.raft().failover()
 }
 
+/// The administrator of the Raft or Paxos group that a URL names.
+#[cfg(feature = "raft")]
+pub(crate) fn embedded_admin(url: &str) -> Result<Admin> {
+    Ok(if url.starts_with("paxos") {
+        Admin::clone(&*PaxosAdmin::new(&PaxosConfig::from_url(url)?)?)
+    } else {
+        Admin::clone(&*RaftAdmin::new(&RaftConfig::from_url(url)?)?)
+    })
+}
+
 /// An embedded group, on Raft or on Paxos, and sessions on it.
 #[cfg(feature = "raft")]
 pub struct RaftService {
@@ -395,11 +405,7 @@ impl RaftService {
 
     pub(crate) fn new(members: Used<crate::raft::RaftCluster>, ttl: Duration) -> Result<Self> {
         let url = format!("{}://{}?{}", members.scheme(), members.authority(), members.query("admin"));
-        let admin = match members.backend() {
-            crate::Backend::Paxos => Admin::clone(&*PaxosAdmin::new(&PaxosConfig::from_url(&url)?)?),
-            _ => Admin::clone(&*RaftAdmin::new(&RaftConfig::from_url(&url)?)?),
-        };
-        Ok(Self { members, ttl, admin })
+        Ok(Self { members, ttl, admin: embedded_admin(&url)? })
     }
 }
 

@@ -241,3 +241,18 @@ fn l5_a_candidate_without_a_record_must_not_claim() {
         assert_eq!(broken(&scenario), law, "deleted at {at}, {exercised:?}");
     }
 }
+
+/// `b` has token 9, and claims for 700 ms after a snapshot without its record.
+#[test]
+fn l5_only_a_deleted_leader_that_is_cut_off_may_claim_after_a_snapshot_without_it() {
+    for (token, cut, law) in [(9, true, vec![]), (9, false, vec![Law::L5]), (11, true, vec![Law::L5])] {
+        let mut scenario = takeover(2000 + VALID + 10);
+        let deletion =
+            Fault { kind: "delete".into(), effect: Effect::Deposes, token: Some(token), ..Fault::default() };
+        scenario.fault_on(deletion, 3000, 3005).snapshot(3200, &[]);
+        if cut {
+            scenario.fault_on(Fault { kind: "cut".into(), ..Fault::default() }, 3010, 3900);
+        }
+        assert_eq!(broken(&scenario), law, "token {token} deleted, cut off: {cut}");
+    }
+}
