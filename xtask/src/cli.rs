@@ -19,7 +19,7 @@ pub(crate) enum Task {
     ///
     /// With apt-get, as root or through sudo; otherwise it prints the one command to run.
     Setup,
-    /// Run the tests that a change can break: unit, doc, conformance on real servers
+    /// Run the unit and doc tests, and the conformance laws and the short tests of the backends on real servers
     ///
     /// First installs what is missing (see `setup`); without root's rights it says what is missing, and skips the tests that
     /// need it. The servers listen on free loopback ports, keep their data in temporary folders and end with the tests.
@@ -65,7 +65,7 @@ pub(crate) enum Task {
 
 const TEST_EXAMPLES: &str = "\
 Examples:
-  cargo xtask test                              what a change can break: six minutes after the build
+  cargo xtask test                              the short tests: six minutes after the build
   cargo xtask test --all                        everything, as in CI
   cargo xtask test -p testkit                   one package
   cargo xtask test -- observe                   tests with `observe` in their name

@@ -52,7 +52,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     if steps.any_failed() {
         return;
     }
-    let Selection { packages, features, programs, filter } = &selection;
+    let Selection { packages, features, programs, .. } = &selection;
     let cargo_test = || {
         let packages = packages.iter().map(|package| format!("--package={package}"));
         provided.to(Run::cargo().args(["test"]).args(packages).args(features))
@@ -74,7 +74,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
             // At the lowest priority, so that the compiler makes no law miss a deadline.
             let build =
                 scope.spawn(|| binaries::build(cargo_test().args(programs).under("nice", ["-n", "19"])));
-            done = run_programs(laws, filter, 1)?;
+            done = run_programs(laws, &selection, 1)?;
             others = build.join().unwrap_or_else(|panic| resume_unwind(panic))?;
             others.retain(|program| !program.is(LAWS.0, LAWS.1));
             Ok(())
@@ -95,8 +95,8 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
         let (alone, mut shared): (Vec<_>, Vec<_>) = others.into_iter().partition(tiers::runs_alone);
         // Unit tests are short, so they go last and fill the gaps.
         shared.sort_by_key(Binary::is_library);
-        done.extend(run_programs(shared, filter, PROGRAMS_AT_ONCE)?);
-        done.extend(run_programs(alone, filter, 1)?);
+        done.extend(run_programs(shared, &selection, PROGRAMS_AT_ONCE)?);
+        done.extend(run_programs(alone, &selection, 1)?);
         repeat_failures(&mut done)?;
         report(&done)
     });
@@ -110,14 +110,19 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
 }
 
 /// Starts the programs in their order, `at_once` at a time.
-fn run_programs(programs: Vec<Binary>, filter: &[String], at_once: usize) -> Result<Vec<(Binary, Tally)>> {
+fn run_programs(
+    programs: Vec<Binary>,
+    selection: &Selection,
+    at_once: usize,
+) -> Result<Vec<(Binary, Tally)>> {
     let (queue, (results, done)) = (Mutex::new(programs.into_iter()), mpsc::channel());
     let next = || queue.lock().ok()?.next();
     thread::scope(|scope| {
         for _ in 0..at_once {
             scope.spawn(|| {
                 while let Some(program) = next() {
-                    results.send(run_program(&program, filter, None).map(|tally| (program, tally))).ok();
+                    let tally = run_program(&program, selection.arguments(&program), None);
+                    results.send(tally.map(|tally| (program, tally))).ok();
                 }
             });
         }

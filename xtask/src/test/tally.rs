@@ -23,7 +23,7 @@ pub(super) struct Tally {
     failures: Vec<String>,
     /// The failed test whose output is being read.
     current_test: String,
-    /// The first error or panic message of each failed test.
+    /// The first error or panic message of each failed test, in its last failed try.
     reasons: BTreeMap<String, String>,
     /// Whether the previous line announced a panic, whose message is on the next one.
     after_panic: bool,
@@ -118,6 +118,7 @@ impl Tally {
     pub(super) fn merge_repetition(&mut self, again: &Self) {
         let asked = self.repeatable().len() as u64;
         self.broken.extend(again.broken.iter().cloned());
+        self.reasons.extend(again.reasons.clone());
         // A program that crashed has not run the remaining tests.
         let ended = again.success || again.counts.failed > 0;
         if ended && again.counts.passed + again.counts.failed >= asked {

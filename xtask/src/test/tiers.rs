@@ -32,7 +32,8 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
 
 const EVERY: &str = "*";
 
-/// Modules of the other test programs that also need `--all` or a filter: faults and changes of whole clusters, and load.
+/// Modules of the other test programs that run only with `--all`, or by name: faults and changes of whole clusters, and
+/// load.
 const SLOW_MODULES: &[&str] = &[
     "certificate_rotation",
     "cluster_identity",
@@ -70,8 +71,17 @@ pub(super) struct Selection {
     pub(super) features: Vec<String>,
     /// Arguments for cargo. Empty: all programs of these packages.
     pub(super) programs: Vec<String>,
-    /// Arguments for the test programs.
-    pub(super) filter: Vec<String>,
+    /// The user's arguments for the test programs.
+    filter: Vec<String>,
+    skipped_modules: &'static [&'static str],
+}
+
+impl Selection {
+    /// The arguments for a test program. Unit tests are never skipped, whatever their module is called.
+    pub(super) fn arguments(&self, program: &Binary) -> Vec<String> {
+        let skipped = self.skipped_modules.iter().filter(|_| !program.is_library());
+        self.filter.iter().cloned().chain(skipped.map(|module| format!("--skip={module}::"))).collect()
+    }
 }
 
 pub(super) fn select(arguments: &TestArguments) -> Result<Selection> {
@@ -88,6 +98,7 @@ pub(super) fn select(arguments: &TestArguments) -> Result<Selection> {
             features: vec!["--all-features".to_owned()],
             programs: Vec::new(),
             filter,
+            skipped_modules: &[],
         });
     }
     packages.retain(|package| !is_listed(&package.name, EVERY));
@@ -100,16 +111,18 @@ pub(super) fn select(arguments: &TestArguments) -> Result<Selection> {
             .filter(move |test| !is_listed(&package.name, test))
             .map(|test| format!("--test={test}"))
     });
-    let skips = SLOW_MODULES.iter().map(|module| format!("--skip={module}::"));
+    let names_tests = filter.first().is_some_and(|first| !first.starts_with('-'));
     Ok(Selection {
         packages: packages.iter().map(|package| package.name.clone()).collect(),
         features: vec!["--no-default-features".to_owned(), format!("--features={features}")],
         programs: ["--lib".to_owned()].into_iter().chain(programs).collect(),
-        filter: if filter.is_empty() { skips.collect() } else { filter },
+        filter,
+        skipped_modules: if names_tests { &[] } else { SLOW_MODULES },
     })
 }
 
-/// All features but those for Kubernetes, whose client takes long to compile. `default` may include them.
+/// All features but those for Kubernetes, whose client takes long to compile. `default` may include them. Without them
+/// testkit has no fault injection either, which only the tests of `--all` use.
 fn without_kubernetes(package: &Package) -> impl Iterator<Item = String> {
     let features =
         package.features.iter().filter(|name| *name != "default" && !name.starts_with("kubernetes"));
@@ -164,10 +177,16 @@ mod tests {
     }
 
     #[test]
-    fn slow_modules_run_with_all_or_a_filter() -> Result<()> {
-        assert!(selection(false, "election-etcd", &[])?.filter.contains(&"--skip=scale::".to_owned()));
-        assert_eq!(selection(false, "election-etcd", &["scale"])?.filter, ["scale"]);
-        assert_eq!(selection(true, "election-etcd", &[])?.filter, [""; 0]);
+    fn slow_modules_run_with_all_or_by_name() -> Result<()> {
+        let skips = |all, filter, target| -> Result<bool> {
+            let arguments =
+                selection(all, "election-etcd", filter)?.arguments(&Binary::named("election-etcd", target));
+            Ok(arguments.contains(&"--skip=scale::".to_owned()))
+        };
+        assert!(skips(false, &[], "etcd")? && skips(false, &["--nocapture"], "etcd")?);
+        assert!(
+            !skips(true, &[], "etcd")? && !skips(false, &["scale"], "etcd")? && !skips(false, &[], "lib")?
+        );
         Ok(())
     }
 }
