@@ -124,15 +124,17 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
 async fn a_copy_of_another_member_is_refused() -> Result<()> {
     let Some(production) = three().await? else { return Ok(()) };
     log();
-    // Without their leader, the others would be unavailable for a while, and would be compared only later.
-    production.promote(0).await?;
-    production.kill(1)?;
+    // While the copy starts, it connects to its former peers. If it reaches their leader, it follows it and soon dies.
+    for server in 0..3 {
+        production.kill(server)?;
+    }
     let folder = WorkDir::new("copy-")?;
     let copied =
         Command::new("cp").arg("-r").arg(production.folder().join("n1")).arg(folder.path()).status()?;
     assert!(copied.success());
     let data = format!("--data-dir={}", folder.path().join("n1").display());
     let copy = Etcd::start(EtcdOptions::new().flag(data).flag("--force-new-cluster")).await?;
+    tokio::try_join!(production.restart(0), production.restart(2))?;
     both_refuse([&production.endpoints()[0], &copy.endpoints()[0]], LONG_TIMEOUTS).await
 }
 
