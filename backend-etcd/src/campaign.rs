@@ -72,7 +72,9 @@ impl Elector for EtcdElector {
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let won = campaign(&self.shared, &self.election, &self.keys, candidate).await;
-        won.map_err(|error| error.backend(BACKEND).during(Operation::Campaign).election(&self.election))
+        won.map_err(|error| {
+            error.with_backend(BACKEND).during(Operation::Campaign).with_election(&self.election)
+        })
     }
 
     fn observe(&self) -> LeaderEvents {
@@ -371,19 +373,19 @@ impl CandidateRecord for OwnKey {
             // The key is missing, but an earlier delete or revocation of ours may be the cause.
             Ok(deleted) if uncertain || !deleted.once || may_be_revoked() => ControlFlow::Break(Ok(())),
             Ok(_) => ControlFlow::Break(Err(error::new(Kind::NotLeader, Operation::Resign)
-                .election(&self.election)
-                .message("the record was already deleted: another candidate may have led since"))),
+                .with_election(&self.election)
+                .with_message("the record was already deleted: another candidate may have led since"))),
             Err(error) if error.is_retryable() => {
                 self.uncertain.store(true, Ordering::SeqCst);
                 ControlFlow::Continue(
-                    servers.retries_exhausted(error, timeouts.total).election(&self.election),
+                    servers.retries_exhausted(error, timeouts.total).with_election(&self.election),
                 )
             }
             Err(error) => {
                 if log_due(&error.reason()) {
                     tracing::warn!(%error, "cannot delete a record: it will expire with its lease");
                 }
-                ControlFlow::Break(Err(error.election(&self.election)))
+                ControlFlow::Break(Err(error.with_election(&self.election)))
             }
         }
     }
@@ -606,7 +608,7 @@ fn deletion_revision(changes: &[Change], key: &[u8], created: i64) -> Option<i64
 fn record_lost(record: &Record) -> Error {
     record.mark_gone();
     error::new(Kind::SessionLost, Operation::Campaign)
-        .message("the candidate's record was deleted while it waited: campaign again")
+        .with_message("the candidate's record was deleted while it waited: campaign again")
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ impl Config {
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         let Self { root, ttl, timeout, .. } = self;
-        let invalid = |message: String| Err(Error::invalid_config(message).backend(BACKEND));
+        let invalid = |message: String| Err(Error::invalid_config(message).with_backend(BACKEND));
         if root.len() > Self::MAX_ROOT || root.ends_with('/') || root.chars().any(char::is_control) {
             return invalid(format!(
                 "root is {root:?}: give at most {} bytes without control characters and without a '/' at the end",
@@ -72,7 +72,7 @@ impl Config {
         if *timeout < Duration::from_millis(10) || *timeout > Duration::from_secs(60) {
             return invalid(format!("timeout is {timeout:?}: give 10ms to 60s"));
         }
-        self.timing(Duration::MAX).validate(0).map_err(|error| error.backend(BACKEND))
+        self.timing(Duration::MAX).validate(0).map_err(|error| error.with_backend(BACKEND))
     }
 
     /// The TTL to request, rounded up to whole seconds.
@@ -130,7 +130,7 @@ impl fmt::Display for Tls {
 
 impl ParsedUrl {
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        Self::read(text).map_err(|error| error.backend(BACKEND))
+        Self::read(text).map_err(|error| error.with_backend(BACKEND))
     }
 
     fn read(text: &str) -> Result<Self> {

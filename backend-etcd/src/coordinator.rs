@@ -79,7 +79,9 @@ impl EtcdCoordinator {
         let start = async {
             let busy = BusyWarning::start();
             let started = runtime().spawn(Self::open(servers, config, busy)).await;
-            started.map_err(|panic| error::new(Kind::Unexpected, Operation::Connect).source(panic)).flatten()
+            started
+                .map_err(|panic| error::new(Kind::Unexpected, Operation::Connect).with_source(panic))
+                .flatten()
         };
         start.boxed()
     }

@@ -12,7 +12,7 @@ pub(crate) const BACKEND: &str = "etcd";
 
 /// Creates an error tagged with this backend.
 pub(crate) fn new(kind: Kind, operation: Operation) -> Error {
-    Error::new(kind, operation).backend(BACKEND)
+    Error::new(kind, operation).with_backend(BACKEND)
 }
 
 /// Converts an etcd-client error.
@@ -30,15 +30,15 @@ pub(crate) fn from_server(name: &str, error: EtcdError, operation: Operation) ->
 fn from_text(text: String, inner: EtcdError, operation: Operation) -> Error {
     let ours = new(kind_of(&inner), operation);
     match advice(&text) {
-        Some(advice) => ours.message(advice),
+        Some(advice) => ours.with_message(advice),
         None => ours,
     }
-    .source(Cause { text, inner })
+    .with_source(Cause { text, inner })
 }
 
 /// The underlying etcd-client error, if there is one.
 fn cause(error: &Error) -> Option<&Cause> {
-    StdError::source(error)?.downcast_ref()
+    error.downcast_ref()
 }
 
 /// Whether the message gives advice specific to the cause.

@@ -17,13 +17,13 @@ impl EtcdCoordinator {
     /// # Errors
     /// [`Kind::NotLeader`] if the leadership has ended or belongs to another coordinator.
     pub fn fence(&self, leadership: &LeadershipHandle) -> Result<Compare> {
-        let token = leadership.check().map_err(|loss| not_leader(leadership).source(loss))?;
+        let token = leadership.check().map_err(|loss| not_leader(leadership).with_source(loss))?;
         let record = i64::try_from(FencingToken::get(token))
             .ok()
             .and_then(|created| self.shared().sessions.get()?.record(created))
             .filter(|record| record.election == *leadership.election())
             .ok_or_else(|| {
-                not_leader(leadership).message("this coordinator holds no record of that leadership")
+                not_leader(leadership).with_message("this coordinator holds no record of that leadership")
             })?;
         Ok(Compare::create_revision(record.key.as_slice(), CompareOp::Equal, record.created))
     }
@@ -45,7 +45,7 @@ impl EtcdCoordinator {
         let shared = self.shared();
         let txn = Txn::new().when([self.fence(leadership)?]).and_then(operations);
         let response = requests::txn_counted(&shared.servers, Operation::Fence, shared.timeouts(), txn).await;
-        let (response, once) = response.map_err(|error| error.election(leadership.election()))?;
+        let (response, once) = response.map_err(|error| error.with_election(leadership.election()))?;
         if response.succeeded() {
             return Ok(response);
         }
@@ -57,13 +57,14 @@ impl EtcdCoordinator {
 /// been applied.
 fn comparison_failed(leadership: &LeadershipHandle, once: bool) -> election_core::Error {
     if once {
-        return not_leader(leadership).message("the record of that leadership is gone: nothing was written");
+        return not_leader(leadership)
+            .with_message("the record of that leadership is gone: nothing was written");
     }
-    error::new(Kind::Timeout, Operation::Fence).election(leadership.election()).message(
+    error::new(Kind::Timeout, Operation::Fence).with_election(leadership.election()).with_message(
         "the record of that leadership is gone, and an earlier attempt got no response: it may have been written",
     )
 }
 
 fn not_leader(leadership: &LeadershipHandle) -> election_core::Error {
-    error::new(Kind::NotLeader, Operation::Fence).election(leadership.election())
+    error::new(Kind::NotLeader, Operation::Fence).with_election(leadership.election())
 }

@@ -128,19 +128,19 @@ pub async fn end_session(url: &str, handle: &str) -> Result<()> {
 
 #[async_trait]
 impl Coordinator for EtcdCoordinator {
-    fn backend(&self) -> &'static str {
+    fn backend_name(&self) -> &'static str {
         BACKEND
     }
 
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(BACKEND))?;
         Ok(Arc::new(campaign::EtcdElector::new(self.shared().clone(), election)))
     }
 
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(BACKEND))?;
         let listed = observe::candidates(self.shared(), &election).await;
-        listed.map_err(|error| error.during(Operation::Observe).election(&election))
+        listed.map_err(|error| error.during(Operation::Observe).with_election(&election))
     }
 
     async fn close(&self) -> Result<()> {

@@ -258,7 +258,7 @@ impl<'a> ElectionWatcher<'a> {
         // If the key was recreated meanwhile, it is now at the back of the queue.
         let kv = read.take_kvs().pop().filter(|kv| kv.create_revision() == created).ok_or_else(|| {
             error::new(Kind::Unavailable, operation)
-                .message("the leader's record was deleted before it could be read")
+                .with_message("the leader's record was deleted before it could be read")
         })?;
         let value = Bytes::copy_from_slice(kv.value());
         queue.insert(&key, created, Some(value.clone()));

@@ -12,8 +12,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use election_core::backend::{check_record_format, log_due, record_id};
-use election_core::{CandidateId, ElectionName, FencingToken, LeadershipHandle, Loss, Result};
+use election_core::backend::{check_record_format, depose, log_due, record_id};
+use election_core::{CandidateId, ElectionName, FencingToken, LeadershipHandle, Result};
 use tokio::sync::Notify;
 
 /// The length of the nonce in hexadecimal digits.
@@ -132,10 +132,7 @@ impl Record {
     pub(crate) fn mark_gone(&self) {
         self.gone.store(true, Ordering::SeqCst);
         if let Some(leader) = self.leader.get() {
-            // If the session has already ended, keep that as the reason for the loss.
-            if leader.check().is_ok() {
-                leader.end(Loss::Deposed);
-            }
+            depose(leader);
         }
         self.vanished.notify_waiters();
     }
@@ -160,7 +157,7 @@ impl Record {
         let handle = self.leader.get_or_init(|| handle);
         // The record may have been deleted since the win was verified.
         if self.is_gone() {
-            handle.end(Loss::Deposed);
+            depose(handle);
         }
     }
 
@@ -254,7 +251,7 @@ mod tests {
         record.set_leader(leadership.handle());
         assert!(leadership.check().is_ok());
         record.mark_gone();
-        assert_eq!(leadership.check(), Err(Loss::Deposed));
+        assert_eq!(leadership.check(), Err(election_core::Loss::Deposed));
     }
 
     #[tokio::test]
@@ -264,6 +261,6 @@ mod tests {
         record.gone().await;
         let leadership = leadership(&record);
         record.set_leader(leadership.handle());
-        assert_eq!(leadership.check(), Err(Loss::Deposed));
+        assert_eq!(leadership.check(), Err(election_core::Loss::Deposed));
     }
 }

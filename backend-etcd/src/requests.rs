@@ -415,7 +415,7 @@ pub(crate) fn ranges(response: &TxnResponse) -> Vec<GetResponse> {
 }
 
 pub(crate) fn stale(operation: Operation) -> election_core::Error {
-    error::new(Kind::Unavailable, operation).message(
+    error::new(Kind::Unavailable, operation).with_message(
         "the cluster answers with a state older than one already seen: was it restored from a backup?",
     )
 }

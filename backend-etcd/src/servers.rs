@@ -188,7 +188,7 @@ impl Servers {
                     error::from_server(self.name(index), error, operation)
                 }
                 Err(_) => error::new(Kind::Timeout, operation)
-                    .source(format!("{} did not answer", self.endpoints[index].name)),
+                    .with_source(format!("{} did not answer", self.endpoints[index].name)),
             };
             let retryable = matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
             // Count consecutive rejections only: one server may reject what the others accept.
@@ -234,7 +234,7 @@ impl Servers {
         limiter
             .acquire(patience)
             .await
-            .map_err(|error| self.retries_exhausted(error.backend(BACKEND), patience))
+            .map_err(|error| self.retries_exhausted(error.with_backend(BACKEND), patience))
     }
 
     /// Runs a read under the read limiter: after an outage, thousands of candidates and observers read at once.
@@ -287,10 +287,8 @@ impl Servers {
     {
         match timeout(timeouts, self.attempt(index, &request)).await {
             Ok(response) => response.map_err(|error| error::from_server(self.name(index), error, operation)),
-            Err(_) => {
-                Err(error::new(Kind::Timeout, operation)
-                    .source(format!("{} did not answer", self.name(index))))
-            }
+            Err(_) => Err(error::new(Kind::Timeout, operation)
+                .with_source(format!("{} did not answer", self.name(index)))),
         }
     }
 
@@ -365,7 +363,7 @@ impl Servers {
             Kind::Timeout => "answered",
             _ => "could serve the request",
         };
-        error.message(format!(
+        error.with_message(format!(
             "none of {self} {what} within {:?}: is the cluster up and does it have a quorum?",
             rounded(total)
         ))
@@ -396,8 +394,8 @@ async fn tls_options(tls: &Tls, hosts: &[String]) -> Result<TlsOptions> {
         let content = tokio::task::spawn_blocking(move || std::fs::read(path)).await;
         content.map_err(std::io::Error::other).flatten().map_err(|error| {
             Error::invalid_config(format!("{parameter}={shown} cannot be read: give a PEM file"))
-                .backend(BACKEND)
-                .source(error)
+                .with_backend(BACKEND)
+                .with_source(error)
         })
     };
     let mut options = TlsOptions::new().ca_certificate(Certificate::from_pem(read("ca", &tls.ca).await?));
@@ -418,8 +416,8 @@ async fn tls_options(tls: &Tls, hosts: &[String]) -> Result<TlsOptions> {
             Error::invalid_config(format!(
                 "{tls} cannot be used for TLS with {host}: give PEM files, and the key that belongs to the certificate"
             ))
-            .backend(BACKEND)
-            .source(why)
+            .with_backend(BACKEND)
+            .with_source(why)
         })?;
     }
     Ok(options)
@@ -450,7 +448,7 @@ pub(crate) fn header(header: Option<&ResponseHeader>, operation: Operation) -> R
 }
 
 pub(crate) fn malformed(operation: Operation) -> election_core::Error {
-    error::new(Kind::Unexpected, operation).message("the response is incomplete: is the server etcd v3?")
+    error::new(Kind::Unexpected, operation).with_message("the response is incomplete: is the server etcd v3?")
 }
 
 /// The timeout for comparing servers. It is long, so that a paused server is compared as soon as it resumes.
@@ -499,7 +497,7 @@ impl ClusterId {
     /// An error if the servers belong to different clusters. None of them may be used then.
     pub(crate) fn conflict(&self, operation: Operation) -> Option<Error> {
         let conflict = self.known.borrow().conflict.clone()?;
-        Some(error::new(Kind::InvalidConfig, operation).message(&*conflict))
+        Some(error::new(Kind::InvalidConfig, operation).with_message(&*conflict))
     }
 
     /// Waits until the servers turn out to be several clusters, or a cluster other than `id`. An `id` of 0 matches
@@ -510,7 +508,7 @@ impl ClusterId {
         // Cannot fail: `self` owns the sender.
         let _ = known.wait_for(lost).await;
         self.conflict(operation).unwrap_or_else(|| {
-            error::new(Kind::Unavailable, operation).message(format!(
+            error::new(Kind::Unavailable, operation).with_message(format!(
                 "cluster {id:x} was replaced by cluster {:x}: its elections are gone, and tokens may start lower",
                 self.get()
             ))
@@ -551,7 +549,7 @@ impl Servers {
             return Ok(());
         }
         self.cluster.mismatch.notify_one();
-        Err(error::new(Kind::Unavailable, operation).message(format!(
+        Err(error::new(Kind::Unavailable, operation).with_message(format!(
             "{} belongs to cluster {id:x}, and others of {self} to cluster {known:x}: give the servers of one cluster",
             self.name(index)
         )))

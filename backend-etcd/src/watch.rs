@@ -411,7 +411,7 @@ impl Task {
             self.refused.push((id, reason.to_owned()));
             return Ok(());
         }
-        Err(error::new(Kind::Unavailable, Operation::Observe).message(reason.to_owned()))
+        Err(error::new(Kind::Unavailable, Operation::Observe).with_message(reason.to_owned()))
     }
 
     /// Handles denied watches. Refreshes the auth tokens, which may be stale, and ends the watches that were denied
@@ -426,14 +426,14 @@ impl Task {
             let refused = ["permission denied", NO_USER].iter().any(|words| reason.contains(words));
             watch.refusals += u8::from(refused || !credentials_valid);
             if watch.refusals == MAX_REFUSALS {
-                let error = error::new(Kind::PermissionDenied, Operation::Observe).source(reason);
+                let error = error::new(Kind::PermissionDenied, Operation::Observe).with_source(reason);
                 (watch.sink)(WatchEvent::Refused(error));
                 self.watches.remove(&id);
             } else {
                 again = Some(reason);
             }
         }
-        let error = |reason| error::new(Kind::PermissionDenied, Operation::Observe).message(reason);
+        let error = |reason| error::new(Kind::PermissionDenied, Operation::Observe).with_message(reason);
         again.map_or(Ok(()), |reason: String| Err(error(reason)))
     }
 
@@ -449,7 +449,7 @@ impl Task {
     fn reject_server_ids(&mut self) -> Error {
         let reason = "the server assigns its own watch ids, as `etcd grpc-proxy` and etcd before 3.4 do: \
                       connect directly to etcd 3.4 or later";
-        let error = error::new(Kind::InvalidConfig, Operation::Observe).message(reason);
+        let error = error::new(Kind::InvalidConfig, Operation::Observe).with_message(reason);
         self.refuse_all(&error);
         error
     }

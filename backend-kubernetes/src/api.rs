@@ -190,7 +190,7 @@ impl Api {
         match &cause {
             kube::Error::Api(status) if status.code == 403 => {
                 let forbidden = from_status(action, 403, &status.message);
-                self.check_ready().await.map_err(|error| error.source(forbidden.reason()))?;
+                self.check_ready().await.map_err(|error| error.with_source(forbidden.reason()))?;
             }
             kube::Error::Api(status) if (402..500).contains(&status.code) => {}
             _ => self.connection.replace(generation),

@@ -81,7 +81,7 @@ impl Config {
     /// # Errors
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the invalid part.
     pub fn parse(text: &str) -> Result<Self> {
-        let config = parse_url(text).map_err(|error| error.backend(BACKEND))?;
+        let config = parse_url(text).map_err(|error| error.with_backend(BACKEND))?;
         config.validate()?;
         Ok(config)
     }
@@ -91,7 +91,7 @@ impl Config {
     /// # Errors
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
-        self.timing().validate(0).map_err(|error| error.backend(BACKEND))?;
+        self.timing().validate(0).map_err(|error| error.with_backend(BACKEND))?;
         if !(Duration::from_millis(1)..=Duration::from_secs(3600)).contains(&self.timeout) {
             return Err(invalid(format!("timeout is {:?}: give 1ms to 3600s", self.timeout)));
         }

@@ -8,11 +8,11 @@ use election_core::{Error, Kind, Operation};
 pub(crate) const BACKEND: &str = "kubernetes";
 
 pub(crate) fn error(kind: Kind, message: impl Into<String>) -> Error {
-    Error::new(kind, Operation::Connect).backend(BACKEND).message(message)
+    Error::new(kind, Operation::Connect).with_backend(BACKEND).with_message(message)
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
-    Error::invalid_config(message).backend(BACKEND)
+    Error::invalid_config(message).with_backend(BACKEND)
 }
 
 /// Translates a response with an error status. `action` is what the request tried, as in "update leases".
@@ -32,7 +32,7 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
         _ => (Kind::Unexpected, "unexpected status: check that the address is that of an API server"),
     };
     let message: String = message.trim().chars().take(500).collect();
-    error(kind, format!("cannot {action}: {advice}")).source(format!("{code}: {message}"))
+    error(kind, format!("cannot {action}: {advice}")).with_source(format!("{code}: {message}"))
 }
 
 /// Translates the error of a request that got no response, or whose response kube has already read.
@@ -48,7 +48,7 @@ pub(crate) fn from_client(action: &str, cause: &kube::Error) -> Error {
         }
         _ => (Kind::Unavailable, "the API server is unreachable: check that it is running"),
     };
-    error(kind, format!("cannot {action}: {advice}")).source(causes)
+    error(kind, format!("cannot {action}: {advice}")).with_source(causes)
 }
 
 /// Formats an error with its causes: hyper's own message is only "client error (Connect)".

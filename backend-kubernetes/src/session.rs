@@ -12,10 +12,10 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use election_core::backend::{SessionService, SessionState, malformed_handle};
+use election_core::backend::{SessionService, SessionState, depose, malformed_handle};
 use election_core::clock::{BootClock, Instant};
 use election_core::session_file::SessionFile;
-use election_core::{Candidate, LeadershipHandle, Loss, Operation, Result, Timing};
+use election_core::{Candidate, LeadershipHandle, Operation, Result, Timing};
 use futures::future::join;
 use futures::{StreamExt, stream};
 use k8s_openapi::ByteString;
@@ -108,7 +108,7 @@ impl Session {
         let mut records = self.records();
         // If the leadership is not registered yet, keep the entry: its last renewal must still limit the deadline.
         if let Some(leadership) = records.get(&serial).and_then(|entry| entry.leadership.as_ref()) {
-            leadership.end(Loss::Deposed);
+            depose(leadership);
             records.remove(&serial);
         }
     }

@@ -120,7 +120,7 @@ impl PaxosConfig {
     /// # Errors
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig), naming the parameter and what it may be.
     pub fn from_url(text: &str) -> Result<Self> {
-        Self::parse(text).map_err(|error| error.backend(BACKEND))
+        Self::parse(text).map_err(|error| error.with_backend(BACKEND))
     }
 
     fn parse(text: &str) -> Result<Self> {
@@ -175,7 +175,7 @@ impl PaxosConfig {
             validate_session(&self.session, self.timeout)?;
             self.group().validate_transport()
         };
-        check().map_err(|error| error.backend(BACKEND))
+        check().map_err(|error| error.with_backend(BACKEND))
     }
 
     /// The part that every embedded backend has.
@@ -213,7 +213,7 @@ impl PaxosConfig {
     }
 
     pub(crate) fn security(&self) -> Result<Security> {
-        self.group().security().map_err(|error| error.backend(BACKEND))
+        self.group().security().map_err(|error| error.with_backend(BACKEND))
     }
 
     /// How long a proposer or a founder goes on without a majority.
@@ -233,5 +233,5 @@ impl PaxosConfig {
 }
 
 pub(crate) fn invalid<T>(message: String) -> Result<T> {
-    Err(Error::invalid_config(message).backend(BACKEND))
+    Err(Error::invalid_config(message).with_backend(BACKEND))
 }

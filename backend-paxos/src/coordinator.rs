@@ -110,8 +110,8 @@ pub(crate) async fn end_session(config: PaxosConfig, handle: &str) -> Result<()>
 
 #[async_trait]
 impl Coordinator for PaxosCoordinator {
-    fn backend(&self) -> &'static str {
-        self.client.backend()
+    fn backend_name(&self) -> &'static str {
+        self.client.backend_name()
     }
 
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {

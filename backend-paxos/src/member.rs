@@ -56,7 +56,7 @@ impl PaxosMember {
     pub(crate) async fn start_with(config: PaxosConfig, own: NodeConfig, security: Security) -> Result<Self> {
         let failed = |error: std::io::Error| {
             let why = format!("cannot start the member: {error}");
-            Error::new(Kind::Unavailable, Operation::Connect).backend(BACKEND).message(why)
+            Error::new(Kind::Unavailable, Operation::Connect).with_backend(BACKEND).with_message(why)
         };
         let runtime = host().member_runtime("paxos").map_err(failed)?;
         let (stop, (refused, listening)) = (CancellationToken::new(), oneshot::channel());

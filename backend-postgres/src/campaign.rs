@@ -90,7 +90,7 @@ impl CandidateRecord for Record {
         let is_retry = self.withdrawn.swap(true, Ordering::SeqCst);
         let arguments = format!("{}, {}", self.serial, self.join_pending.load(Ordering::SeqCst));
         let response = self.session.call(Operation::Resign, "withdraw", &arguments).await;
-        let error = |kind, message| Error::new(kind, Operation::Resign).message(message);
+        let error = |kind, message| Error::new(kind, Operation::Resign).with_message(message);
         let gone = || error(Kind::NotLeader, "the record was already gone");
         match response.and_then(|rows| Row::only(rows)?.get::<String>(0)).as_deref() {
             Ok("fenced") => ControlFlow::Continue(error(

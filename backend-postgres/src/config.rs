@@ -95,7 +95,7 @@ impl Config {
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the invalid part. It never contains the
     /// password.
     pub fn parse(text: &str) -> Result<Self> {
-        let config = parse_url(text).map_err(|error| error.backend(BACKEND))?;
+        let config = parse_url(text).map_err(|error| error.with_backend(BACKEND))?;
         config.validate()?;
         Ok(config)
     }
@@ -106,7 +106,7 @@ impl Config {
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         quoted(&self.schema)?;
-        self.timing().validate(0).map_err(|error| error.backend(BACKEND))?;
+        self.timing().validate(0).map_err(|error| error.with_backend(BACKEND))?;
         let millisecond = Duration::from_millis(1);
         for (name, value, least, most) in [
             ("timeout", self.timeout, millisecond, Duration::from_secs(3600)),

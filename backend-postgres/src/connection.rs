@@ -37,7 +37,7 @@ impl TimeLimit {
     /// Awaits one step of the request, and translates its error.
     pub(crate) async fn wait<T>(self, step: impl Future<Output = Result<T, ClientError>>) -> Result<T> {
         let outcome = timeout_at(self.deadline, step).await.map_err(|_| {
-            Error::new(Kind::Timeout, self.operation).message(format!(
+            Error::new(Kind::Timeout, self.operation).with_message(format!(
                 "no answer within {:?}: check that the primary and its synchronous standbys are reachable",
                 rounded(self.timeout)
             ))
@@ -81,7 +81,7 @@ impl Connection {
         let mut response = limit.wait(open.client.run(sql)).await;
         if open.unreplicated.load(Ordering::SeqCst) {
             let why = "the wait for a synchronous standby was cancelled, so a failover may lose the commit";
-            response = Err(Error::new(Kind::Unavailable, limit.operation).message(why));
+            response = Err(Error::new(Kind::Unavailable, limit.operation).with_message(why));
         }
         // A former primary may accept connections and answer reads, so prefer the next server after any of these.
         let is_useless = |error: &Error| matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
@@ -128,8 +128,9 @@ impl Connection {
                     has_primary |= in_recovery.as_deref() == Some("f");
                 }
                 Err(error) if !error.is_retryable() => {
-                    rejection =
-                        Some(Error::new(error.kind(), limit.operation).message(self.quote(server, error)));
+                    rejection = Some(
+                        Error::new(error.kind(), limit.operation).with_message(self.quote(server, error)),
+                    );
                 }
                 _ => {}
             }
@@ -178,7 +179,7 @@ impl Connection {
         let errors = errors.into_iter().map(|(_, error)| error);
         let error = errors.max_by_key(Error::is_retryable).expect("there is at least one server");
         // A single server's error keeps its source.
-        let all = Error::new(error.kind(), limit.operation).message(reasons.join("; "));
+        let all = Error::new(error.kind(), limit.operation).with_message(reasons.join("; "));
         Err(if count > 1 { all } else { error })
     }
 

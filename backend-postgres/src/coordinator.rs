@@ -97,20 +97,21 @@ impl fmt::Debug for PostgresCoordinator {
 
 #[async_trait]
 impl Coordinator for PostgresCoordinator {
-    fn backend(&self) -> &'static str {
+    fn backend_name(&self) -> &'static str {
         BACKEND
     }
 
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(BACKEND))?;
         Ok(Arc::new(PostgresElector { shared: self.shared.clone(), election }))
     }
 
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(BACKEND))?;
         let (shared, name) = (self.shared.clone(), election.clone());
         let listed = run_on_task(Operation::Observe, async move { candidates(&shared, &name).await }).await;
-        listed.map_err(|error| error.backend(BACKEND).during(Operation::Observe).election(&election))
+        listed
+            .map_err(|error| error.with_backend(BACKEND).during(Operation::Observe).with_election(&election))
     }
 
     async fn close(&self) -> Result<()> {
@@ -138,7 +139,9 @@ impl Elector for PostgresElector {
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let campaign = campaign(self.shared.clone(), self.election.clone(), candidate);
         let won = run_on_task(Operation::Campaign, campaign).await;
-        won.map_err(|error| error.backend(BACKEND).during(Operation::Campaign).election(&self.election))
+        won.map_err(|error| {
+            error.with_backend(BACKEND).during(Operation::Campaign).with_election(&self.election)
+        })
     }
 
     fn observe(&self) -> LeaderEvents {

@@ -137,5 +137,5 @@ pub(crate) fn literal(number: Option<impl ToString>) -> String {
 
 fn malformed() -> Error {
     Error::new(Kind::Unexpected, Operation::Observe)
-        .message("a function of the schema returned an unexpected result: was the schema changed?")
+        .with_message("a function of the schema returned an unexpected result: was the schema changed?")
 }

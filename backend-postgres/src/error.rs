@@ -3,6 +3,7 @@
 use std::error::Error as StdError;
 
 use election_core::{Error, Kind, Operation};
+use tokio_postgres::error::DbError;
 
 pub(crate) const BACKEND: &str = "postgres";
 
@@ -20,12 +21,12 @@ pub(crate) const NO_SCHEMA: [&str; 3] = ["3F000", "42883", "42P01"];
 pub type ClientError = Box<dyn StdError + Send + Sync>;
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
-    Error::invalid_config(message).backend(BACKEND)
+    Error::invalid_config(message).with_backend(BACKEND)
 }
 
 /// Returns the SQLSTATE and the message of the server's error, if `error` or one of its sources is one.
 pub(crate) fn server_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<(String, &'a str)> {
-    if let Some(error) = error.downcast_ref::<tokio_postgres::error::DbError>() {
+    if let Some(error) = error.downcast_ref::<DbError>() {
         return Some((error.code().code().to_owned(), error.message()));
     }
     #[cfg(feature = "sqlx")]
@@ -36,7 +37,10 @@ pub(crate) fn server_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<(S
 }
 
 pub(crate) fn has_code(error: &Error, codes: &[&str]) -> bool {
-    server_error(error).is_some_and(|(code, _)| codes.contains(&code.as_str()))
+    let code = error.downcast_ref::<DbError>().map(|error| error.code().code().to_owned());
+    #[cfg(feature = "sqlx")]
+    let code = code.or_else(|| Some(server_error(error.downcast_ref::<sqlx::Error>()?)?.0));
+    code.is_some_and(|code| codes.contains(&code.as_str()))
 }
 
 pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
@@ -55,7 +59,7 @@ pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
             }
         }
     };
-    Error::new(kind, operation).backend(BACKEND).message(message).source(error)
+    Error::new(kind, operation).with_backend(BACKEND).with_message(message).with_source(error)
 }
 
 fn classify(code: &str) -> (Kind, &'static str) {

@@ -66,7 +66,8 @@ impl RowFence {
         leadership: &LeadershipHandle,
     ) -> Result<()> {
         let locked = transaction.batch_execute(&self.sql(leadership)).await;
-        locked.map_err(|error| from_client(error.into(), Operation::Fence).election(leadership.election()))
+        locked
+            .map_err(|error| from_client(error.into(), Operation::Fence).with_election(leadership.election()))
     }
 
     /// Fences a transaction of sqlx.
@@ -86,6 +87,6 @@ impl RowFence {
 
         let locked = transaction.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(self.sql(leadership)))).await;
         let failed = |error: sqlx::Error| from_client(error.into(), Operation::Fence);
-        locked.map(drop).map_err(|error| failed(error).election(leadership.election()))
+        locked.map(drop).map_err(|error| failed(error).with_election(leadership.election()))
     }
 }

@@ -39,7 +39,7 @@ async fn read(
     // Not a vacancy: a leader of the previous epoch may still be valid, and its row may be lost.
     if rows.last().is_some_and(|row| matches!(row.optional::<u64>(0), Ok(None))) {
         let why = "the leader is unknown until max_ttl has passed since the failover";
-        return Err(Error::new(Kind::Unavailable, Operation::Observe).message(why));
+        return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
     }
     Ok(rows)
 }

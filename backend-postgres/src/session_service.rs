@@ -98,7 +98,9 @@ impl SessionService for PostgresSessions {
         // A process that can only renew neither removes its rows nor learns that it leads, and would block its queues.
         if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + config.ttl + config.timeout {
             let why = "the session is not renewed while its polls fail: check the server's connection limits";
-            return Err(Error::new(Kind::Unavailable, Operation::Renew).backend(BACKEND).message(why));
+            return Err(Error::new(Kind::Unavailable, Operation::Renew)
+                .with_backend(BACKEND)
+                .with_message(why));
         }
         match session.call(Operation::Renew, "renew", "").await {
             // Fails only if the session has already ended.
@@ -131,5 +133,5 @@ pub(crate) async fn end(database: &Database, handle: &str) -> Result<()> {
     let parse = |(id, epoch): (&str, &str)| id.parse::<i64>().ok().zip(epoch.parse::<i64>().ok());
     let (id, epoch) = handle.split_once(' ').and_then(parse).ok_or_else(|| malformed_handle(BACKEND))?;
     let closed = database.call(Operation::Close, &format!("close_session({id}, {epoch})")).await;
-    closed.map(drop).map_err(|error| error.backend(BACKEND))
+    closed.map(drop).map_err(|error| error.with_backend(BACKEND))
 }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use election_core::{ElectionName, LeadershipHandle, Loss};
+use election_core::backend::depose;
+use election_core::{ElectionName, LeadershipHandle};
 use tokio::sync::{Notify, watch};
 
 /// An election, and the serial number of a watch on it.
@@ -74,7 +75,7 @@ impl Watches {
     pub(crate) fn elected(&self, serial: u64, leader: LeadershipHandle) {
         match self.state().entries.get_mut(&(leader.election().to_string(), serial)) {
             Some(entry) if *entry.status.borrow() != Status::Gone => entry.leader = Some(leader),
-            _ => leader.end(Loss::Deposed),
+            _ => depose(&leader),
         }
     }
 
@@ -109,7 +110,7 @@ impl Watches {
         // An observer hears of every poll, because its own reads may have seen a state between two equal polls.
         entry.status.send_if_modified(|old| mem::replace(old, status) != status || entry.token.is_none());
         if let (Status::Gone, Some(leader)) = (status, &entry.leader) {
-            leader.end(Loss::Deposed);
+            depose(leader);
         }
     }
 

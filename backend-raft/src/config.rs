@@ -283,7 +283,7 @@ impl RaftConfig {
             validate_session(&self.session, self.timeout)?;
             self.group().validate_transport()
         };
-        check().map_err(|error| error.backend(BACKEND))
+        check().map_err(|error| error.with_backend(BACKEND))
     }
 
     fn validate_node(&self) -> Result<()> {
@@ -313,7 +313,7 @@ impl RaftConfig {
 
     /// Loads the TLS files, or warns if unencrypted traffic can leave this machine.
     pub(crate) fn security(&self) -> Result<Security> {
-        self.group().security().map_err(|error| error.backend(BACKEND))
+        self.group().security().map_err(|error| error.with_backend(BACKEND))
     }
 }
 
@@ -351,5 +351,5 @@ impl RaftTiming {
 }
 
 pub(crate) fn invalid<T>(message: String) -> Result<T> {
-    Err(Error::invalid_config(message).backend(BACKEND))
+    Err(Error::invalid_config(message).with_backend(BACKEND))
 }

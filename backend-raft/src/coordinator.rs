@@ -119,8 +119,8 @@ pub(crate) async fn end_session(config: RaftConfig, handle: &str) -> Result<()> 
 
 #[async_trait]
 impl Coordinator for RaftCoordinator {
-    fn backend(&self) -> &'static str {
-        self.client.backend()
+    fn backend_name(&self) -> &'static str {
+        self.client.backend_name()
     }
 
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {

@@ -13,12 +13,12 @@ use crate::types::{NodeId, TypeConfig};
 
 /// A failed request to the group, as an error of `operation`.
 pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
-    election_embedded::error::group(error, operation).backend(BACKEND)
+    election_embedded::error::group(error, operation).with_backend(BACKEND)
 }
 
 /// A response of the wrong type, which is a bug.
 pub(crate) fn unexpected(operation: Operation, response: impl std::fmt::Debug) -> Error {
-    election_embedded::error::unexpected(operation, response).backend(BACKEND)
+    election_embedded::error::unexpected(operation, response).with_backend(BACKEND)
 }
 
 /// Why a member cannot start, or stopped by itself.
@@ -129,7 +129,7 @@ impl NodeError {
 
 impl From<NodeError> for Error {
     fn from(error: NodeError) -> Self {
-        Self::new(error.kind(), Operation::Connect).backend(BACKEND).message(error.to_string())
+        Self::new(error.kind(), Operation::Connect).with_backend(BACKEND).with_message(error.to_string())
     }
 }
 

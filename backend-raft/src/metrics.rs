@@ -44,7 +44,7 @@ metrics! {
 /// without the feature `prometheus`.
 pub fn serve_metrics(address: &str) -> Result<()> {
     let invalid = |error: &dyn std::fmt::Display| {
-        Error::invalid_config(format!("metrics is {address:?}: {error}")).backend(crate::config::BACKEND)
+        Error::invalid_config(format!("metrics is {address:?}: {error}")).with_backend(crate::config::BACKEND)
     };
     #[cfg(feature = "prometheus")]
     {

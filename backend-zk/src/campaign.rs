@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use election_core::backend::{
-    Candidacy, CandidateRecord, RequestLimiter, log_waiting, observe, run_on_task, runtime,
+    Candidacy, CandidateRecord, RequestLimiter, depose, log_waiting, observe, run_on_task, runtime,
 };
 use election_core::{
     Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, Leadership, LeadershipHandle,
@@ -25,7 +25,7 @@ use crate::coordinator::Shared;
 use crate::error::{BACKEND, ClientError, is_transient, kind};
 use crate::own_records::Registration;
 use crate::session::{Session, request_backoff};
-use crate::watch_budget::{Watch, depose};
+use crate::watch_budget::Watch;
 use crate::znode_name::{self, Position};
 
 /// An uncontested leader sets the watch on its record only after this delay, so that a short leadership costs just
@@ -49,7 +49,7 @@ impl Elector for ZkElector {
         // If the caller is gone when the campaign wins, the leadership is dropped, which resigns it.
         let won = async move { campaign(&shared, &election, candidate).await };
         let won = run_on_task(Operation::Campaign, won).await;
-        won.map_err(|error| error.backend(BACKEND).election(&self.election))
+        won.map_err(|error| error.with_backend(BACKEND).with_election(&self.election))
     }
 
     fn observe(&self) -> LeaderEvents {
@@ -231,7 +231,9 @@ impl CandidateRecord for Record {
         };
         match written {
             Ok(_) => Ok(()),
-            Err(zk::Error::NoNode) => Err(Error::new(Kind::NotLeader, Operation::SetValue).backend(BACKEND)),
+            Err(zk::Error::NoNode) => {
+                Err(Error::new(Kind::NotLeader, Operation::SetValue).with_backend(BACKEND))
+            }
             Err(error) => Err(ClientError(Operation::SetValue, error).into()),
         }
     }
@@ -467,11 +469,11 @@ fn has_not_fired(watch: &mut Option<Watch>) -> bool {
 
 fn record_lost() -> Error {
     Error::new(Kind::SessionLost, Operation::Campaign)
-        .message("the record of this candidacy was deleted while it waited: campaign again")
+        .with_message("the record of this candidacy was deleted while it waited: campaign again")
 }
 
 fn sequence_exhausted(election: &str) -> Error {
-    Error::new(Kind::InvalidConfig, Operation::Campaign).message(format!(
+    Error::new(Kind::InvalidConfig, Operation::Campaign).with_message(format!(
         "2³¹ candidates have joined this election, and its sequence counter is exhausted: delete the znode \
          {election} while it has no candidates, and campaign again"
     ))

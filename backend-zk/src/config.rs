@@ -98,7 +98,7 @@ impl Config {
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the invalid part. It never contains the
     /// password.
     pub fn parse(text: &str) -> Result<Self> {
-        let config = parse_url(text).map_err(|error| error.backend(BACKEND))?;
+        let config = parse_url(text).map_err(|error| error.with_backend(BACKEND))?;
         if config.endpoints.is_empty() {
             return Err(invalid("the URL names no server: give zk://host:2181"));
         }
@@ -125,7 +125,7 @@ impl Config {
         {
             return Err(invalid("the user of the credentials must not be empty nor contain ':'"));
         }
-        self.timing(self.ttl).validate(Self::PROOF_LAG).map_err(|error| error.backend(BACKEND))
+        self.timing(self.ttl).validate(Self::PROOF_LAG).map_err(|error| error.with_backend(BACKEND))
     }
 
     /// The session timing for the timeout that the servers granted.

@@ -59,7 +59,7 @@ impl SessionFactory {
         if let ClientSource::Provided(client) = &mut self.source {
             let client = client.take().ok_or_else(|| {
                 Error::new(Kind::Closed, Operation::Connect)
-                    .message("the session of the provided client has ended: connect a new coordinator")
+                    .with_message("the session of the provided client has ended: connect a new coordinator")
             })?;
             // Adopting takes two renewals, which may exceed the connect timeout, so allow a session timeout on top.
             let bound = config.timeout + client.session_timeout();
@@ -176,7 +176,7 @@ impl SessionFactory {
 async fn root_denied(session: &Session, config: &Config) -> Error {
     let refused = Error::from(ClientError(Operation::Connect, zk::Error::NoAuth));
     match session.client.check_stat(&config.root).await {
-        Ok(None) => refused.message(format!(
+        Ok(None) => refused.with_message(format!(
             "the root {} does not exist, and these credentials may not create it: create it and let them create znodes in it, \
              or give another root",
             config.root

@@ -117,7 +117,9 @@ impl ZkCoordinator {
         async {
             let busy = BusyWarning::start();
             let opened = runtime().spawn(Self::open(config, source, busy)).await;
-            opened.unwrap_or_else(|panic| Err(Error::new(Kind::Unexpected, Operation::Connect).source(panic)))
+            opened.unwrap_or_else(|panic| {
+                Err(Error::new(Kind::Unexpected, Operation::Connect).with_source(panic))
+            })
         }
         .boxed()
     }
@@ -161,7 +163,7 @@ impl ZkCoordinator {
 impl Shared {
     /// The error for a request that timed out.
     pub(crate) fn unavailable(&self, operation: Operation) -> Error {
-        Error::new(Kind::Unavailable, operation).backend(BACKEND).message(format!(
+        Error::new(Kind::Unavailable, operation).with_backend(BACKEND).with_message(format!(
             "no server of {} answered within {:?}: check that ZooKeeper runs and has a quorum, then retry",
             self.config.servers(),
             rounded(self.config.timeout)

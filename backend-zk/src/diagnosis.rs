@@ -43,9 +43,10 @@ pub(crate) async fn connect_timeout_error(config: &Config, error: Option<Error>)
     } else {
         message = format!("{message}: {}", found.join("; "));
     }
-    let unavailable = Error::new(Kind::Unavailable, Operation::Connect).backend(BACKEND).message(message);
+    let unavailable =
+        Error::new(Kind::Unavailable, Operation::Connect).with_backend(BACKEND).with_message(message);
     match error {
-        Some(error) if !error.is_retryable() => unavailable.source(error),
+        Some(error) if !error.is_retryable() => unavailable.with_source(error),
         _ => unavailable,
     }
 }

@@ -8,7 +8,7 @@ pub(crate) const BACKEND: &str = "zk";
 
 /// Creates a configuration error tagged with this backend.
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
-    Error::invalid_config(message).backend(BACKEND)
+    Error::invalid_config(message).with_backend(BACKEND)
 }
 
 /// A client error, and the operation during which it occurred.
@@ -16,31 +16,31 @@ pub(crate) struct ClientError(pub(crate) Operation, pub(crate) zk::Error);
 
 impl From<ClientError> for Error {
     fn from(ClientError(operation, error): ClientError) -> Self {
-        let base = Error::new(kind(&error), operation).backend(BACKEND);
+        let base = Error::new(kind(&error), operation).with_backend(BACKEND);
         let base = match error {
             // We create everything under the chroot, so only the chroot itself can be missing.
             zk::Error::NoNode if operation == Operation::Connect => invalid(
                 "the chroot of the provided client does not exist: create it",
             ),
-            zk::Error::NoAuth if operation == Operation::Resign => base.message(
+            zk::Error::NoAuth if operation == Operation::Resign => base.with_message(
                 "the ACL of the election's znode does not let these credentials delete their own records in it: candidates must \
                  be allowed to create, read, write and delete",
             ),
-            zk::Error::NoAuth => base.message(
+            zk::Error::NoAuth => base.with_message(
                 "the root belongs to other credentials: give user:password of its owner in the URL, or another root",
             ),
-            zk::Error::AuthFailed => base.message(
+            zk::Error::AuthFailed => base.with_message(
                 "the servers refused the credentials. From 3.9.6 on they refuse SASL with DIGEST-MD5 unless their configuration \
                  says fips-mode=false",
             ),
             zk::Error::QuotaExceeded => {
-                base.message("the quota of the root is used up: raise it, or wait until other candidates have left")
+                base.with_message("the quota of the root is used up: raise it, or wait until other candidates have left")
             }
-            zk::Error::Unimplemented => base.message("the server is too old: this request needs ZooKeeper 3.6 or later"),
-            zk::Error::NotReadOnly => base.message("this server has no quorum"),
+            zk::Error::Unimplemented => base.with_message("the server is too old: this request needs ZooKeeper 3.6 or later"),
+            zk::Error::NotReadOnly => base.with_message("this server has no quorum"),
             _ => base,
         };
-        base.source(error)
+        base.with_source(error)
     }
 }
 

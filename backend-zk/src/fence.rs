@@ -44,7 +44,7 @@ impl ZkCoordinator {
     /// Cancel safe.
     pub async fn fence(&self, leadership: &LeadershipHandle) -> Result<FencedRecord> {
         let shared = self.shared().clone();
-        leadership.check().map_err(|loss| not_leader(leadership).source(loss))?;
+        leadership.check().map_err(|loss| not_leader(leadership).with_source(loss))?;
         let session = shared.sessions.current(Operation::Fence).await?;
         let parent = shared.path(leadership.election());
         // Identify it by its token, not by its position: a lagging server may still list earlier leaders.
@@ -88,9 +88,10 @@ impl FencedRecord {
     where
         F: FnOnce(&mut zk::CheckWriter<'_>) -> Result<(), zk::Error>,
     {
-        let failed =
-            |error| Error::from(ClientError(Operation::Fence, error)).election(self.leadership.election());
-        self.leadership.check().map_err(|loss| not_leader(&self.leadership).source(loss))?;
+        let failed = |error| {
+            Error::from(ClientError(Operation::Fence, error)).with_election(self.leadership.election())
+        };
+        self.leadership.check().map_err(|loss| not_leader(&self.leadership).with_source(loss))?;
         let session = self.shared.sessions.current(Operation::Fence).await?;
         let mut writer = session.client.new_check_writer(&self.path, None).map_err(failed)?;
         add(&mut writer).map_err(failed)?;
@@ -99,17 +100,17 @@ impl FencedRecord {
             Ok(Err(zk::CheckWriteError::CheckFailed { .. })) => Err(not_leader(&self.leadership)),
             Ok(Err(zk::CheckWriteError::OperationFailed { index, source })) => {
                 let why = format!("operation {index} was refused, and nothing was written");
-                Err(failed(source).message(why))
+                Err(failed(source).with_message(why))
             }
             Ok(Err(zk::CheckWriteError::RequestFailed { source })) => {
                 let is_unknown = is_transient(&source);
                 let error = failed(source);
-                Err(if is_unknown { error.message(UNKNOWN) } else { error })
+                Err(if is_unknown { error.with_message(UNKNOWN) } else { error })
             }
             Err(_) => Err(Error::new(Kind::Timeout, Operation::Fence)
-                .backend(BACKEND)
-                .election(self.leadership.election())
-                .message(UNKNOWN)),
+                .with_backend(BACKEND)
+                .with_election(self.leadership.election())
+                .with_message(UNKNOWN)),
         }
     }
 
@@ -121,7 +122,7 @@ impl FencedRecord {
 }
 
 fn not_leader(leadership: &LeadershipHandle) -> Error {
-    Error::new(Kind::NotLeader, Operation::Fence).backend(BACKEND).election(leadership.election())
+    Error::new(Kind::NotLeader, Operation::Fence).with_backend(BACKEND).with_election(leadership.election())
 }
 
 impl fmt::Debug for FencedRecord {

@@ -143,21 +143,21 @@ pub async fn from_client(client: zookeeper_client::Client, config: Config) -> Re
 
 #[async_trait]
 impl Coordinator for ZkCoordinator {
-    fn backend(&self) -> &'static str {
+    fn backend_name(&self) -> &'static str {
         BACKEND
     }
 
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(BACKEND))?;
         Ok(Arc::new(campaign::ZkElector { shared: self.shared().clone(), election }))
     }
 
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(BACKEND))?;
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(BACKEND))?;
         let (shared, listed) = (self.shared().clone(), election.clone());
         let listed =
             run_on_task(Operation::Observe, async move { observe::candidates(&shared, &listed).await }).await;
-        listed.map_err(|error| error.backend(BACKEND).election(&election))
+        listed.map_err(|error| error.with_backend(BACKEND).with_election(&election))
     }
 
     async fn close(&self) -> Result<()> {

@@ -88,7 +88,7 @@ impl Drop for Registration {
 }
 
 fn limit_exceeded() -> Error {
-    Error::new(Kind::InvalidConfig, Operation::Campaign).backend(BACKEND).message(format!(
+    Error::new(Kind::InvalidConfig, Operation::Campaign).with_backend(BACKEND).with_message(format!(
         "this coordinator's record paths exceed {MAX_PATH_BYTES} bytes, so closing its session could crash the \
          servers: use another coordinator for some of the elections, or shorter names"
     ))

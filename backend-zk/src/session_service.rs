@@ -66,7 +66,7 @@ impl SessionService for ZkSessions {
             // The first attempt did not reject our settings, so the servers must have changed since. They may change
             // back, so make the error retryable.
             Err(error) if again && error.kind() == Kind::InvalidConfig => {
-                Err(Error::new(Kind::Unavailable, Operation::Connect).message(error.reason()))
+                Err(Error::new(Kind::Unavailable, Operation::Connect).with_message(error.reason()))
             }
             Err(error) => Err(error),
         }
@@ -129,7 +129,7 @@ impl SessionService for ZkSessions {
         if confirmed || state == zk::SessionState::Closed {
             return Ok(());
         }
-        Err(Error::new(Kind::Unavailable, Operation::Close).message(
+        Err(Error::new(Kind::Unavailable, Operation::Close).with_message(
             "no server has confirmed the end of the session: its records expire one timeout after the servers are back",
         ))
     }

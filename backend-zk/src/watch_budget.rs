@@ -11,7 +11,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use election_core::{Error, Kind, LeadershipHandle, Loss, Operation, Result};
+use election_core::backend::depose;
+use election_core::{Error, Kind, LeadershipHandle, Operation, Result};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::OwnedMutexGuard;
@@ -87,7 +88,7 @@ impl WatchBudget {
     /// `InvalidConfig` if the session has too many watches.
     pub(crate) fn for_observers(&self, path: &str) -> Result<WatchPermit> {
         self.permit_below(path, OBSERVER_LIMIT).ok_or_else(|| {
-            Error::new(Kind::InvalidConfig, Operation::Observe).backend(BACKEND).message(format!(
+            Error::new(Kind::InvalidConfig, Operation::Observe).with_backend(BACKEND).with_message(format!(
                 "this coordinator's watched paths exceed {OBSERVER_LIMIT} bytes, which could not be restored after a \
                  reconnect: use another coordinator for some of the elections, or shorter names"
             ))
@@ -152,14 +153,6 @@ impl WatchBudget {
 
     fn unwatched(&self) -> MutexGuard<'_, HashMap<Arc<str>, LeadershipHandle>> {
         self.unwatched.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Ends a leadership whose record is gone. If its session has already ended, that remains the reason.
-pub(crate) fn depose(leadership: &LeadershipHandle) {
-    // `check` records a lost session as the reason, and the first reason wins.
-    if leadership.check().is_ok() {
-        leadership.end(Loss::Deposed);
     }
 }
 

@@ -51,15 +51,7 @@ pub(crate) fn start_log(json: bool) {
 }
 
 pub(crate) fn error(error: &anyhow::Error, json: bool) {
-    let mut causes = Vec::new();
-    for cause in error.chain() {
-        causes.push(cause.to_string());
-        // Its message includes its source.
-        if cause.is::<election::Error>() {
-            break;
-        }
-    }
-    let message = without_urls(causes.join(": "));
+    let message = without_urls(format!("{error:#}"));
     let line = if json {
         serde_json::json!({ "level": "ERROR", "message": message }).to_string()
     } else {

@@ -207,7 +207,7 @@ impl Run {
     /// On some services a session expires only when another process has watched it for a TTL. If every run gave up
     /// sooner, a leader that has crashed would keep COMMAND from running for ever.
     async fn expire_if_dead(&self, coordinator: &dyn Coordinator, url: &str, leader: &str) -> Result<()> {
-        let default_ttl = match coordinator.backend() {
+        let default_ttl = match coordinator.backend_name() {
             "postgres" => "5s",
             "kubernetes" => "15s",
             _ => return Ok(()),
@@ -263,8 +263,9 @@ impl Run {
         match leader().await? {
             Some(other) => Ok(other),
             None => bail!(
-                election::Error::new(election::Kind::Timeout, election::Operation::Campaign)
-                    .message("the election has no leader, and the campaign did not succeed within --wait")
+                election::Error::new(election::Kind::Timeout, election::Operation::Campaign).with_message(
+                    "the election has no leader, and the campaign did not succeed within --wait"
+                )
             ),
         }
     }

@@ -27,6 +27,7 @@ mod tests;
 pub mod url;
 
 pub use crate::deadline::SessionState;
+pub use crate::leadership::depose;
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::runtime::{BusyWarning, run_on_task, runtime};
 pub use candidacy::{Candidacy, CandidateRecord};

@@ -14,7 +14,7 @@ pub const MAX_NAME_BYTES: usize = 128;
 pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 
 fn check_name(field: &str, name: &str) -> Result<(), Error> {
-    let invalid = |why: String| Error::new(Kind::InvalidConfig, Operation::Configure).message(why);
+    let invalid = |why: String| Error::new(Kind::InvalidConfig, Operation::Configure).with_message(why);
     if name.is_empty() {
         return Err(invalid(format!("{field} is empty: use 1 to {MAX_NAME_BYTES} bytes of [A-Za-z0-9._-]")));
     }
@@ -131,7 +131,7 @@ impl Candidate {
     pub fn with_value(mut self, value: impl Into<Bytes>) -> Result<Self, Error> {
         let value = value.into();
         if value.len() > MAX_VALUE_BYTES {
-            return Err(Error::new(Kind::InvalidConfig, Operation::Configure).message(format!(
+            return Err(Error::new(Kind::InvalidConfig, Operation::Configure).with_message(format!(
                 "the value of candidate {:?} has {} bytes, the limit is {MAX_VALUE_BYTES}: \
                  store it elsewhere and announce its address",
                 self.id,

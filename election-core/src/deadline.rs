@@ -40,7 +40,7 @@ impl Loss {
     /// Converts the loss into the error of the operation that it interrupted.
     #[must_use]
     pub fn during(self, operation: Operation) -> Error {
-        Error::new(self.into(), operation).source(self)
+        Error::new(self.into(), operation).with_source(self)
     }
 
     pub(crate) const fn code(self) -> u64 {
@@ -90,8 +90,8 @@ impl From<Loss> for Kind {
 impl From<Loss> for Error {
     fn from(loss: Loss) -> Self {
         Self::new(loss.into(), Operation::Lead)
-            .message("the leadership has ended: campaign again to lead")
-            .source(loss)
+            .with_message("the leadership has ended: campaign again to lead")
+            .with_source(loss)
     }
 }
 

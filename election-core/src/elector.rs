@@ -98,7 +98,7 @@ pub trait Elector: fmt::Debug + Send + Sync {
 #[async_trait]
 pub trait Coordinator: fmt::Debug + Send + Sync {
     /// Returns the name of the backend, such as `postgres`, `raft` or `memory`.
-    fn backend(&self) -> &'static str;
+    fn backend_name(&self) -> &'static str;
 
     /// Returns an elector for the election `name`. This sends no request.
     ///
@@ -150,6 +150,14 @@ pub struct Leader {
     pub token: FencingToken,
 }
 
+impl Leader {
+    /// Creates a leader, for backends and tests.
+    #[must_use]
+    pub fn new(id: impl Into<String>, value: impl Into<Bytes>, token: FencingToken) -> Self {
+        Self { id: id.into(), value: value.into(), token }
+    }
+}
+
 /// An entry of an election's queue, as returned by [`Coordinator::candidates`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CandidateStatus {
@@ -159,6 +167,14 @@ pub struct CandidateStatus {
     pub value: Bytes,
     /// The token of its leadership; `None` while it waits.
     pub token: Option<FencingToken>,
+}
+
+impl CandidateStatus {
+    /// Creates an entry, for backends and tests.
+    #[must_use]
+    pub fn new(id: impl Into<String>, value: impl Into<Bytes>, token: Option<FencingToken>) -> Self {
+        Self { id: id.into(), value: value.into(), token }
+    }
 }
 
 /// An item of the stream returned by [`Elector::observe`].

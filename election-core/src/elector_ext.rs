@@ -181,7 +181,7 @@ pub trait ElectorExt: Elector {
                 Some(Ok(LeaderEvent::Vacant)) => Ok(None),
                 Some(Err(error)) => Err(error),
                 Some(Ok(LeaderEvent::Disconnected { .. })) | None => {
-                    Err(Error::new(Kind::Unavailable, Operation::Observe).election(self.election()))
+                    Err(Error::new(Kind::Unavailable, Operation::Observe).with_election(self.election()))
                 }
             }
         }
@@ -369,7 +369,7 @@ async fn run_while_leading<F: Future>(handle: &LeadershipHandle, work: F) -> Res
             Err(loss) => loss,
         },
     };
-    Err(Error::from(loss).election(handle.election()))
+    Err(Error::from(loss).with_election(handle.election()))
 }
 
 /// A shared view of whether a worker leads. Returned by [`LeadUntil::status`].

@@ -2,14 +2,13 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::iter::successors;
 use std::sync::Arc;
 
 /// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation failed.
-///
-/// Exhaustive on purpose: if you match every kind, the compiler tells you when one is added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
     /// The coordination service cannot be reached, or has no quorum. Retryable.
@@ -122,7 +121,8 @@ type Source = Arc<dyn StdError + Send + Sync>;
 /// The error type of all backends.
 ///
 /// `Display` prints one line with the backend, the operation, the election, the cause and a suggested remedy. It never
-/// contains secrets.
+/// contains secrets. As with [`std::io::Error`], [`source`](StdError::source) goes on where that line ends, so a report
+/// of the whole chain names each cause once. To get the cause itself, use [`downcast_ref`](Self::downcast_ref).
 #[derive(Clone)]
 pub struct Error(Box<Inner>);
 
@@ -147,33 +147,33 @@ impl Error {
     /// Shorthand for [`Kind::InvalidConfig`] in [`Operation::Configure`].
     #[must_use]
     pub fn invalid_config(message: impl Into<String>) -> Self {
-        Self::new(Kind::InvalidConfig, Operation::Configure).message(message)
+        Self::new(Kind::InvalidConfig, Operation::Configure).with_message(message)
     }
 
-    /// Sets the backend: `etcd`, `zk`, `raft` or `memory`.
+    /// Sets the name of the backend.
     #[must_use]
-    pub fn backend(mut self, backend: &'static str) -> Self {
+    pub fn with_backend(mut self, backend: &'static str) -> Self {
         self.0.backend = Some(backend);
         self
     }
 
     /// Sets the election.
     #[must_use]
-    pub fn election(mut self, election: impl AsRef<str>) -> Self {
+    pub fn with_election(mut self, election: impl AsRef<str>) -> Self {
         self.0.election = Some(election.as_ref().into());
         self
     }
 
     /// Replaces the default message. State what went wrong, the limit if there is one, and the remedy.
     #[must_use]
-    pub fn message(mut self, message: impl Into<String>) -> Self {
+    pub fn with_message(mut self, message: impl Into<String>) -> Self {
         self.0.message = Some(message.into());
         self
     }
 
     /// Sets the underlying error, which must not contain secrets.
     #[must_use]
-    pub fn source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+    pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.0.source = Some(source.into().into());
         self
     }
@@ -199,8 +199,23 @@ impl Error {
 
     /// Returns the name of the election, if the error concerns one.
     #[must_use]
-    pub fn election_name(&self) -> Option<&str> {
+    pub fn election(&self) -> Option<&str> {
         self.0.election.as_deref()
+    }
+
+    /// Returns the first underlying error of the type `E`: a [`Loss`](crate::Loss), a
+    /// [`Fenced`](crate::fencing::Fenced), or the error of a client library.
+    #[must_use]
+    pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
+        self.causes().find_map(|cause| cause.downcast_ref())
+    }
+
+    fn causes(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+        let first = self.0.source.as_ref().map(|source| &**source as &(dyn StdError + 'static));
+        successors(first, |&cause| match cause.downcast_ref::<Self>() {
+            Some(ours) => ours.0.source.as_ref().map(|source| &**source as _),
+            None => cause.source(),
+        })
     }
 
     /// Returns `true` if the same call may succeed later. See [`Kind::is_retryable`].
@@ -214,12 +229,16 @@ impl Error {
     #[must_use]
     pub fn reason(&self) -> String {
         let message = self.0.message.as_deref().unwrap_or_else(|| self.0.kind.advice());
-        match &self.0.source {
-            // The source may quote a multi-line response of the service.
-            Some(source) => format!("{message} ({})", source.to_string().replace(['\n', '\r'], " ")),
+        match self.causes().next().map(one_line).filter(|cause| !message.contains(cause)) {
+            Some(cause) => format!("{message} ({cause})"),
             None => message.to_owned(),
         }
     }
+}
+
+/// A cause may quote a multi-line response of the service.
+fn one_line(cause: &(dyn StdError + 'static)) -> String {
+    cause.to_string().replace(['\n', '\r'], " ")
 }
 
 impl fmt::Display for Error {
@@ -251,6 +270,7 @@ impl fmt::Debug for Error {
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        self.0.source.as_ref().map(|source| &**source as &(dyn StdError + 'static))
+        let shown = self.reason();
+        self.causes().find(|cause| !shown.contains(&one_line(*cause)))
     }
 }

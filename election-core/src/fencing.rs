@@ -100,7 +100,7 @@ pub trait Fence {
     fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>>;
 }
 
-/// The error of a fence that rejected a former leader's token.
+/// Why a fence rejected a former leader's token. Get it with [`Error::downcast_ref`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("token {token} is below {highest}, the highest seen")]
 pub struct Fenced {
@@ -110,19 +110,11 @@ pub struct Fenced {
     pub highest: FencingToken,
 }
 
-impl Fenced {
-    /// Returns the `Fenced` that caused `error`, if any.
-    #[must_use]
-    pub fn cause_of(error: &Error) -> Option<Self> {
-        std::error::Error::source(error)?.downcast_ref().copied()
-    }
-}
-
 impl From<Fenced> for Error {
     fn from(fenced: Fenced) -> Self {
         Self::new(Kind::NotLeader, Operation::Fence)
-            .message("a newer leader has written: roll back and stop")
-            .source(fenced)
+            .with_message("a newer leader has written: roll back and stop")
+            .with_source(fenced)
     }
 }
 

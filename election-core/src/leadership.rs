@@ -332,7 +332,7 @@ impl LeadershipHandle {
             loss = self.lost() => Err(loss.into()),
             written = self.write(value) => written,
         };
-        written.map_err(|error| error.during(Operation::SetValue).election(self.election()))
+        written.map_err(|error| error.during(Operation::SetValue).with_election(self.election()))
     }
 
     /// Retries until the service answers or the current deadline passes.
@@ -347,7 +347,7 @@ impl LeadershipHandle {
             match timeout(left, written).await {
                 Ok(Err(error)) if error.is_retryable() => last = error,
                 Ok(Err(error)) if error.kind() == Kind::NotLeader => {
-                    self.end(Loss::Deposed);
+                    depose(self);
                     return Err(self.valid_until().err().unwrap_or(Loss::Deposed).into());
                 }
                 Ok(written) => return written,
@@ -384,14 +384,13 @@ impl LeadershipHandle {
     pub fn now(&self) -> Instant {
         self.0.session.clock().now()
     }
+}
 
-    /// For backends: ends the leadership because its record ([`Loss::Deposed`]) or its session
-    /// ([`Loss::SessionExpired`]) is gone. If the leadership or its session has already ended, the earlier reason is
-    /// kept.
-    pub fn end(&self, loss: Loss) {
-        let loss = self.0.valid().err().unwrap_or(loss);
-        self.0.end(loss);
-    }
+/// Ends a leadership with [`Loss::Deposed`], because the service no longer has its record. If the leadership or its
+/// session has already ended, the earlier reason is kept.
+pub fn depose(leadership: &LeadershipHandle) {
+    let loss = leadership.0.valid().err().unwrap_or(Loss::Deposed);
+    leadership.0.end(loss);
 }
 
 impl fmt::Debug for LeadershipHandle {
@@ -443,7 +442,7 @@ impl Leadership {
         gauge!("election_leading").increment(1.0);
         match leadership.check() {
             Ok(_) => Ok(leadership),
-            Err(loss) => Err(loss.during(Operation::Campaign).election(leadership.election())),
+            Err(loss) => Err(loss.during(Operation::Campaign).with_election(leadership.election())),
         }
     }
 
@@ -475,13 +474,13 @@ impl Leadership {
     async fn resigned(self, lost: Option<Loss>, removed: Option<Removed>) -> Result<()> {
         if let Some(loss) = lost {
             return Err(Error::new(Kind::NotLeader, Operation::Resign)
-                .election(self.election())
-                .message("the leadership had ended before it was resigned")
-                .source(loss));
+                .with_election(self.election())
+                .with_message("the leadership had ended before it was resigned")
+                .with_source(loss));
         }
         match removed {
             Some(outcome) => outcome.await.unwrap_or_else(|_| {
-                Err(Error::new(Kind::Unavailable, Operation::Resign).election(self.election()).message(
+                Err(Error::new(Kind::Unavailable, Operation::Resign).with_election(self.election()).with_message(
                     "the coordinator stopped before the service confirmed; the record expires with the TTL",
                 ))
             }),

@@ -58,7 +58,9 @@ pub async fn run_on_task<T: Send + 'static>(
             output = future => drop(sender.send(output)),
         };
     });
-    receiver.await.unwrap_or_else(|_| Err(Error::new(Kind::Unexpected, operation).message("a task panicked")))
+    receiver
+        .await
+        .unwrap_or_else(|_| Err(Error::new(Kind::Unexpected, operation).with_message("a task panicked")))
 }
 
 /// Logs a warning when the application's runtime schedules its tasks late. Stops when dropped.

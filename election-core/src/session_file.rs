@@ -63,7 +63,7 @@ impl SessionFile {
         if fs::symlink_metadata(&path).is_ok_and(|found| !found.is_file()) {
             return Err(invalid("it exists and is not a regular file: give another path"));
         }
-        Owner::current().map_err(|error| invalid("it needs Linux, with /proc mounted").source(error))?;
+        Owner::current().map_err(|error| invalid("it needs Linux, with /proc mounted").with_source(error))?;
         let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
         Ok(Self { path, url: url::without(url, "session_file"), directory, writing: Arc::default() })
     }

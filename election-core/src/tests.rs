@@ -44,15 +44,36 @@ fn values_are_limited_to_64_kib() {
 #[test]
 fn display_is_one_line_that_names_everything() {
     let error = Error::new(Kind::Unavailable, Operation::Campaign)
-        .backend("etcd")
-        .election("billing")
-        .message("no endpoint of h1:2379, h2:2379 answered within 3s: is the cluster up?")
-        .source("connection\nrefused");
+        .with_backend("etcd")
+        .with_election("billing")
+        .with_message("no endpoint of h1:2379, h2:2379 answered within 3s: is the cluster up?")
+        .with_source("connection\nrefused");
     assert_eq!(
         error.to_string(),
         "etcd: campaign in election \"billing\": unavailable: no endpoint of h1:2379, h2:2379 answered \
          within 3s: is the cluster up? (connection refused)"
     );
+}
+
+#[test]
+fn a_chain_of_errors_names_each_cause_once() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("cannot connect")]
+    struct Connect(#[source] std::io::Error);
+
+    let refused = || Connect(std::io::Error::other("port closed"));
+    for message in ["is it up?", "port closed: is it up?", "cannot connect: is it up?"] {
+        let error =
+            Error::new(Kind::Unavailable, Operation::Connect).with_message(message).with_source(refused());
+        let chain = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+        let report = chain.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+        for cause in ["cannot connect", "port closed"] {
+            assert_eq!(report.matches(cause).count(), 1, "{report}");
+        }
+        assert!(
+            error.downcast_ref::<Connect>().is_some() && error.downcast_ref::<std::io::Error>().is_some()
+        );
+    }
 }
 
 #[test]

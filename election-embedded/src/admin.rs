@@ -153,7 +153,7 @@ impl Admin {
     /// `InvalidConfig` if a certificate file is invalid.
     #[doc(hidden)]
     pub fn new(backend: &'static str, group: Group<'_>, timeout: Duration) -> Result<Self> {
-        let security = group.security().map_err(|error| error.backend(backend))?;
+        let security = group.security().map_err(|error| error.with_backend(backend))?;
         // Leaves time to try three members. No leadership waits on these requests, so attempts can be long.
         let group = ClusterClient::new(group.cluster, &group.by_id(), None, timeout / 3, &security);
         Ok(Self { backend, group: Arc::new(group), timeout })
@@ -167,11 +167,11 @@ impl Admin {
 
     async fn call(&self, request: Request, operation: Operation) -> Result<Response> {
         let answer = self.group.call(request, self.timeout).await;
-        answer.map_err(|error| error::group(&error, operation).backend(self.backend))
+        answer.map_err(|error| error::group(&error, operation).with_backend(self.backend))
     }
 
     fn unexpected(&self, operation: Operation, response: Response) -> Error {
-        error::unexpected(operation, response).backend(self.backend)
+        error::unexpected(operation, response).with_backend(self.backend)
     }
 
     async fn remove_record(&self, command: Command) -> Result<bool> {
@@ -255,7 +255,7 @@ impl Admin {
     pub async fn queue(&self, election: &ElectionName) -> Result<Vec<CandidateRecord>> {
         let candidates = read_queue(&self.group, election, self.timeout)
             .await
-            .map_err(|error| error.backend(self.backend))?;
+            .map_err(|error| error.with_backend(self.backend))?;
         let record = |entry: QueueEntry| CandidateRecord {
             session: entry.candidacy.session,
             number: entry.candidacy.number,

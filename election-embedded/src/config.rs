@@ -189,7 +189,7 @@ impl Group<'_> {
             return Ok(Security::Plaintext);
         };
         let credentials = Credentials::load(files.clone(), self.cluster, self.node)
-            .map_err(|why| Error::new(Kind::InvalidConfig, Operation::Connect).message(why))?;
+            .map_err(|why| Error::new(Kind::InvalidConfig, Operation::Connect).with_message(why))?;
         Ok(Security::Tls(Arc::new(credentials)))
     }
 

@@ -50,7 +50,7 @@ fn kind(error: &CallError) -> Kind {
 /// Converts a failed request to the cluster.
 pub fn group(error: &ClusterError, operation: Operation) -> Error {
     let kind = if error.is_transient() { Kind::Unavailable } else { kind(&error.last) };
-    Error::new(kind, operation).message(error.to_string())
+    Error::new(kind, operation).with_message(error.to_string())
 }
 
 /// Invalid arguments are `InvalidConfig`. Exceeded limits are `Unavailable`, because a retry may succeed.
@@ -72,12 +72,12 @@ pub fn refusal_kind(refusal: Refusal) -> Kind {
 
 /// Converts a refusal by the state machine.
 pub fn refusal(refusal: Refusal, operation: Operation) -> Error {
-    Error::new(refusal_kind(refusal), operation).message(refusal.to_string())
+    Error::new(refusal_kind(refusal), operation).with_message(refusal.to_string())
 }
 
 /// A response of the wrong type, which is a bug.
 pub fn unexpected(operation: Operation, what: impl std::fmt::Debug) -> Error {
-    Error::new(Kind::Unexpected, operation).message(format!("unexpected answer {what:?}"))
+    Error::new(Kind::Unexpected, operation).with_message(format!("unexpected answer {what:?}"))
 }
 
 #[cfg(test)]

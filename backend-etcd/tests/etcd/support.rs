@@ -63,11 +63,10 @@ pub(crate) async fn win(coordinator: &EtcdCoordinator, election: &str, id: &str)
 /// lose one with a TTL of one second.
 pub(crate) async fn cycle(elector: &Arc<dyn Elector>) -> election_core::Result<bool> {
     let cycle = async { elector.campaign(candidate("w-1")).await?.resign().await };
-    let ended =
-        |error: &Error| match std::error::Error::source(error).and_then(|source| source.downcast_ref()) {
-            Some(loss) => matches!(loss, Loss::Unproven | Loss::SessionExpired),
-            None => error.is_retryable(),
-        };
+    let ended = |error: &Error| match error.downcast_ref() {
+        Some(loss) => matches!(loss, Loss::Unproven | Loss::SessionExpired),
+        None => error.is_retryable(),
+    };
     match cycle.await {
         Err(error) if ended(&error) => Ok(false),
         outcome => outcome.map(|()| true),

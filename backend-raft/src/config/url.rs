@@ -40,7 +40,7 @@ impl RaftConfig {
     /// # Errors
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig), naming the parameter and what it may be.
     pub fn from_url(text: &str) -> Result<Self> {
-        Self::parse(text).map_err(|error| error.backend(BACKEND))
+        Self::parse(text).map_err(|error| error.with_backend(BACKEND))
     }
 
     fn parse(text: &str) -> Result<Self> {

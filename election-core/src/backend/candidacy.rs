@@ -190,7 +190,7 @@ async fn remove(
 }
 
 fn unconfirmed() -> Error {
-    Error::new(Kind::Timeout, Operation::Resign).message(
+    Error::new(Kind::Timeout, Operation::Resign).with_message(
         "the removal of the record is not confirmed; it is removed at the latest when the session expires",
     )
 }

@@ -64,7 +64,7 @@ impl RequestLimiter {
                     return Ok(RequestPermit { limiter: self, _permit: permit });
                 }
                 () = sleep_until(until) => if start.max(self.last_answer()) + timeout <= until {
-                    return Err(Error::new(Kind::Unavailable, Operation::Campaign).message(format!(
+                    return Err(Error::new(Kind::Unavailable, Operation::Campaign).with_message(format!(
                         "no request was answered for {:?}: is the service up?",
                         rounded(timeout)
                     )));

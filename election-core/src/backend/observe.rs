@@ -83,7 +83,8 @@ pub fn observe<O: Observe>(coordinator: Arc<O>, election: ElectionName) -> Leade
             match observer.next().await {
                 Ok(event) => Some((Ok(event), Some((coordinator, election, observer)))),
                 Err(error) => {
-                    let error = error.backend(O::BACKEND).during(Operation::Observe).election(&election);
+                    let error =
+                        error.with_backend(O::BACKEND).during(Operation::Observe).with_election(&election);
                     Some((Err(error), None))
                 }
             }
@@ -211,7 +212,7 @@ impl LeaderFeed {
     pub fn publish(&mut self, leader: Option<Leader>) -> Result<()> {
         if let Some(Leader { token, .. }) = leader {
             if let Some(highest) = self.highest.filter(|highest| token < *highest) {
-                return Err(Error::new(Kind::Unavailable, Operation::Observe).message(format!(
+                return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(format!(
                     "a leader has token {token}, after one with token {highest}: the service was re-created or restored from a \
                      backup. Observe again, and make sure that resources accept the lower tokens"
                 )));

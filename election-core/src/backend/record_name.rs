@@ -18,7 +18,7 @@ pub fn record_id(name: &str) -> &str {
 pub fn check_record_format(name: &str) -> Result<()> {
     let Some((id, rest)) = name.split_once('!') else { return Ok(()) };
     let format = record_id(rest);
-    Err(Error::new(Kind::Unexpected, Operation::Campaign).message(format!(
+    Err(Error::new(Kind::Unexpected, Operation::Campaign).with_message(format!(
         "the record of candidate {id:?}, which is ahead, has format {format}, and this version reads format 1: upgrade this \
          process"
     )))

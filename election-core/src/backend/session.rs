@@ -77,7 +77,7 @@ pub fn malformed_handle(backend: &'static str) -> Error {
     Error::invalid_config(
         "the session is not one of this backend: give the URL of the process that wrote the file",
     )
-    .backend(backend)
+    .with_backend(backend)
 }
 
 /// The state of a coordinator's session.
@@ -155,7 +155,7 @@ impl<S: SessionService> Sessions<S> {
     /// Cancel safe.
     pub async fn current(&self, operation: Operation) -> Result<Arc<S::Session>> {
         let found = self.find(operation == Operation::Connect).await;
-        found.map_err(|error| error.backend(S::BACKEND).during(operation))
+        found.map_err(|error| error.with_backend(S::BACKEND).during(operation))
     }
 
     /// Waits for a valid session. If an earlier attempt to open one failed with a non-retryable error, `accept_error`
@@ -182,7 +182,7 @@ impl<S: SessionService> Sessions<S> {
                 Err(_) if overdue => {
                     let timeout = rounded(self.timeout);
                     return Err(Error::new(Kind::Unavailable, Operation::Connect)
-                        .message(format!("no session could be opened within {timeout:?}")));
+                        .with_message(format!("no session could be opened within {timeout:?}")));
                 }
                 // The timeout has passed. Extend it once, so that the attempt in progress can finish: its error names
                 // the cause, which a bare timeout would not.
@@ -215,11 +215,13 @@ impl<S: SessionService> Sessions<S> {
         }
         let mut phases = self.phase.clone();
         let phase = phases.wait_for(|phase| matches!(phase, Phase::Closed(Some(_)))).await;
-        let outcome = match phase.as_deref() {
-            Ok(Phase::Closed(Some(outcome))) => outcome.clone(),
-            _ => Err(Error::new(Kind::Unexpected, Operation::Close).message("the session task has stopped")),
-        };
-        outcome.map_err(|error| error.backend(S::BACKEND).during(Operation::Close))
+        let outcome =
+            match phase.as_deref() {
+                Ok(Phase::Closed(Some(outcome))) => outcome.clone(),
+                _ => Err(Error::new(Kind::Unexpected, Operation::Close)
+                    .with_message("the session task has stopped")),
+            };
+        outcome.map_err(|error| error.with_backend(S::BACKEND).during(Operation::Close))
     }
 
     /// Waits until the coordinator is closed.
@@ -249,7 +251,7 @@ impl<S: SessionService> Sessions<S> {
     /// # Errors
     /// [`Kind::Closed`] if [`close`](Self::close) was called.
     pub fn check_open(&self, operation: Operation) -> Result<()> {
-        if *self.closing.borrow() { Err(closed().backend(S::BACKEND).during(operation)) } else { Ok(()) }
+        if *self.closing.borrow() { Err(closed().with_backend(S::BACKEND).during(operation)) } else { Ok(()) }
     }
 
     /// Aborts the task without any cleanup, to simulate a process crash.
@@ -348,7 +350,7 @@ impl<S: SessionService> SessionTask<S> {
                         // The service has just answered, so the next attempt need not wait for long.
                         backoff.reset();
                         Error::new(Kind::Timeout, Operation::Connect)
-                            .message("opening a session took longer than its TTL")
+                            .with_message("opening a session took longer than its TTL")
                     }
                     Err(error) if error.kind() == Kind::Closed => return None,
                     Err(error) => error,
@@ -478,13 +480,13 @@ impl SessionCleanup {
         let ended = async {
             let mut outcome = Ok(());
             while let Some(ended) = self.0.join_next().await {
-                let panicked = |error| Err(Error::new(Kind::Unexpected, Operation::Close).source(error));
+                let panicked = |error| Err(Error::new(Kind::Unexpected, Operation::Close).with_source(error));
                 outcome = outcome.and(ended.unwrap_or_else(panicked));
             }
             outcome
         };
         time::timeout(within, ended).await.unwrap_or_else(|_| {
-            Err(Error::new(Kind::Timeout, Operation::Close).message(format!(
+            Err(Error::new(Kind::Timeout, Operation::Close).with_message(format!(
                 "not confirmed within {within:?}: the session and its records expire with the TTL"
             )))
         })

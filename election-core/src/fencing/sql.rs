@@ -231,7 +231,7 @@ mod sqlx {
 
 /// `highest` is always `Some`: a rejection implies a row, and the transaction holds the lock on it.
 fn fenced(election: &ElectionName, token: FencingToken, highest: Option<FencingToken>) -> Error {
-    Error::from(Fenced { token, highest: highest.unwrap_or(token) }).election(election)
+    Error::from(Fenced { token, highest: highest.unwrap_or(token) }).with_election(election)
 }
 
 /// Converts a token for the `BIGINT` column. Rejects tokens above 2^63 − 1, because a wrapped number would disable the
@@ -239,7 +239,7 @@ fn fenced(election: &ElectionName, token: FencingToken, highest: Option<FencingT
 /// its epoch, which forms its high bits.
 fn to_column(token: FencingToken) -> Result<i64> {
     i64::try_from(token.get()).map_err(|_| {
-        Error::new(Kind::InvalidConfig, Operation::Fence).message(format!(
+        Error::new(Kind::InvalidConfig, Operation::Fence).with_message(format!(
             "token {token} does not fit into an SQL BIGINT (at most {}): use a smaller epoch",
             i64::MAX
         ))
@@ -249,7 +249,7 @@ fn to_column(token: FencingToken) -> Result<i64> {
 fn from_column(column: i64) -> Result<FencingToken> {
     u64::try_from(column).map(FencingToken::new).map_err(|_| {
         Error::new(Kind::Unexpected, Operation::Fence)
-            .message(format!("election_fence holds the token {column}: another program wrote it"))
+            .with_message(format!("election_fence holds the token {column}: another program wrote it"))
     })
 }
 
@@ -278,5 +278,5 @@ fn database_error(kind: Kind, error: impl std::error::Error + Send + Sync + 'sta
         Kind::PermissionDenied => "the database denied the write: check the permissions",
         _ => "the database rejected the fence's statement: was its table created?",
     };
-    Error::new(kind, Operation::Fence).message(message).source(error)
+    Error::new(kind, Operation::Fence).with_message(message).with_source(error)
 }

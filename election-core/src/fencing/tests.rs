@@ -38,7 +38,7 @@ fn deviation(fence: &mut dyn Fence) -> Option<usize> {
         let outcome = fence.check_token(&name(election), token(value));
         let seen = highest.entry(election).or_default();
         *seen = (*seen).max(value);
-        let fenced = outcome.as_ref().err().and_then(Fenced::cause_of);
+        let fenced = outcome.as_ref().err().and_then(Error::downcast_ref::<Fenced>).copied();
         let right = if accepted {
             outcome.is_ok()
         } else {
@@ -61,7 +61,7 @@ fn a_refusal_is_not_leader_not_retryable_and_says_both_tokens() {
     assert_eq!(error.kind(), Kind::NotLeader);
     assert!(!error.is_retryable());
     assert!(error.to_string().contains("token 8 is below 9"), "{error}");
-    assert_eq!(Fenced::cause_of(&Error::new(Kind::NotLeader, Operation::Fence)), None);
+    assert_eq!(Error::new(Kind::NotLeader, Operation::Fence).downcast_ref::<Fenced>(), None);
 }
 
 /// Defect: rejects every different token, not only lower ones.

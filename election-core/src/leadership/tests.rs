@@ -93,7 +93,7 @@ fn metrics_count_leaderships_and_loss_reasons() {
         let (resigned, deposed, lost) =
             (fixture.win().unwrap(), fixture.win().unwrap(), fixture.win().unwrap());
         drop(resigned);
-        deposed.end(Loss::Deposed);
+        depose(&deposed);
         assert!(shown.render().contains("election_leading 1"));
         fixture.clock.advance(SECOND);
         assert!(lost.check().is_err() && deposed.check().is_err());
@@ -141,7 +141,7 @@ async fn a_resign_ends_the_claim_before_the_record_is_touched() {
 async fn a_late_resign_is_not_leader_and_still_removes_the_record() {
     let fixture = Fixture::new();
     let leadership = fixture.win().unwrap();
-    leadership.end(Loss::Deposed);
+    depose(&leadership);
     let error = leadership.resign().await.unwrap_err();
     assert_eq!((error.kind(), fixture.released()), (Kind::NotLeader, 1));
 }
@@ -158,8 +158,7 @@ fn a_win_on_an_ended_session_is_no_leadership_and_leaves_no_record() {
 fn one_deposed_leadership_leaves_the_others_of_its_session_alone() {
     let fixture = Fixture::new();
     let (one, other) = (fixture.win().unwrap(), fixture.win().unwrap());
-    one.end(Loss::Deposed);
-    one.end(Loss::SessionExpired);
+    depose(&one);
     assert_eq!((one.check(), other.check()), (Err(Loss::Deposed), Ok(FencingToken::new(7))));
 }
 
@@ -183,7 +182,7 @@ fn a_record_removed_with_its_session_reports_the_session_loss() {
     let leadership = fixture.win().unwrap();
     fixture.session.end(Loss::Closed);
     // The watch reports the deletion before any check has noticed the end of the session.
-    leadership.end(Loss::Deposed);
+    depose(&leadership);
     assert_eq!(leadership.check(), Err(Loss::Closed));
 }
 

@@ -16,7 +16,7 @@ use super::service::{Inner, Service};
 use super::state::{SessionId, State, Status, Ticket};
 use crate::backend::{
     Candidacy, CandidateRecord, LeaderFeed, Observe, Observers, SessionService, SessionState, Sessions,
-    malformed_handle, observe,
+    depose, malformed_handle, observe,
 };
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
@@ -122,7 +122,7 @@ impl fmt::Debug for MemoryCoordinator {
 
 #[async_trait]
 impl Coordinator for MemoryCoordinator {
-    fn backend(&self) -> &'static str {
+    fn backend_name(&self) -> &'static str {
         BACKEND
     }
 
@@ -134,9 +134,9 @@ impl Coordinator for MemoryCoordinator {
 
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
         let election = ElectionName::new(name)?;
-        self.sessions.check_open(Operation::Observe).map_err(|error| error.election(&election))?;
+        self.sessions.check_open(Operation::Observe).map_err(|error| error.with_election(&election))?;
         let listed = self.connection.call(Operation::Observe, |state, _| state.candidates(&election)).await;
-        listed.map_err(|error| error.backend(BACKEND).election(&election))
+        listed.map_err(|error| error.with_backend(BACKEND).with_election(&election))
     }
 
     async fn close(&self) -> Result<()> {
@@ -208,7 +208,9 @@ impl Elector for MemoryElector {
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let won = self.run_campaign(candidate).await;
-        won.map_err(|error| error.backend(BACKEND).during(Operation::Campaign).election(&self.election))
+        won.map_err(|error| {
+            error.with_backend(BACKEND).during(Operation::Campaign).with_election(&self.election)
+        })
     }
 
     fn observe(&self) -> LeaderEvents {
@@ -282,7 +284,7 @@ impl QueueEntry {
             match status {
                 Status::Leading => {}
                 Status::SessionGone => return drop(self.lost(Loss::SessionExpired)),
-                Status::RecordGone => return leader.end(Loss::Deposed),
+                Status::RecordGone => return depose(&leader),
                 Status::Waiting => unreachable!("a record cannot be inserted ahead of the leader"),
             }
         }
@@ -326,7 +328,7 @@ impl CandidateRecord for Record {
         if set.await? {
             Ok(())
         } else {
-            Err(Error::new(Kind::NotLeader, Operation::SetValue).backend(BACKEND))
+            Err(Error::new(Kind::NotLeader, Operation::SetValue).with_backend(BACKEND))
         }
     }
 

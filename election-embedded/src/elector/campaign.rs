@@ -78,7 +78,7 @@ impl Record {
     }
 
     fn annotate(&self, error: Error) -> Error {
-        error.backend(self.session.backend).election(&self.election)
+        error.with_backend(self.session.backend).with_election(&self.election)
     }
 
     fn id(&self) -> CandidacyId {
@@ -123,7 +123,7 @@ impl Record {
 }
 
 fn session_lost(why: impl Into<String>) -> Error {
-    Error::new(Kind::SessionLost, Operation::Campaign).message(why)
+    Error::new(Kind::SessionLost, Operation::Campaign).with_message(why)
 }
 
 impl CandidateRecord for Record {
@@ -159,7 +159,7 @@ impl CandidateRecord for Record {
         let mut repeated = self.withdrawn.load(Ordering::Relaxed);
         let answer = self.group.call_tracking_retries(request, self.session.timing.ttl, &mut repeated).await;
         self.withdrawn.store(repeated, Ordering::Relaxed);
-        let not_leader = |why: String| Err(Error::new(Kind::NotLeader, Operation::Resign).message(why));
+        let not_leader = |why: String| Err(Error::new(Kind::NotLeader, Operation::Resign).with_message(why));
         let outcome = match answer {
             Ok(Response::Written { outcome: Outcome::Removed, .. }) => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) if repeated => Ok(()),

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use election_core::{LeadershipHandle, Loss};
+use election_core::LeadershipHandle;
+use election_core::backend::depose;
 use tokio::sync::watch;
 
 use crate::state_machine::{CandidacyState, SessionEvent};
@@ -34,7 +35,7 @@ impl Slot {
     fn depose(&self) {
         self.status.send_replace(CandidacyStatus::Deposed);
         if let Some(leadership) = &self.leadership {
-            leadership.end(Loss::Deposed);
+            depose(leadership);
         }
     }
 
@@ -103,7 +104,7 @@ impl Candidacies {
         let mut inner = self.lock();
         let Some(slot) = inner.slots.get_mut(&number) else { return };
         if *slot.status.borrow() == CandidacyStatus::Deposed {
-            leadership.end(Loss::Deposed);
+            depose(leadership);
         }
         slot.leadership = Some(leadership);
     }

@@ -51,7 +51,7 @@ impl LeaderWatch<'_> {
                         if view.at < streamed {
                             let why =
                                 "the group was formed again, and its tokens have restarted: observe again";
-                            return Err(Error::new(Kind::Unavailable, Operation::Observe).message(why));
+                            return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
                         }
                         streamed = view.at;
                         backoff.reset();

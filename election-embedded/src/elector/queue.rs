@@ -19,14 +19,14 @@ pub async fn read_queue(
         let after = queue.last().map_or(0, |last| last.position);
         let response =
             client.call(Request::Candidates { election: election.as_str().into(), after }, timeout).await;
-        match response.map_err(|failed| error::group(&failed, Operation::Observe).election(election))? {
+        match response.map_err(|failed| error::group(&failed, Operation::Observe).with_election(election))? {
             Response::Candidates(page) if page.is_empty() => return Ok(queue),
             Response::Candidates(mut page) => {
                 // A candidate elected since the first page must not appear as a second leader.
                 page.iter_mut().skip(usize::from(after == 0)).for_each(|entry| entry.token = None);
                 queue.extend(page);
             }
-            other => return Err(error::unexpected(Operation::Observe, other).election(election)),
+            other => return Err(error::unexpected(Operation::Observe, other).with_election(election)),
         }
     }
 }

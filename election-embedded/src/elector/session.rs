@@ -207,7 +207,7 @@ pub async fn end_session<B: Backend>(group: &ClusterClient, handle: &str, timeou
     let parse = |(id, key): (&str, &str)| id.parse().ok().zip(u128::from_str_radix(key, 16).ok());
     let (id, key) = handle.split_once(' ').and_then(parse).ok_or_else(|| malformed_handle(B::NAME))?;
     let closed = close(group, id, SessionKey::from_bytes(key.to_be_bytes()), timeout).await;
-    closed.map_err(|error| error.backend(B::NAME))
+    closed.map_err(|error| error.with_backend(B::NAME))
 }
 
 async fn close(group: &ClusterClient, session: SessionId, key: SessionKey, timeout: Duration) -> Result<()> {

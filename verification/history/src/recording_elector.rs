@@ -67,7 +67,7 @@ impl Leave {
 /// Adds the error to the event as its `reason` and `note`.
 #[must_use]
 pub fn failed(error: &Error, event: Event) -> Event {
-    let fenced = Fenced::cause_of(error).is_some();
+    let fenced = error.downcast_ref::<Fenced>().is_some();
     let reason = if fenced { "fenced".to_owned() } else { format!("{:?}", error.kind()) };
     Event { reason: Some(reason), note: Some(error.to_string()), ..event }
 }
@@ -227,7 +227,7 @@ impl<'a> RecordingElector<'a> {
 
 /// An incomplete history proves nothing, so a failed write becomes a non-retryable error, which ends the process.
 fn recording_error(error: anyhow::Error) -> Error {
-    Error::new(Kind::InvalidConfig, Operation::Campaign).message(format!("{error:#}"))
+    Error::new(Kind::InvalidConfig, Operation::Campaign).with_message(format!("{error:#}"))
 }
 
 #[async_trait]

@@ -130,7 +130,7 @@ impl Inner {
 impl Table {
     fn serve(&mut self, request: &Request) -> Answer {
         if let Err(error) = self.fence.check_token(&request.election, request.token) {
-            debug_assert!(Fenced::cause_of(&error).is_some());
+            debug_assert!(error.downcast_ref::<Fenced>().is_some());
             // Refusing a valid token is a defect too: the work would stop.
             if request.token.get() >= self.highest {
                 let (token, highest) = (request.token, self.highest);

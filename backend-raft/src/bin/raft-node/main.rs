@@ -39,7 +39,7 @@ fn config(url: &str) -> election_core::Result<RaftConfig> {
     let config = RaftConfig::from_url(url)?;
     if config.node.is_some() {
         return Err(Error::invalid_config("node is given: an administrator's URL has no node and no data")
-            .backend("raft"));
+            .with_backend("raft"));
     }
     Ok(config)
 }

@@ -67,8 +67,8 @@ fn the_highest_token_outlives_the_connection() {
     let path = dir.path().join("ledger.db");
     write(&mut open(&path), 5).unwrap();
     let error = write(&mut open(&path), 4).unwrap_err();
-    assert_eq!(Fenced::cause_of(&error), Some(Fenced { token: token(4), highest: token(5) }));
-    assert_eq!(error.election_name(), Some("billing"));
+    assert_eq!(error.downcast_ref(), Some(&Fenced { token: token(4), highest: token(5) }));
+    assert_eq!(error.election(), Some("billing"));
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn connections_never_write_out_of_order() {
                 let mut connection = open(path);
                 for value in (first..200).step_by(4) {
                     if let Err(error) = write(&mut connection, value) {
-                        assert!(Fenced::cause_of(&error).is_some(), "{error}");
+                        assert!(error.downcast_ref::<Fenced>().is_some(), "{error}");
                     }
                 }
             });

@@ -104,7 +104,7 @@ fn unknown(error: rusqlite::Error) -> election_core::Error {
         Some(rusqlite::ErrorCode::DatabaseBusy | rusqlite::ErrorCode::DatabaseLocked) => Kind::Timeout,
         _ => Kind::Unexpected,
     };
-    Error::new(kind, Operation::Fence).source(error)
+    Error::new(kind, Operation::Fence).with_source(error)
 }
 
 #[cfg(test)]
@@ -123,7 +123,7 @@ mod tests {
         let late = sink.next(&election, old).unwrap();
         assert_eq!(sink.next(&election, new).unwrap(), late);
         let error = sink.write(&election, old, late, "a/1").unwrap_err();
-        assert_eq!(Fenced::cause_of(&error).unwrap().highest, new);
+        assert_eq!(error.downcast_ref::<Fenced>().unwrap().highest, new);
         sink.write(&election, new, late, "b/1").unwrap();
         let rows = sink.rows().unwrap();
         assert_eq!(rows.iter().map(|row| (row.unit, row.token)).collect::<Vec<_>>(), [(1, 4), (2, 9)]);

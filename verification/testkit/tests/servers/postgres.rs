@@ -88,7 +88,7 @@ fn judge(admitted: election_core::Result<()>, token: u64, highest: u64, expected
         Ok(()) => ensure!(expected, "{token} was admitted after {highest}"),
         Err(error) => {
             let (token, highest) = (FencingToken::new(token), FencingToken::new(highest));
-            ensure!(!expected && Fenced::cause_of(&error) == Some(Fenced { token, highest }), "{error}");
+            ensure!(!expected && error.downcast_ref() == Some(&Fenced { token, highest }), "{error}");
         }
     }
     Ok(())

@@ -151,25 +151,25 @@ impl<B: Backend> fmt::Debug for EmbeddedCoordinator<B> {
 
 #[async_trait]
 impl<B: Backend> Coordinator for EmbeddedCoordinator<B> {
-    fn backend(&self) -> &'static str {
+    fn backend_name(&self) -> &'static str {
         B::NAME
     }
 
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(B::NAME))?;
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(B::NAME))?;
         Ok(Arc::new(EmbeddedElector { election, shared: self.0.clone() }))
     }
 
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name).map_err(|error| error.backend(B::NAME))?;
-        self.0.sessions.check_open(Operation::Observe).map_err(|error| error.election(&election))?;
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(B::NAME))?;
+        self.0.sessions.check_open(Operation::Observe).map_err(|error| error.with_election(&election))?;
         let queue = read_queue(&self.0.group, &election, self.0.timeouts.request).await;
         let status = |entry: QueueEntry| CandidateStatus {
             id: entry.id,
             value: entry.value,
             token: entry.token.map(FencingToken::new),
         };
-        Ok(queue.map_err(|error| error.backend(B::NAME))?.into_iter().map(status).collect())
+        Ok(queue.map_err(|error| error.with_backend(B::NAME))?.into_iter().map(status).collect())
     }
 
     async fn close(&self) -> Result<()> {
@@ -217,7 +217,9 @@ impl<B: Backend> Elector for EmbeddedElector<B> {
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let won = campaign(&self.shared, &self.election, candidate).await;
-        won.map_err(|error| error.backend(B::NAME).during(Operation::Campaign).election(&self.election))
+        won.map_err(|error| {
+            error.with_backend(B::NAME).during(Operation::Campaign).with_election(&self.election)
+        })
     }
 
     fn observe(&self) -> LeaderEvents {
