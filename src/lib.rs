@@ -47,10 +47,10 @@
 pub mod axum;
 
 pub use election_core::{
-    Backoff, Candidate, CandidateId, CandidateStatus, Coordinator, ElectionName, Elector, ElectorExt, Error,
-    FencingToken, Kind, LeadUntil, Leader, LeaderEvent, LeaderEvents, LeaderStatus, Leadership,
-    LeadershipGuard, LeadershipHandle, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, Timing,
-    clock, fencing, memory, session_file,
+    Backoff, Candidate, CandidateId, CandidateStatus, Coordinator, Credential, ElectionName, Elector,
+    ElectorExt, Error, FencingToken, Kind, LeadUntil, Leader, LeaderEvent, LeaderEvents, LeaderStatus,
+    Leadership, LeadershipGuard, LeadershipHandle, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result,
+    SessionOptions, Timing, TlsOptions, clock, fencing, memory, session_file,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
@@ -104,7 +104,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         #[cfg(feature = "zk")]
         "zk" => Ok(election_zookeeper::connect(url).await?),
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => Ok(election_postgres::connect(url).await?),
+        "postgres" | "postgresql" => Ok(postgres::PostgresCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "kubernetes-any-version")]
         "kubernetes" => Ok(election_kubernetes::connect(url).await?),
         #[cfg(not(feature = "kubernetes-any-version"))]
@@ -146,7 +146,7 @@ pub async fn end_session(url: &str, handle: &str) -> Result<()> {
         #[cfg(feature = "zk")]
         "zk" => election_zookeeper::end_session(url, handle).await,
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => election_postgres::end_session(url, handle).await,
+        "postgres" | "postgresql" => postgres::PostgresCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "kubernetes-any-version")]
         "kubernetes" => election_kubernetes::end_session(url, handle).await,
         scheme => {

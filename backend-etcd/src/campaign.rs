@@ -341,6 +341,8 @@ impl Drop for OwnKey {
 }
 
 impl CandidateRecord for OwnKey {
+    type Position = ();
+
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let Some(record) = &self.record else {
             return Err(error::new(Kind::NotLeader, Operation::SetValue));
@@ -390,8 +392,8 @@ impl CandidateRecord for OwnKey {
         }
     }
 
-    fn limiter(&self) -> Option<&RequestLimiter> {
-        Some(&self.shared.servers.removals)
+    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
+        (operation == Operation::Resign).then_some(&self.shared.servers.removals)
     }
 }
 

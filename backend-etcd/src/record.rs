@@ -235,6 +235,8 @@ mod tests {
     struct Nothing;
 
     impl CandidateRecord for Nothing {
+        type Position = ();
+
         async fn set_value(&self, _: Bytes) -> Result<()> {
             unreachable!("the value is never set")
         }

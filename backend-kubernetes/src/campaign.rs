@@ -198,6 +198,8 @@ struct Guard {
 }
 
 impl CandidateRecord for Guard {
+    type Position = ();
+
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let contender = self.contender.clone();
         run_on_task(Operation::SetValue, async move {
@@ -235,7 +237,7 @@ impl CandidateRecord for Guard {
         ControlFlow::Break(if self.removed.load(Ordering::SeqCst) { Ok(()) } else { Err(gone()) })
     }
 
-    fn limiter(&self) -> Option<&RequestLimiter> {
-        Some(&self.contender.shared.limiter)
+    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
+        (operation == Operation::Resign).then_some(&self.contender.shared.limiter)
     }
 }

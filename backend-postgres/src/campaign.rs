@@ -1,87 +1,94 @@
-//! A campaign: join the queue, wait to be first, and remove the row at the end.
+//! [`Record`]: a row of `candidates`. It joins the queue, waits to be first, and is removed at the end.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use election_core::backend::{Candidacy, CandidateRecord, RequestLimiter, run_on_task};
+use election_core::backend::{CandidateRecord, Joined, RequestLimiter};
 use election_core::{
-    Candidate, ElectionName, Error, FencingToken, Kind, Leadership, Loss, Operation, Result,
+    Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
+use tokio::sync::watch;
 
 use crate::database::{Row, bytea};
 use crate::session::Session;
-use crate::shared::Shared;
 use crate::watches::{Status, WatchGuard};
 
-pub(crate) async fn campaign(
-    shared: Arc<Shared>,
+/// A candidate's row.
+pub struct Record {
+    pub(crate) session: Arc<Session>,
     election: ElectionName,
     candidate: Candidate,
-) -> Result<Leadership> {
-    let session = shared.sessions.current(Operation::Campaign).await?;
-    let (serial, timeout) = (session.next_serial(), shared.timeout);
-    let record = Record {
-        watch: session.watches.guard(&election, serial),
-        session: session.clone(),
-        shared: shared.clone(),
-        serial,
-        join_pending: true.into(),
-        withdrawn: false.into(),
-        version: 0.into(),
-    };
-    let permit = session.state.campaign(shared.limiter.acquire(timeout)).await?;
-    // Connect first: a join that cannot be sent needs no withdrawal, whose tombstone would stay as long as the session.
-    session.state.campaign(session.database.connect(Operation::Campaign)).await?;
-    let candidacy = Candidacy::new(session.state.clone(), timeout, record);
-    let token = session.state.campaign(async {
-        // A join is never sent twice: a late copy could recreate the row after its removal.
-        let (id, value) = (candidate.id(), bytea(candidate.value()));
-        let arguments = format!("{serial}, '{election}', '{id}', {value}");
-        let joined = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
-        candidacy.record().join_pending.store(false, Ordering::SeqCst);
-        permit.answered();
-
-        let (token, status) =
-            (joined.get(0)?, if joined.flag(1)? { Status::Leading } else { Status::Waiting });
-        let mut status = session.watches.add(&election, serial, Some(token), status);
-        match status.wait_for(|status| *status != Status::Waiting).await.as_deref() {
-            Ok(Status::Leading) => Ok(FencingToken::new(token)),
-            _ => Err(Loss::Deposed.during(Operation::Campaign)),
-        }
-    });
-    let token = token.await?;
-    let leadership = candidacy.win(election, candidate, token)?;
-    session.watches.elected(serial, leadership.handle());
-    Ok(leadership)
-}
-
-/// A row of `candidates`.
-struct Record {
-    /// Keeps the coordinator alive as long as the leadership.
-    shared: Arc<Shared>,
-    session: Arc<Session>,
+    /// Identifies the row within the session.
     serial: u64,
     watch: WatchGuard,
     /// Whether the join has not been answered, so that it may still take effect.
     join_pending: AtomicBool,
     /// Whether an earlier attempt may have removed the row.
     withdrawn: AtomicBool,
+    /// The number of the last value, so that a delayed request cannot undo a later one.
     version: AtomicU64,
 }
 
+impl Record {
+    pub(crate) async fn new(
+        session: &Arc<Session>,
+        election: &ElectionName,
+        candidate: &Candidate,
+    ) -> Result<Self> {
+        // Connect first: a join that cannot be sent needs no withdrawal, whose tombstone would stay as long as the session.
+        session.database.connect(Operation::Campaign).await?;
+        let serial = session.next_serial();
+        Ok(Self {
+            session: session.clone(),
+            election: election.clone(),
+            candidate: candidate.clone(),
+            serial,
+            watch: session.watches.guard(election, serial),
+            join_pending: true.into(),
+            withdrawn: false.into(),
+            version: 0.into(),
+        })
+    }
+
+    async fn insert(&self) -> Result<Joined<(FencingToken, watch::Receiver<Status>)>> {
+        let Self { session, election, candidate, serial, .. } = self;
+        let arguments = format!("{serial}, '{election}', '{}', {}", candidate.id(), bytea(candidate.value()));
+        let joined = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
+        self.join_pending.store(false, Ordering::SeqCst);
+        let token = FencingToken::new(joined.get(0)?);
+        let status = if joined.flag(1)? { Status::Leading } else { Status::Waiting };
+        let polls = session.watches.add(election, *serial, Some(token.get()), status);
+        Ok(if status == Status::Leading { Joined::First(token) } else { Joined::Behind((token, polls)) })
+    }
+}
+
 impl CandidateRecord for Record {
+    /// The row's token, and what the polls say about it.
+    type Position = (FencingToken, watch::Receiver<Status>);
+
+    async fn join(&self) -> ControlFlow<Result<Joined<Self::Position>>, Error> {
+        // A join is never sent twice: a late copy could recreate the row after its removal.
+        ControlFlow::Break(self.insert().await)
+    }
+
+    async fn wait(&self, (token, mut polls): Self::Position) -> Result<FencingToken> {
+        match polls.wait_for(|status| *status != Status::Waiting).await.as_deref() {
+            Ok(Status::Leading) => Ok(token),
+            _ => Err(Loss::Deposed.during(Operation::Campaign)),
+        }
+    }
+
+    fn elected(&self, leadership: LeadershipHandle) {
+        self.session.watches.elected(self.serial, leadership);
+    }
+
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let version = self.version.fetch_add(1, Ordering::SeqCst) + 1;
-        let (session, arguments) =
-            (self.session.clone(), format!("{}, {version}, {}", self.serial, bytea(&value)));
-        let shared = self.shared.clone();
-        let set = async move {
-            let permit = shared.limiter.acquire(shared.timeout).await?;
-            session.call(Operation::SetValue, "set_value", &arguments).await.inspect(|_| permit.answered())
-        };
-        let exists = Row::only(run_on_task(Operation::SetValue, set).await?)?.flag(0)?;
+        let arguments = format!("{}, {version}, {}", self.serial, bytea(&value));
+        let exists =
+            Row::only(self.session.call(Operation::SetValue, "set_value", &arguments).await?)?.flag(0)?;
         if exists { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::SetValue)) }
     }
 
@@ -104,7 +111,7 @@ impl CandidateRecord for Record {
         }
     }
 
-    fn limiter(&self) -> Option<&RequestLimiter> {
-        Some(&self.shared.limiter)
+    fn limiter(&self, _: Operation) -> Option<&RequestLimiter> {
+        Some(&self.session.database.limiter)
     }
 }

@@ -1,122 +1,159 @@
-//! Coordinator settings ([`Config`]), URL parsing, and the migration that creates the schema.
+//! [`Config`], its URL, and the migration that creates the schema.
 
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::url;
-use election_core::session_file::SessionFile;
-use election_core::{Result, Timing};
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto::ring};
+use election_core::backend::check_range;
+use election_core::backend::url::{Syntax, Url, encode};
+use election_core::{Credential, Error, Result, SessionOptions, Timing, TlsOptions};
+use serde::{Deserialize, Deserializer};
 
-use crate::error::{BACKEND, ClientError, invalid};
+use crate::error::{BACKEND, invalid};
+use crate::pool::{Pool, SharedPool};
 
-/// Settings of a [`PostgresCoordinator`](crate::PostgresCoordinator).
+pub(crate) const SYNTAX: Syntax =
+    Syntax::new(BACKEND, &["postgres", "postgresql"]).with_default_port(5432).with_login().with_sockets();
+
+/// The settings of a [`PostgresCoordinator`](crate::PostgresCoordinator). Parse them from a URL, deserialise them from a
+/// URL or a map of its parameters, or change the default.
+///
+/// `postgres://user:password@h1:5432,h2:5432/database?ttl=5s`
 ///
 /// | URL | field | default |
 /// | --- | --- | --- |
 /// | `h1:5432,h2:5432` | [`servers`](Self::servers) | none; the port is 5432 if left out |
-/// | `user:password@`, `/database`, and tokio-postgres's parameters | [`connection`](Self::connection) | |
-/// | `?sslrootcert=ca.pem`, `&sslcert=client.pem&sslkey=client.key` | [`tls`](Self::tls) | no TLS |
-/// | `?schema=election` | [`schema`](Self::schema) | `election` |
-/// | `?create=yes` | [`create`](Self::create) | `no` |
-/// | `?ttl=5s` | [`ttl`](Self::ttl) | 5 s |
-/// | `?max_ttl=10s` | [`max_ttl`](Self::max_ttl) | 10 s, or the TTL if that is longer |
-/// | `?timeout=4s` | [`timeout`](Self::timeout) | 4 s |
-/// | `?poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
-/// | `?listen=no` | [`listen`](Self::listen) | `yes` |
-/// | `?drift=0.01` | [`drift`](Self::drift) | 0.01 |
-/// | `?margin=50ms` | [`margin`](Self::margin) | a hundredth of the TTL |
-/// | `?session_file=/run/app/session` | [`session_file`](Self::session_file) | none |
-///
-/// With `sslrootcert`, TLS is required and the server's certificate and name are verified, as with libpq's
-/// `sslmode=verify-full`. There is no mode that encrypts without verifying.
+/// | `user:password@`, or `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | none |
+/// | `/database` or `dbname=NAME`, and tokio-postgres's other parameters | [`connection`](Self::connection) | |
+/// | `ca`, `cert`, `key`, or libpq's `sslrootcert`, `sslcert`, `sslkey` | [`tls`](Self::tls) | no TLS |
+/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 4 s |
+/// | `schema=election` | [`schema`](Self::schema) | `election` |
+/// | `create=yes` | [`create`](Self::create) | `no` |
+/// | `max_ttl=10s` | [`max_ttl`](Self::max_ttl) | 10 s, or the TTL if that is longer |
+/// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
+/// | `listen=no` | [`listen`](Self::listen) | `yes` |
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Config {
-    /// The primary and its standbys, as host and port. The first one that accepts writes is used. A host that
+    /// The primary and its standbys, as `host:port`. The first one that accepts writes is used. A host that
     /// begins with `/` is the directory of a Unix socket.
     ///
     /// List only physical standbys. Unrelated servers or logical replicas each elect their own leader, with the same
-    /// tokens. So a new process asks all servers, waits up to a quarter of [`timeout`](Self::timeout) for them, and
+    /// tokens. So a new process asks all servers, waits up to a quarter of the timeout for them, and
     /// rejects the list if two answers differ. A running process refuses to move to another cluster.
-    pub servers: Vec<(String, u16)>,
-    /// The user, password, database and other connection settings. It must name no host or port.
+    pub servers: Vec<String>,
+    /// The role to log in as.
+    pub user: Option<String>,
+    /// Its password.
+    pub password: Option<Credential>,
+    /// If set, TLS is required, and the server's certificate and name are verified, as with libpq's
+    /// `sslmode=verify-full`. There is no mode that encrypts without verifying.
+    pub tls: Option<TlsOptions>,
+    /// The TTL of the session, and the other settings that all backends have.
+    pub session: SessionOptions,
+    /// The database and other connection settings. It must name no host or port.
     pub connection: tokio_postgres::Config,
-    /// If set, every connection uses TLS.
-    pub tls: Option<Arc<ClientConfig>>,
     /// The schema of the tables and functions: up to 63 of `a-z`, `0-9` and `_`. Give them a schema of their own.
     pub schema: String,
     /// Whether to apply the [`migration`](Self::migration) at startup if the schema is missing or empty.
     pub create: bool,
-    /// How long a session lasts without a renewal.
-    pub ttl: Duration,
     /// The longest TTL that the schema accepts from any process, and how long no leader is elected after a failover.
     /// Only the [`migration`](Self::migration) uses this field.
     pub max_ttl: Option<Duration>,
-    /// How long a request may take, including the time to connect.
-    pub timeout: Duration,
     /// The interval between polls. It adds to the time of a takeover, and without notifications also to a handover.
     pub poll: Option<Duration>,
     /// Whether to `LISTEN` for changes. Behind a transaction pooler notifications do not arrive, so turn it off.
     pub listen: bool,
-    /// How much slower our clock may run than those of the other processes: see [`Timing::drift`].
-    pub drift: f64,
-    /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
-    pub margin: Option<Duration>,
-    /// Where the session is kept, so that a supervisor can end it when this process has died: see
-    /// [`session_file`](election_core::session_file).
-    pub session_file: Option<SessionFile>,
+    pub(crate) client: Option<SharedPool>,
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
             servers: Vec::new(),
-            connection: tokio_postgres::Config::new(),
+            user: None,
+            password: None,
             tls: None,
+            session: SessionOptions::new(Duration::from_secs(5), Duration::from_secs(4)),
+            connection: tokio_postgres::Config::new(),
             schema: "election".into(),
             create: false,
-            ttl: Duration::from_secs(5),
             max_ttl: None,
-            timeout: Duration::from_secs(4),
             poll: None,
             listen: true,
-            drift: 0.01,
-            margin: None,
-            session_file: None,
+            client: None,
         }
     }
 }
 
+impl FromStr for Config {
+    type Err = Error;
+
+    fn from_str(url: &str) -> Result<Self> {
+        SYNTAX.parse(url, Self::read)
+    }
+}
+
+impl<'de> Deserialize<'de> for Config {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        SYNTAX.deserialize(deserializer)
+    }
+}
+
 impl Config {
-    /// Parses a URL such as `postgres://user:password@h1,h2/database?ttl=5s`, and reads the files that it names.
-    ///
-    /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the invalid part. It never contains the
-    /// password.
-    pub fn parse(text: &str) -> Result<Self> {
-        let config = parse_url(text).map_err(|error| error.with_backend(BACKEND))?;
-        config.validate()?;
-        Ok(config)
+    fn read(url: &mut Url<'_>) -> Result<Self> {
+        let mut config = Self {
+            servers: url.servers(),
+            user: url.take::<String>("user")?.filter(|user| !user.is_empty()),
+            password: url.secret("password", "password_file")?,
+            tls: read_tls(url)?,
+            max_ttl: url.take("max_ttl")?,
+            poll: url.take("poll")?,
+            ..Self::default()
+        };
+        url.read_session(&mut config.session)?;
+        url.read("schema", &mut config.schema)?;
+        url.read("create", &mut config.create)?;
+        url.read("listen", &mut config.listen)?;
+        let others: Vec<_> =
+            url.rest().iter().map(|(name, value)| format!("{name}={}", encode(value))).collect();
+        config.connection =
+            format!("postgres:///{}?{}", url.path(), others.join("&")).parse().map_err(|error| {
+                let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+                invalid(format!(
+                    "{cause} in the URL: see election::postgres::Config for the valid parameters"
+                ))
+            })?;
+        config.validate().map(|()| config)
     }
 
-    /// Checks that the settings are in range and consistent with each other.
+    /// Uses the application's client or pool. The servers, the credentials and the connection settings are then not
+    /// used. Prefer to do without, because with it:
+    ///
+    /// - Renewals wait for a connection like any query, so an exhausted pool or a blocked runtime costs the leadership.
+    ///   A single `Client` does not reconnect, and must not be used for transactions.
+    /// - There are no notifications, so a handover takes up to [`poll`](Self::poll).
+    /// - **We cannot see the server's warning that a wait for a synchronous standby was cancelled.** A former primary
+    ///   on which `pg_cancel_backend` is called can then keep a leader valid beside its successor. Stop the old primary
+    ///   before you promote a standby.
+    #[must_use]
+    pub fn with_client(self, client: impl Pool) -> Self {
+        Self { client: Some(SharedPool(Arc::new(client))), ..self }
+    }
+
+    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
+        let ttl = self.session.ttl;
+        self.servers.iter().try_for_each(|server| SYNTAX.address(server).map(drop))?;
+        self.tls.iter().try_for_each(TlsOptions::validate)?;
+        self.session.validate()?;
+        self.timing().validate(0)?;
         quoted(&self.schema)?;
-        self.timing().validate(0).map_err(|error| error.with_backend(BACKEND))?;
-        let millisecond = Duration::from_millis(1);
-        for (name, value, least, most) in [
-            ("timeout", self.timeout, millisecond, Duration::from_secs(3600)),
-            ("poll", self.poll_interval(), millisecond, self.ttl),
-            ("max_ttl", self.longest_ttl(), self.ttl, Timing::MAX_TTL),
-        ] {
-            if value < least || value > most {
-                return Err(invalid(format!("{name} is {value:?}: give {least:?} to {most:?}")));
-            }
-        }
+        check_range("poll", self.poll_interval(), Duration::from_millis(1), ttl)?;
+        check_range("max_ttl", self.longest_ttl(), ttl, Timing::MAX_TTL)?;
         let connection = &self.connection;
         if connection.get_hosts().len() + connection.get_hostaddrs().len() + connection.get_ports().len() > 0
         {
@@ -128,7 +165,7 @@ impl Config {
     /// Returns the SQL that creates the tables and functions, for your own migration tool.
     ///
     /// ```
-    /// let config = election_postgres::Config { schema: "leaders".into(), ..Default::default() };
+    /// let config: election_postgres::Config = "postgres://?schema=leaders".parse()?;
     /// print!("{}", config.migration()?);
     /// # Ok::<(), election_core::Error>(())
     /// ```
@@ -142,16 +179,15 @@ impl Config {
     }
 
     pub(crate) fn timing(&self) -> Timing {
-        let timing = Timing::for_ttl(self.ttl);
-        Timing { margin: self.margin.unwrap_or(timing.margin), ..timing }.with_drift(self.drift)
+        self.session.adjust(Timing::for_ttl(self.session.ttl))
     }
 
     pub(crate) fn poll_interval(&self) -> Duration {
-        self.poll.unwrap_or(self.ttl / 10)
+        self.poll.unwrap_or(self.session.ttl / 10)
     }
 
     fn longest_ttl(&self) -> Duration {
-        self.max_ttl.unwrap_or(self.ttl.max(Duration::from_secs(10)))
+        self.max_ttl.unwrap_or(self.session.ttl.max(Duration::from_secs(10)))
     }
 }
 
@@ -169,109 +205,19 @@ pub(crate) fn quoted(schema: &str) -> Result<String> {
     Err(invalid(format!("schema is {schema:?}: give 1 to 63 of a-z, 0-9 and _")))
 }
 
-fn parse_url(text: &str) -> Result<Config> {
-    let Some(("postgres" | "postgresql", rest)) = text.split_once("://") else {
-        return Err(invalid("the URL does not begin with postgres://"));
-    };
-    let (rest, query) = url::split_query(rest)?;
-    let (userinfo, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-    let (servers, database) = rest.split_once('/').unwrap_or((rest, ""));
-    let mut config =
-        Config { servers: servers.split(',').map(server).collect::<Result<_>>()?, ..Config::default() };
-    let (mut mode, mut authority, mut certificate, mut key, mut others) =
-        (None, None, None, None, Vec::new());
-    for parameter in url::parameters(query) {
-        let (name, value) = parameter?;
-        match name {
-            "schema" => config.schema = value,
-            "create" => config.create = yes(name, &value)?,
-            "listen" => config.listen = yes(name, &value)?,
-            "ttl" => config.ttl = url::duration(name, &value)?,
-            "max_ttl" => config.max_ttl = Some(url::duration(name, &value)?),
-            "timeout" => config.timeout = url::duration(name, &value)?,
-            "poll" => config.poll = Some(url::duration(name, &value)?),
-            "margin" => config.margin = Some(url::duration(name, &value)?),
-            "drift" => config.drift = url::fraction(name, &value)?,
-            "session_file" => config.session_file = Some(SessionFile::new(value, text)?),
-            "sslmode" => mode = Some(value),
-            "sslrootcert" => authority = Some(value),
-            "sslcert" => certificate = Some(value),
-            "sslkey" => key = Some(value),
-            _ => others.push(format!("{name}={}", url::encode(&value))),
-        }
+/// Takes the parameters for TLS, under our names or libpq's.
+fn read_tls(url: &mut Url<'_>) -> Result<Option<TlsOptions>> {
+    let mut tls = url.tls()?.unwrap_or_default();
+    tls.ca = url.take("sslrootcert")?.or(tls.ca);
+    tls.cert = url.take("sslcert")?.or(tls.cert);
+    tls.key = url.take("sslkey")?.or(tls.key);
+    match (url.take::<String>("sslmode")?.as_deref(), &tls.ca) {
+        (None | Some("disable"), None) if tls.cert.is_none() && tls.key.is_none() => Ok(None),
+        (None | Some("require" | "verify-ca" | "verify-full"), Some(_)) => Ok(Some(tls)),
+        _ => Err(invalid(
+            "TLS is either off (sslmode=disable) or verified: give sslrootcert=FILE, and sslmode=verify-full or none",
+        )),
     }
-    config.connection = format!("postgres:///{database}?{}", others.join("&")).parse().map_err(|error| {
-        let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-        invalid(format!("{cause} in the URL: see election_postgres::Config for the valid parameters"))
-    })?;
-    let (user, password) = userinfo.split_once(':').map_or((userinfo, None), |(u, p)| (u, Some(p)));
-    if !user.is_empty() {
-        config.connection.user(url::decode("user", user)?);
-    }
-    if let Some(password) = password {
-        config.connection.password(url::decode("password", password)?);
-    }
-    config.tls = match (mode.as_deref(), authority) {
-        (None | Some("disable"), None) if certificate.is_none() && key.is_none() => None,
-        (None | Some("require" | "verify-ca" | "verify-full"), Some(authority)) => {
-            let tls = tls(&authority, certificate, key);
-            Some(
-                tls.map_err(|error| invalid(format!("cannot use sslrootcert, sslcert and sslkey: {error}")))?,
-            )
-        }
-        _ => {
-            return Err(invalid(
-                "TLS is either off (sslmode=disable) or verified: give sslrootcert=FILE, and sslmode=verify-full or none",
-            ));
-        }
-    };
-    Ok(config)
-}
-
-/// Parses `host[:port]`. An IPv6 address must be in brackets.
-fn server(text: &str) -> Result<(String, u16)> {
-    let (host, port) =
-        text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((text, "5432"));
-    let name = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    match port.parse() {
-        Ok(port @ 1..) if name.is_some() || !host.is_empty() && !host.contains(':') => {
-            Ok((url::decode("host", name.unwrap_or(host))?, port))
-        }
-        // The text is not quoted: if the '@' is missing, it is the password.
-        _ => Err(invalid("a server address is invalid: give host:port, with commas between several")),
-    }
-}
-
-fn yes(name: &str, value: &str) -> Result<bool> {
-    match value {
-        "yes" | "no" => Ok(value == "yes"),
-        _ => Err(invalid(format!("{name} is {value:?}: give yes or no"))),
-    }
-}
-
-fn tls(
-    authority: &str,
-    certificate: Option<String>,
-    key: Option<String>,
-) -> Result<Arc<ClientConfig>, ClientError> {
-    let certificates = |file: &str| {
-        let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        read.map_err(|error| format!("{file}: {error}"))
-    };
-    let mut roots = RootCertStore::empty();
-    if roots.add_parsable_certificates(certificates(authority)?).0 == 0 {
-        return Err(format!("{authority} contains no certificate").into());
-    }
-    let builder = ClientConfig::builder_with_provider(ring::default_provider().into());
-    let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
-    Ok(Arc::new(match (certificate, key) {
-        (None, None) => builder.with_no_client_auth(),
-        (Some(certificate), Some(file)) => {
-            let key = PrivateKeyDer::from_pem_file(&file).map_err(|error| format!("{file}: {error}"))?;
-            builder.with_client_auth_cert(certificates(&certificate)?, key)?
-        }
-        _ => return Err("give both sslcert and sslkey, or neither".into()),
-    }))
 }
 
 #[cfg(test)]

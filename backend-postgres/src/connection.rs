@@ -2,9 +2,11 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use election_core::backend::url::Address;
+use election_core::backend::{Credentials, ServerList};
 use election_core::clock::rounded;
 use election_core::{Error, Kind, Operation, Result};
 use futures::future::join_all;
@@ -17,7 +19,7 @@ use tokio_postgres::config::{SslMode, TargetSessionAttrs};
 use tokio_postgres::{AsyncMessage, Client, NoTls, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::config::{Config, quoted};
+use crate::config::{Config, SYNTAX, quoted};
 use crate::error::{ClientError, from_client, invalid};
 use crate::pool::{Pool, Rows};
 
@@ -46,14 +48,44 @@ impl TimeLimit {
     }
 }
 
+/// What the connections of a coordinator share.
+pub(crate) struct Connector {
+    config: Arc<Config>,
+    addresses: Vec<Address>,
+    /// The settings for tokio-postgres, with the current password, and for TLS.
+    credentials: Credentials<(tokio_postgres::Config, Option<MakeRustlsConnect>)>,
+}
+
+impl Connector {
+    pub(crate) async fn new(config: Arc<Config>) -> Result<Arc<Self>> {
+        let addresses = SYNTAX.addresses(&config.servers)?;
+        let mut settings = config.connection.clone();
+        if let Some(user) = &config.user {
+            settings.user(user);
+        }
+        if settings.get_application_name().is_none() {
+            settings.application_name("election");
+        }
+        let credentials = Credentials::new(config.password.as_ref(), config.tls.as_ref(), move |secrets| {
+            let mut settings = settings.clone();
+            if let Some(password) = &secrets.password {
+                settings.password(password.bytes());
+            }
+            Ok((settings, secrets.tls_client()?.map(MakeRustlsConnect::new)))
+        });
+        credentials.check().await?;
+        Ok(Arc::new(Self { config, addresses, credentials }))
+    }
+}
+
 /// One pipelined connection, opened on first use.
 pub(crate) struct Connection {
-    config: Arc<Config>,
+    connector: Arc<Connector>,
+    /// The current server is the one to try first.
+    servers: ServerList<Address>,
     /// If set, the connection listens and sends the payloads of notifications here.
     notifications: Option<broadcast::Sender<String>>,
     current: Mutex<Option<Arc<Open>>>,
-    /// The index of the server to try first.
-    preferred: AtomicUsize,
 }
 
 struct Open {
@@ -72,8 +104,9 @@ impl Drop for Open {
 }
 
 impl Connection {
-    pub(crate) fn new(config: Arc<Config>, notifications: Option<broadcast::Sender<String>>) -> Self {
-        Self { config, notifications, current: Mutex::default(), preferred: AtomicUsize::new(0) }
+    pub(crate) fn new(connector: Arc<Connector>, notifications: Option<broadcast::Sender<String>>) -> Self {
+        let servers = ServerList::new(connector.addresses.clone());
+        Self { connector, servers, notifications, current: Mutex::default() }
     }
 
     pub(crate) async fn run(&self, sql: &str, limit: TimeLimit) -> Result<Rows> {
@@ -86,7 +119,7 @@ impl Connection {
         // A former primary may accept connections and answer reads, so prefer the next server after any of these.
         let is_useless = |error: &Error| matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
         if response.as_ref().is_err_and(is_useless) && !open.driver.is_finished() {
-            self.preferred.store(open.server + 1, Ordering::Relaxed);
+            self.servers.fail_over(open.server);
             open.driver.abort();
         }
         response
@@ -98,8 +131,8 @@ impl Connection {
 
     /// Makes this connection prefer the server that `other` is connected to.
     pub(crate) fn follow(&self, other: &Self) {
-        let server = other.preferred.load(Ordering::Relaxed);
-        self.preferred.store(server, Ordering::Relaxed);
+        let server = other.servers.current();
+        self.servers.prefer(server);
         // Fails while it is connecting. If that ends on another server, the next session corrects it.
         if let Ok(mut current) = self.current.try_lock() {
             current.take_if(|open| open.server != server);
@@ -108,19 +141,21 @@ impl Connection {
 
     /// Asks every server which cluster it belongs to. Fails if two differ, or if one rejects us and no primary answers.
     pub(crate) async fn check_servers(&self) -> Result<()> {
-        let limit = TimeLimit::start(Operation::Connect, self.config.timeout / 4);
+        let limit = TimeLimit::start(Operation::Connect, self.connector.config.session.timeout / 4);
         let identify = |server| async move {
             let sql = "SELECT system_identifier, pg_is_in_recovery() FROM pg_control_system()";
             Ok(self.open(server, TargetSessionAttrs::Any, limit).await?.client.run(sql).await?.concat())
         };
-        let answers = (0..self.config.servers.len()).map(|server| limit.wait(identify(server)));
-        let (mut first, mut has_primary, mut rejection) = (None, false, None);
+        let answers = (0..self.servers.len()).map(|server| limit.wait(identify(server)));
+        let mut first = None;
+        let mut has_primary = false;
+        let mut rejection = None;
         for (server, answer) in join_all(answers).await.into_iter().enumerate() {
             match answer.as_deref() {
                 Ok([system, in_recovery]) => {
                     let (other, others_system) = first.get_or_insert((server, system.clone()));
                     if system != others_system {
-                        let (a, b) = (self.name(*other), self.name(server));
+                        let [a, b] = [*other, server].map(|server| &self.servers[server]);
                         return Err(invalid(format!(
                             "{a} and {b} are different clusters: list one primary and its physical standbys"
                         )));
@@ -138,13 +173,8 @@ impl Connection {
         rejection.filter(|_| !has_primary).map_or(Ok(()), Err)
     }
 
-    fn name(&self, server: usize) -> String {
-        let (host, port) = &self.config.servers[server];
-        format!("{host}:{port}")
-    }
-
     fn quote(&self, server: usize, error: &Error) -> String {
-        format!("{}: {}", self.name(server), error.reason())
+        format!("{}: {}", self.servers[server], error.reason())
     }
 
     async fn get(&self, limit: TimeLimit) -> Result<Arc<Open>> {
@@ -153,7 +183,8 @@ impl Connection {
             return Ok(open.clone());
         }
         // Staggered attempts, as in Happy Eyeballs: a silent server does not use up the time of the others.
-        let (count, first) = (self.config.servers.len(), self.preferred.load(Ordering::Relaxed));
+        let count = self.servers.len();
+        let first = self.servers.current();
         let stagger =
             (limit.timeout / 2 / u32::try_from(count).unwrap_or(u32::MAX)).min(Duration::from_millis(100));
         let attempt = |(i, turn): (usize, u32)| async move {
@@ -168,7 +199,7 @@ impl Connection {
         while let Some((server, opened)) = attempts.next().await {
             match opened {
                 Ok(open) => {
-                    self.preferred.store(server, Ordering::Relaxed);
+                    self.servers.prefer(server);
                     return Ok(current.insert(Arc::new(open)).clone());
                 }
                 Err(error) => errors.push((server, error)),
@@ -189,23 +220,18 @@ impl Connection {
         role: TargetSessionAttrs,
         limit: TimeLimit,
     ) -> Result<Open, ClientError> {
-        let (mut settings, (host, port)) = (self.config.connection.clone(), &self.config.servers[server]);
+        let (mut settings, tls) = (*self.connector.credentials.load().await?).clone();
+        let Address { host, port, .. } = &self.servers[server];
         settings.host(host).port(*port).target_session_attrs(role);
         // The limit is per address, so a name whose first address is silent leaves time for the next.
         if settings.get_connect_timeout().is_none() {
             settings.connect_timeout(limit.timeout / 3);
         }
-        if settings.get_application_name().is_none() {
-            settings.application_name("election");
-        }
-        let open = match &self.config.tls {
-            Some(tls) => {
-                let tls = MakeRustlsConnect::new((**tls).clone());
-                self.drive(server, settings.ssl_mode(SslMode::Require).connect(tls).await?)
-            }
+        let open = match tls {
+            Some(tls) => self.drive(server, settings.ssl_mode(SslMode::Require).connect(tls).await?),
             None => self.drive(server, settings.connect(NoTls).await?),
         };
-        if let (Some(_), Ok(channel)) = (&self.notifications, quoted(&self.config.schema)) {
+        if let (Some(_), Ok(channel)) = (&self.notifications, quoted(&self.connector.config.schema)) {
             open.client.batch_execute(&format!("LISTEN {channel}")).await?;
         }
         Ok(open)
@@ -218,7 +244,8 @@ impl Connection {
         (client, mut connection): (Client, tokio_postgres::Connection<Socket, S>),
     ) -> Open {
         let unreplicated = Arc::<AtomicBool>::default();
-        let (flag, notifications) = (unreplicated.clone(), self.notifications.clone());
+        let flag = unreplicated.clone();
+        let notifications = self.notifications.clone();
         let driver = tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
                 match (message, &notifications) {

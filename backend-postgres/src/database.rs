@@ -1,25 +1,33 @@
 //! [`Database`]: calls the functions of `schema.sql`, each in one round trip.
 
+use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::RequestLimiter;
 use election_core::{Error, Kind, Operation, Result};
 use tokio::sync::broadcast;
 
 use crate::config::{Config, millis, quoted};
-use crate::connection::{Connection, TimeLimit};
-use crate::error::invalid;
+use crate::connection::{Connection, Connector, TimeLimit};
 use crate::pool::Pool;
 
 /// How many notifications may wait to be handled. If more arrive, everything is polled.
 const NOTIFICATIONS: usize = 1024;
 
+/// How many requests are in flight at most: on our own connection, and on a pool, where each takes a connection.
+const IN_FLIGHT: usize = 16;
+const IN_FLIGHT_ON_A_POOL: usize = 4;
+
 pub(crate) struct Database {
     pub(crate) config: Arc<Config>,
     /// The payloads of the schema's notifications. Silent with a pool.
     pub(crate) notifications: broadcast::Sender<String>,
-    schema: String,
+    /// Requests share one connection, where they run one after another and a poll waits behind them.
+    pub(crate) limiter: RequestLimiter,
+    /// As an SQL identifier.
+    pub(crate) schema: String,
     transport: Transport,
 }
 
@@ -29,22 +37,25 @@ enum Transport {
         sessions: Connection,
         requests: Connection,
     },
-    Pool(Box<dyn Pool>),
+    Pool(Arc<dyn Pool>),
 }
 
 impl Database {
-    pub(crate) fn new(config: Config, pool: Option<Box<dyn Pool>>) -> Result<Self> {
+    pub(crate) async fn new(config: Config) -> Result<Self> {
         config.validate()?;
-        let (config, notifications) = (Arc::new(config), broadcast::Sender::new(NOTIFICATIONS));
-        let transport = match pool {
-            Some(pool) => Transport::Pool(pool),
-            None if config.servers.is_empty() => return Err(invalid("no server is given")),
-            None => Transport::Own {
-                sessions: Connection::new(config.clone(), None),
-                requests: Connection::new(config.clone(), config.listen.then(|| notifications.clone())),
-            },
+        let config = Arc::new(config);
+        let notifications = broadcast::Sender::new(NOTIFICATIONS);
+        let (transport, in_flight) = match &config.client {
+            Some(client) => (Transport::Pool(client.0.clone()), IN_FLIGHT_ON_A_POOL),
+            None => {
+                let connector = Connector::new(config.clone()).await?;
+                let sessions = Connection::new(connector.clone(), None);
+                let requests = Connection::new(connector, config.listen.then(|| notifications.clone()));
+                (Transport::Own { sessions, requests }, IN_FLIGHT)
+            }
         };
-        Ok(Self { schema: quoted(&config.schema)?, config, notifications, transport })
+        let limiter = RequestLimiter::new(in_flight);
+        Ok(Self { schema: quoted(&config.schema)?, config, notifications, limiter, transport })
     }
 
     /// Runs `call`, such as `renew(7, 1)`, in a transaction of its own, and returns after the commit.
@@ -53,7 +64,8 @@ impl Database {
     /// with every client and pooler. They are numbers, hexadecimal digits, or names of `[A-Za-z0-9._-]`.
     pub(crate) async fn call(&self, operation: Operation, call: &str) -> Result<Vec<Row>> {
         // The server must not keep waiting for a lock after we have given up.
-        let (schema, wait) = (&self.schema, millis(self.timeout(operation)));
+        let wait = millis(self.timeout(operation));
+        let schema = &self.schema;
         let sql = format!(
             "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = {wait}; SELECT * FROM {schema}.{call}"
         );
@@ -94,7 +106,17 @@ impl Database {
     }
 
     fn timeout(&self, operation: Operation) -> Duration {
-        if operation == Operation::Renew { self.config.timing().attempt_timeout } else { self.config.timeout }
+        if operation == Operation::Renew {
+            self.config.timing().attempt_timeout
+        } else {
+            self.config.session.timeout
+        }
+    }
+}
+
+impl fmt::Debug for Database {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.config.fmt(f)
     }
 }
 

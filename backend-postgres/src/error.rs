@@ -44,6 +44,10 @@ pub(crate) fn has_code(error: &Error, codes: &[&str]) -> bool {
 }
 
 pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
+    // Such as a credential that could not be read.
+    if let Some(ours) = error.downcast_ref::<Error>() {
+        return ours.clone().during(operation);
+    }
     let (kind, message) = match server_error(&*error) {
         Some((code, message)) => {
             let (kind, advice) = classify(&code);

@@ -1,8 +1,9 @@
-//! [`RowFence`]: makes a transaction and the election of the next leader exclude each other.
+//! [`RecordFence`]: makes a transaction and the election of the next leader exclude each other.
 
-use election_core::{LeadershipHandle, Operation, Result};
+use election_core::backend::leader_record;
+use election_core::{ElectionName, LeadershipHandle, Operation, Result};
 
-use crate::config::quoted;
+use crate::backend::Postgres;
 use crate::error::from_client;
 
 /// Ties a transaction to a leadership: it commits before the next leader is elected, or not at all.
@@ -13,11 +14,11 @@ use crate::error::from_client;
 ///
 /// ```no_run
 /// use election_core::LeadershipHandle;
-/// use election_postgres::{RowFence, tokio_postgres::Client};
+/// use election_postgres::{RecordFence, tokio_postgres::Client};
 ///
 /// async fn bill(client: &mut Client, leadership: &LeadershipHandle) -> Result<(), Box<dyn std::error::Error>> {
 ///     let transaction = client.transaction().await?;
-///     RowFence::new("election")?.lock(&transaction, leadership).await?;
+///     RecordFence::new(leadership)?.lock(&transaction).await?;
 ///     transaction.execute("UPDATE invoices SET paid = true WHERE id = 7", &[]).await?;
 ///     Ok(transaction.commit().await?)
 /// }
@@ -32,24 +33,30 @@ use crate::error::from_client;
 /// - Only the database decides. The fence still succeeds after [`check`](LeadershipHandle::check) has begun to fail,
 ///   until the resignation or the expiry is committed.
 #[derive(Debug, Clone)]
-pub struct RowFence {
-    schema: String,
+pub struct RecordFence {
+    election: ElectionName,
+    sql: String,
 }
 
-impl RowFence {
-    /// Creates the fence for the elections in this [schema](crate::Config::schema).
+impl RecordFence {
+    /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if the name is invalid.
-    pub fn new(schema: &str) -> Result<Self> {
-        Ok(Self { schema: quoted(schema)? })
+    /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended; a graceful shutdown does not count.
+    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if it was not won on PostgreSQL.
+    pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
+        let record = leader_record::<Postgres>(leadership)?;
+        let election = leadership.election().clone();
+        let sql =
+            format!("SELECT {}.fence('{election}', {})", record.session.database.schema, leadership.token());
+        Ok(Self { election, sql })
     }
 
     /// Returns the fence as a statement for any client: `SELECT "election".fence('billing', 17592186044417)`. It fails
     /// with SQLSTATE `EL003` if that token does not lead. Outside a transaction block it protects nothing.
     #[must_use]
-    pub fn sql(&self, leadership: &LeadershipHandle) -> String {
-        format!("SELECT {}.fence('{}', {})", self.schema, leadership.election(), leadership.token().get())
+    pub fn sql(&self) -> &str {
+        &self.sql
     }
 
     /// Fences a transaction of tokio-postgres.
@@ -60,14 +67,9 @@ impl RowFence {
     ///
     /// # Cancel safety
     /// If the future is dropped, roll the transaction back.
-    pub async fn lock(
-        &self,
-        transaction: &tokio_postgres::Transaction<'_>,
-        leadership: &LeadershipHandle,
-    ) -> Result<()> {
-        let locked = transaction.batch_execute(&self.sql(leadership)).await;
-        locked
-            .map_err(|error| from_client(error.into(), Operation::Fence).with_election(leadership.election()))
+    pub async fn lock(&self, transaction: &tokio_postgres::Transaction<'_>) -> Result<()> {
+        let locked = transaction.batch_execute(&self.sql).await;
+        locked.map_err(|error| from_client(error.into(), Operation::Fence).with_election(&self.election))
     }
 
     /// Fences a transaction of sqlx.
@@ -78,15 +80,11 @@ impl RowFence {
     /// # Cancel safety
     /// As [`lock`](Self::lock).
     #[cfg(feature = "sqlx")]
-    pub async fn lock_sqlx(
-        &self,
-        transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>,
-        leadership: &LeadershipHandle,
-    ) -> Result<()> {
+    pub async fn lock_sqlx(&self, transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>) -> Result<()> {
         use sqlx::Executor;
 
-        let locked = transaction.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(self.sql(leadership)))).await;
+        let locked = transaction.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(self.sql.clone()))).await;
         let failed = |error: sqlx::Error| from_client(error.into(), Operation::Fence);
-        locked.map(drop).map_err(|error| failed(error).with_election(leadership.election()))
+        locked.map(drop).map_err(|error| failed(error).with_election(&self.election))
     }
 }

@@ -9,14 +9,16 @@
 //! | leadership | the first row, for as long as its session is proven |
 //! | fencing token | the epoch in the high bits, a number from a sequence in the low 44 |
 //! | epoch | the server's timeline plus an offset: it grows with every failover |
-//! | fence | a lock on the leader's row: [`RowFence`] |
+//! | fence | a lock on the leader's row: [`RecordFence`] |
 //! | observe | `LISTEN`, and one poll for all elections of the process |
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
 //! use election_core::{Candidate, Coordinator};
+//! use election_postgres::PostgresCoordinator;
 //!
-//! let coordinator = election_postgres::connect("postgres://app:secret@h1,h2/shop?ttl=5s&create=yes").await?;
+//! let config = "postgres://app:secret@h1,h2/shop?ttl=5s&create=yes".parse()?;
+//! let coordinator = PostgresCoordinator::connect(config).await?;
 //! let leadership = coordinator.elector("billing")?.campaign(Candidate::new("worker-1")?).await?;
 //! leadership.check()?;
 //! leadership.resign().await?;
@@ -58,10 +60,10 @@
 //! a token is `token >> 44`, and the limit is 524,287. If the highest was 100:
 //! `UPDATE election.cluster SET epoch_offset = 100`.
 
+mod backend;
 mod campaign;
 mod config;
 mod connection;
-mod coordinator;
 mod database;
 mod error;
 mod fence;
@@ -69,42 +71,11 @@ mod observe;
 mod poller;
 mod pool;
 mod session;
-mod session_service;
-mod shared;
 mod watches;
 
-use std::sync::Arc;
-
+pub use backend::{Postgres, PostgresCoordinator};
 pub use config::Config;
-pub use coordinator::PostgresCoordinator;
 pub use error::ClientError;
-pub use fence::RowFence;
+pub use fence::RecordFence;
 pub use pool::{Pool, Rows};
 pub use tokio_postgres;
-pub use tokio_rustls::rustls;
-
-/// Connects to the servers of a URL: see [`Config`] for its parameters.
-///
-/// # Errors
-/// As [`Config::parse`] and [`PostgresCoordinator::connect`].
-///
-/// # Cancel safety
-/// Cancel safe.
-pub async fn connect(url: &str) -> election_core::Result<Arc<PostgresCoordinator>> {
-    PostgresCoordinator::connect(Config::parse(url)?).await
-}
-
-/// Ends the session that a [session file](election_core::session_file) names, unless it has already ended.
-///
-/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
-///
-/// # Errors
-/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
-/// then expires with its TTL.
-///
-/// # Cancel safety
-/// Cancel safe: the session ends now or with its TTL.
-pub async fn end_session(url: &str, handle: &str) -> election_core::Result<()> {
-    let database = database::Database::new(Config { listen: false, ..Config::parse(url)? }, None)?;
-    Box::pin(session_service::end(&database, handle)).await
-}

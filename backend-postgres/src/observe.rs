@@ -1,34 +1,23 @@
 //! Observers, and the list of candidates.
 
-use std::convert::Infallible;
-use std::sync::Arc;
+use std::time::Duration;
 
-use election_core::backend::{LeaderFeed, Observe, Observers};
-use election_core::clock::Instant;
-use election_core::{
-    Backoff, CandidateStatus, ElectionName, Error, FencingToken, Kind, Leader, Operation, Result,
-};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use election_core::backend::{LeaderFeed, Sessions};
+use election_core::{CandidateStatus, ElectionName, Error, FencingToken, Kind, Leader, Operation, Result};
+use tokio::time::timeout;
 
+use crate::backend::Postgres;
 use crate::database::{Row, literal};
-use crate::error::BACKEND;
 use crate::session::Session;
-use crate::shared::Shared;
-use crate::watches::{Status, WatchGuard};
+use crate::watches::Status;
 
 /// Reads the first `limit` rows of a queue.
 ///
 /// A former primary still answers reads. But a newer epoch elects no leader while a session of an older one is valid,
 /// so the response is current if the session is valid after it.
-async fn read(
-    shared: &Shared,
-    session: &Session,
-    election: &ElectionName,
-    limit: Option<u32>,
-) -> Result<Vec<Row>> {
+async fn read(session: &Session, election: &ElectionName, limit: Option<u32>) -> Result<Vec<Row>> {
     let read = session.state.campaign(async {
-        let permit = shared.limiter.acquire(shared.timeout).await?;
+        let permit = session.database.limiter.acquire(session.database.config.session.timeout).await?;
         let rows =
             session.call(Operation::Observe, "list", &format!("'{election}', {}", literal(limit))).await?;
         permit.answered();
@@ -46,88 +35,52 @@ async fn read(
 
 fn candidate(row: &Row) -> Result<CandidateStatus> {
     let token = row.flag(2)?.then_some(FencingToken::new(row.get(0)?));
-    Ok(CandidateStatus { id: row.get(3)?, value: row.bytes(4)?.into(), token })
+    Ok(CandidateStatus::new(row.get::<String>(3)?, row.bytes(4)?, token))
 }
 
-pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-    let session = shared.sessions.current(Operation::Observe).await?;
-    read(shared, &session, election, None).await?.iter().map(candidate).collect()
+pub(crate) async fn list(
+    sessions: &Sessions<Postgres>,
+    election: &ElectionName,
+) -> Result<Vec<CandidateStatus>> {
+    let session = sessions.current(Operation::Observe).await?;
+    read(&session, election, None).await?.iter().map(candidate).collect()
 }
 
-/// An observer's watch, on one session.
-struct Observation {
-    session: Arc<Session>,
-    polls: watch::Receiver<Status>,
-    _guard: WatchGuard,
-}
-
-impl Observation {
-    async fn begin(shared: &Shared, election: &ElectionName) -> Result<Self> {
-        let session = timeout(shared.timeout, shared.sessions.current(Operation::Observe)).await;
-        let session = session.map_err(|_| Error::new(Kind::Unavailable, Operation::Observe))??;
-        let serial = session.next_serial();
-        let polls = session.watches.add(election, serial, None, Status::Waiting);
-        Ok(Self { _guard: session.watches.guard(election, serial), session, polls })
+/// Returns the leader, and the status that polls report as long as it and its value stay the same.
+async fn leader(session: &Session, election: &ElectionName) -> Result<(Option<Leader>, Status)> {
+    if let Some(row) = read(session, election, Some(1)).await?.first()
+        && let CandidateStatus { id, value, token: Some(token), .. } = candidate(row)?
+    {
+        return Ok((Some(Leader::new(id, value, token)), Status::Leader(Some((token.get(), row.get(1)?)))));
     }
+    Ok((None, Status::Leader(None)))
+}
 
-    /// Returns the leader, and the status that polls report as long as it and its value stay the same.
-    async fn leader(&self, shared: &Shared, election: &ElectionName) -> Result<(Option<Leader>, Status)> {
-        if let Some(row) = read(shared, &self.session, election, Some(1)).await?.first()
-            && let CandidateStatus { id, value, token: Some(token) } = candidate(row)?
-        {
-            return Ok((Some(Leader { id, value, token }), Status::Leader(Some((token.get(), row.get(1)?)))));
-        }
-        Ok((None, Status::Leader(None)))
-    }
-
-    /// Waits until a poll reports another status, or the session ends.
-    async fn changed(&mut self, from: Status) {
-        let changed = async { while self.polls.changed().await.is_ok() && *self.polls.borrow() == from {} };
+/// Follows an election for as long as one session lasts. It waits at most `patience` for that session.
+pub(crate) async fn follow(
+    sessions: &Sessions<Postgres>,
+    patience: Duration,
+    election: &ElectionName,
+    feed: &mut LeaderFeed,
+) -> Result<()> {
+    let session = timeout(patience, sessions.current(Operation::Observe)).await;
+    let session = session.map_err(|_| Error::new(Kind::Unavailable, Operation::Observe))??;
+    let serial = session.next_serial();
+    let _guard = session.watches.guard(election, serial);
+    let mut polls = session.watches.add(election, serial, None, Status::Waiting);
+    loop {
+        // Polls carry no values, so every change needs a read.
+        let ticket = feed.begin_read();
+        let (leader, status) = match leader(&session, election).await {
+            // Not an outage, unless the next session cannot be opened.
+            Err(error) if error.kind() == Kind::SessionLost => return Ok(()),
+            read => read?,
+        };
+        feed.publish_read(ticket, leader)?;
         tokio::select! {
-            _ = self.session.state.ended() => {}
-            () = changed => {}
-        }
-    }
-}
-
-impl Observe for Shared {
-    const BACKEND: &'static str = BACKEND;
-
-    fn observers(&self) -> &Observers {
-        &self.observers
-    }
-
-    async fn closed(&self) {
-        self.sessions.closed().await;
-    }
-
-    async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let mut backoff = Backoff::default();
-        loop {
-            let error = match Observation::begin(self, election).await {
-                Ok(mut observation) => loop {
-                    // Polls carry no values, so every change needs a read.
-                    let ticket = feed.begin_read();
-                    let (leader, status) = match observation.leader(self, election).await {
-                        Ok(read) => read,
-                        Err(error) => break error,
-                    };
-                    feed.publish_read(ticket, leader)?;
-                    backoff.reset();
-                    tokio::select! {
-                        () = feed.read_requested() => {}
-                        () = observation.changed(status) => {}
-                    }
-                },
-                Err(error) => error,
-            };
-            match error.kind() {
-                // Not an outage, unless the next session cannot be opened.
-                Kind::SessionLost => {}
-                _ if error.is_retryable() => feed.disconnected(Instant::now()),
-                _ => return Err(error),
-            }
-            sleep(backoff.next_delay()).await;
+            () = feed.read_requested() => {}
+            () = async { while polls.changed().await.is_ok() && *polls.borrow() == status {} } => {}
+            _ = session.state.ended() => return Ok(()),
         }
     }
 }

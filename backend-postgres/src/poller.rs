@@ -100,13 +100,15 @@ impl Poller<'_> {
         session.polled.store(received.as_nanos(), Ordering::Relaxed);
 
         // The sessions to purge, each with the counter at which it has expired, if it has.
-        let (mut seen, mut dead) = (HashMap::new(), HashMap::new());
+        let mut dead = HashMap::new();
+        let mut seen = HashMap::new();
         for row in &rows {
             if let Some((key, token)) = row.get::<usize>(0)?.checked_sub(1).and_then(|i| watches.get(i)) {
                 session.watches.update(key, status(row, token.is_some())?, row.optional(3)?);
             }
             let Some(other) = row.optional::<i64>(5)? else { continue };
-            let (renewals, ttl) = (row.get(6)?, outlast(row.get(7)?, session.state.timing().drift));
+            let renewals = row.get(6)?;
+            let ttl = outlast(row.get(7)?, session.state.timing().drift);
             let running = self.timers.get(&other).filter(|timer| timer.renewals == renewals);
             let timer = running.copied().unwrap_or(Timer { renewals, expires: received + ttl });
             seen.insert(other, timer);

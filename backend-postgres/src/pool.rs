@@ -1,5 +1,8 @@
 //! [`Pool`]: connections that belong to the application.
 
+use std::fmt;
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
@@ -8,8 +11,7 @@ use crate::error::ClientError;
 /// The rows of a query, as text. `None` is NULL.
 pub type Rows = Vec<Vec<Option<String>>>;
 
-/// A client or connection pool of the application, for
-/// [`PostgresCoordinator::with_pool`](crate::PostgresCoordinator::with_pool).
+/// A client or connection pool of the application, for [`Config::with_client`](crate::Config::with_client).
 ///
 /// It is implemented for tokio-postgres's `Client` and, with the feature `sqlx`, for `PgPool`. For deadpool or bb8,
 /// wrap the pool in a type of your own whose `run` is `self.0.get().await?.run(sql).await`.
@@ -21,6 +23,16 @@ pub trait Pool: Send + Sync + 'static {
     /// # Errors
     /// The client library's error. One that does not come from the server counts as a failed connection.
     async fn run(&self, sql: &str) -> Result<Rows, ClientError>;
+}
+
+/// A [`Pool`] as a setting.
+#[derive(Clone)]
+pub(crate) struct SharedPool(pub(crate) Arc<dyn Pool>);
+
+impl fmt::Debug for SharedPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Pool")
+    }
 }
 
 #[async_trait]

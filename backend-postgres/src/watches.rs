@@ -11,8 +11,9 @@ use tokio::sync::{Notify, watch};
 /// An election, and the serial number of a watch on it.
 pub(crate) type Key = (String, u64);
 
+/// What a poll says about a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Status {
+pub enum Status {
     /// The candidate is not first, or the epoch is not open. Also the status before the first poll.
     Waiting,
     /// The candidate's row exists, no row is ahead of it, and the epoch is open, all in one snapshot.
@@ -61,7 +62,8 @@ impl Watches {
         token: Option<u64>,
         status: Status,
     ) -> watch::Receiver<Status> {
-        let (key, (sender, receiver)) = ((election.to_string(), serial), watch::channel(status));
+        let key = (election.to_string(), serial);
+        let (sender, receiver) = watch::channel(status);
         let mut state = self.state();
         state.entries.insert(key.clone(), Entry { token, ahead: None, status: sender, leader: None });
         if status != Status::Leading {
@@ -83,7 +85,8 @@ impl Watches {
     /// and the token of a changed row, or 0 for a new row.
     pub(crate) fn notified(&self, payload: &str) -> bool {
         let Some((election, token)) = payload.split_once(' ') else { return false };
-        let (State { entries, due }, changed) = (&mut *self.state(), token.parse().ok());
+        let changed = token.parse().ok();
+        let State { entries, due } = &mut *self.state();
         for (key, entry) in entries.range((election.to_owned(), 0)..=(election.to_owned(), u64::MAX)) {
             if changed == entry.token || changed == entry.ahead || entry.token.or(entry.ahead).is_none() {
                 due.insert(key.clone());

@@ -218,6 +218,8 @@ impl Record {
 }
 
 impl CandidateRecord for Record {
+    type Position = ();
+
     /// No version check is needed: no other record ever has this path, and a session's requests are applied in order.
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let path = match &*self.node.lock().await {
@@ -262,8 +264,8 @@ impl CandidateRecord for Record {
         ControlFlow::Break(Err(ClientError(Operation::Resign, error).into()))
     }
 
-    fn limiter(&self) -> Option<&RequestLimiter> {
-        Some(&self.limiter)
+    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
+        (operation == Operation::Resign).then_some(&self.limiter)
     }
 }
 

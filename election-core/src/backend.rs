@@ -17,10 +17,14 @@
 //! - [`url`]: parsing of connection URLs.
 //! - [`malformed_handle`]: the error of a backend's `end_session`.
 
+mod campaign;
 mod candidacy;
+mod coordinator;
+mod credentials;
 mod limiter;
 mod observe;
 mod record_name;
+mod retry;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -30,8 +34,12 @@ pub use crate::deadline::SessionState;
 pub use crate::leadership::depose;
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::runtime::{BusyWarning, run_on_task, runtime};
-pub use candidacy::{Candidacy, CandidateRecord};
+pub use crate::session_options::check_range;
+pub use candidacy::{Candidacy, CandidateRecord, Joined, leader_record};
+pub use coordinator::{Backend, GenericCoordinator};
+pub use credentials::{Credentials, Secret, Secrets};
 pub use limiter::{RequestLimiter, RequestPermit};
 pub use observe::{LeaderFeed, Observe, Observers, ReadTicket, observe};
 pub use record_name::{check_record_format, record_id};
+pub use retry::{Retry, ServerList};
 pub use session::{SessionService, Sessions, malformed_handle};

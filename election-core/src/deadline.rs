@@ -258,7 +258,11 @@ impl SessionState {
 
     /// Spawns a task on the session's runtime, which may outlive the caller's.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.runtime.clone().unwrap_or_else(runtime).spawn(task);
+        self.runtime().spawn(task);
+    }
+
+    pub(crate) fn runtime(&self) -> Handle {
+        self.runtime.clone().unwrap_or_else(runtime)
     }
 
     /// Notified when the session ends. Enable the future before calling [`valid`](Self::valid).

@@ -185,6 +185,11 @@ impl Error {
         self
     }
 
+    /// Says where the error occurred.
+    pub(crate) fn within(self, backend: &'static str, operation: Operation, election: &str) -> Self {
+        self.with_backend(backend).during(operation).with_election(election)
+    }
+
     /// Returns why the operation failed.
     #[must_use]
     pub fn kind(&self) -> Kind {

@@ -1,5 +1,6 @@
 //! [`Leadership`], the result of a successful campaign, and [`LeadershipHandle`], its cloneable view.
 
+use std::any::Any;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -27,6 +28,9 @@ use crate::timing::Timing;
 pub(crate) trait LeaderRecord: Send + Sync {
     /// As [`CandidateRecord::set_value`](crate::backend::CandidateRecord::set_value).
     fn set_value(&self, value: Bytes) -> BoxFuture<'static, Result<()>>;
+
+    /// Returns the backend's record.
+    fn as_any(&self) -> Arc<dyn Any + Send + Sync>;
 
     /// Removes the record in the background once the leadership has ended. Called by `resign`, by `Drop` or by the
     /// watchdog; not called if the session has passed its deadline.
@@ -220,6 +224,12 @@ impl LeadershipHandle {
     /// Like [`check`](Self::check), but succeeds during a graceful shutdown.
     pub(crate) fn still_valid(&self) -> Result<(), Loss> {
         self.0.valid().map(drop)
+    }
+
+    /// Returns the backend's record, as long as the leadership is [`still_valid`](Self::still_valid).
+    pub(crate) fn record(&self) -> Result<Arc<dyn Any + Send + Sync>, Loss> {
+        self.still_valid()?;
+        self.0.record().as_ref().map(|record| record.as_any()).ok_or(Loss::Closed)
     }
 
     /// Begins a graceful shutdown: [`check`](Self::check) fails from now on, but the leadership is held until it is

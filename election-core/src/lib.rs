@@ -22,6 +22,7 @@ mod candidate;
 pub mod clock;
 #[cfg(feature = "conformance")]
 pub mod conformance;
+mod credential;
 mod deadline;
 mod elector;
 mod elector_ext;
@@ -32,16 +33,19 @@ mod log_throttle;
 pub mod memory;
 mod runtime;
 pub mod session_file;
+mod session_options;
 #[cfg(test)]
 mod tests;
 mod timing;
 
 pub use backoff::Backoff;
 pub use candidate::{Candidate, CandidateId, ElectionName, MAX_NAME_BYTES, MAX_VALUE_BYTES};
+pub use credential::{Credential, TlsOptions};
 pub use deadline::Loss;
 pub use elector::{CandidateStatus, Coordinator, Elector, Leader, LeaderEvent, LeaderEvents};
 pub use elector_ext::{ElectorExt, LeadUntil, LeaderStatus, LeadershipGuard};
 pub use error::{Error, Kind, Operation, Result};
 pub use fencing::FencingToken;
 pub use leadership::{Leadership, LeadershipHandle};
+pub use session_options::SessionOptions;
 pub use timing::Timing;

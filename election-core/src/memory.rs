@@ -26,6 +26,7 @@
 //! # Ok::<(), election_core::Error>(()) }).unwrap();
 //! ```
 
+mod campaign;
 mod connection;
 mod coordinator;
 mod service;
@@ -36,5 +37,5 @@ mod property_tests;
 #[cfg(test)]
 mod tests;
 
-pub use coordinator::MemoryCoordinator;
+pub use coordinator::{Memory, MemoryCoordinator};
 pub use service::{Builder, Service};

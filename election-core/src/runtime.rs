@@ -50,17 +50,32 @@ pub async fn run_on_task<T: Send + 'static>(
     operation: Operation,
     future: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
+    let _ = operation;
+    run_on(&runtime(), future).await
+}
+
+/// Runs `future` on a task of `runtime`, and returns its output. Dropping the returned future drops it, soon afterwards.
+///
+/// On the caller's task, a future that is no longer polled could keep a session open after `close`, or leave a response
+/// unread that blocks all later ones on its connection.
+pub(crate) async fn run_on<T: Send + 'static>(
+    runtime: &Handle,
+    future: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
     let (mut sender, receiver) = oneshot::channel();
-    runtime().spawn(async move {
+    runtime.spawn(async move {
         tokio::select! {
             biased;
             () = sender.closed() => {}
             output = future => drop(sender.send(output)),
         };
     });
-    receiver
-        .await
-        .unwrap_or_else(|_| Err(Error::new(Kind::Unexpected, operation).with_message("a task panicked")))
+    receiver.await.unwrap_or_else(|_| Err(task_stopped()))
+}
+
+pub(crate) fn task_stopped() -> Error {
+    Error::new(Kind::Unexpected, Operation::Connect)
+        .with_message("a task has panicked, or its runtime has ended")
 }
 
 /// Logs a warning when the application's runtime schedules its tasks late. Stops when dropped.

@@ -1,16 +1,20 @@
 use election_core::Kind;
 
 use super::*;
+use crate::PostgresCoordinator;
 
 #[test]
 fn a_url_sets_our_settings_and_those_of_the_connection() {
     let url = "postgres://me:s%3Fcret@a,b:6432,[::1],%2Frun%2Fpostgresql/shop?ttl=30s&schema=lead&create=yes&application_name=a%20b";
-    let config = Config::parse(url).unwrap();
+    let config = url.parse::<Config>().unwrap();
     let servers = [("a", 5432), ("b", 6432), ("::1", 5432), ("/run/postgresql", 5432)];
-    assert_eq!(config.servers, servers.map(|(host, port)| (host.to_owned(), port)));
+    assert_eq!(
+        SYNTAX.addresses(&config.servers).unwrap().iter().map(|it| (&*it.host, it.port)).collect::<Vec<_>>(),
+        servers
+    );
     let connection = &config.connection;
-    assert_eq!((connection.get_user(), connection.get_dbname()), (Some("me"), Some("shop")));
-    assert_eq!(connection.get_password(), Some(&b"s?cret"[..]));
+    assert_eq!((config.user.as_deref(), connection.get_dbname()), (Some("me"), Some("shop")));
+    assert!(config.password.is_some());
     assert_eq!(connection.get_application_name(), Some("a b"));
     assert!(config.create && config.tls.is_none() && !format!("{config:?}").contains("cret"));
     let migration = config.migration().unwrap();
@@ -19,28 +23,39 @@ fn a_url_sets_our_settings_and_those_of_the_connection() {
     );
 }
 
-#[test]
-fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
+#[tokio::test]
+async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
     for (rest, reason) in [
-        ("", "server address"),
-        ("h:0", "server address"),
+        ("", "no server is given"),
+        ("h:0", "invalid port"),
         ("h?tll=5s", "unknown option `tll`"),
         ("h?ttl=5", "unit"),
         ("h?ttl=5s&max_ttl=4s", "max_ttl is 4s"),
         ("h?poll=6s", "poll is 6s"),
         ("h?margin=2s", "lose leadership"),
         ("h?schema=a%22b", "schema is"),
-        ("h?create=true", "yes or no"),
+        ("h?create=1", "yes or no"),
         ("h?host=other", "list the servers"),
         ("h?sslmode=require", "sslrootcert=FILE"),
         ("h?sslmode=prefer", "sslrootcert=FILE"),
         ("h?sslmode=disable&sslrootcert=ca.pem", "sslrootcert=FILE"),
         ("h?sslrootcert=missing.pem", "missing.pem"),
     ] {
-        let error = Config::parse(&format!("postgres://me:secret@{rest}")).unwrap_err();
+        let connect =
+            async { PostgresCoordinator::connect(format!("postgres://me:secret@{rest}").parse()?).await };
+        let error = connect.await.unwrap_err();
         let text = error.to_string();
         assert_eq!(error.kind(), Kind::InvalidConfig);
         assert!(text.contains(reason) && !text.contains("secret"), "{rest}: {text}");
     }
-    assert!(!Config::parse("postgres://me:secret/db").unwrap_err().to_string().contains("secret"));
+    assert!(!"postgres://me:secret/db".parse::<Config>().unwrap_err().to_string().contains("secret"));
+}
+
+#[test]
+fn a_map_has_the_settings_of_a_url() {
+    let map =
+        r#"{"servers": ["a", "/run/pg:6432"], "user": "me", "dbname": "shop", "ttl": "30s", "create": true}"#;
+    let url = r#""postgres://me@a,%2Frun%2Fpg:6432/shop?ttl=30s&create=yes""#;
+    let [map, url] = [map, url].map(|json| serde_json::from_str::<Config>(json).unwrap());
+    assert_eq!(format!("{map:?}"), format!("{url:?}"));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use election_core::clock::Instant;
 use election_core::{Coordinator, FencingToken, LeaderEvent, Loss};
-use election_postgres::PostgresCoordinator;
+use election_postgres::{PostgresCoordinator, RecordFence};
 use futures::{StreamExt, TryStreamExt, future::ready};
 use testkit::postgres::PostgresOptions;
 use tokio::time::{sleep, timeout};
@@ -102,6 +102,7 @@ async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Res
     postgres.kill(1)?;
     // The standby misses this resignation, and more tokens than a sequence skips after a crash.
     let past = resigned.handle();
+    let fence = RecordFence::new(&past)?;
     resigned.resign().await?;
     for _ in 0..40 {
         lead(&first, "e").await?.resign().await?;
@@ -112,10 +113,7 @@ async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Res
     postgres.promote(1).await?;
     let rows = postgres.sql(1, "SELECT token FROM election.candidates").await?;
     ensure!(rows == past.token().to_string(), "no commit was lost: {rows}");
-    ensure!(
-        postgres.sql(1, &first.fence().sql(&past)).await.is_err(),
-        "SAFETY BROKEN: a past leader passed the fence"
-    );
+    ensure!(postgres.sql(1, fence.sql()).await.is_err(), "SAFETY BROKEN: a past leader passed the fence");
     Campaign::start(&connect(&servers, "").await?, "e").succeeds(&last).await.map(drop)
 }
 

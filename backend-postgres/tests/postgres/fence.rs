@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use election_core::{Kind, LeadershipHandle};
-use election_postgres::RowFence;
+use election_postgres::RecordFence;
 use futures::future::try_join_all;
 use testkit::postgres::Postgres;
 use testkit::proxy::Proxy;
@@ -40,13 +40,14 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
     let (first, second) =
         (connect(&postgres.endpoints(), LONG).await?, connect(&postgres.endpoints(), LONG).await?);
     let (mut open, mut late) = (client(&postgres.url()).await?, client(&postgres.url()).await?);
-    let (fence, elsewhere) = (first.fence(), lead(&first, "other").await?);
+    let elsewhere = lead(&first, "other").await?;
     for level in [IsolationLevel::ReadCommitted, IsolationLevel::RepeatableRead, IsolationLevel::Serializable]
     {
         let leader = lead(&first, "e").await?;
         let (handle, mut waiting) = (leader.handle(), Campaign::queued(&second, "e").await?);
+        let fence = RecordFence::new(&leader)?;
         let transaction = open.build_transaction().isolation_level(level).start().await?;
-        fence.lock(&transaction, &handle).await?;
+        fence.lock(&transaction).await?;
         // The lock does not get in the leader's own way.
         leader.set_value("new").await?;
         // This snapshot still shows the leader's row after it has been deleted.
@@ -56,7 +57,7 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
         let resigned = tokio::spawn(leader.resign());
         shows(&postgres, "SELECT count(*) FROM election.candidates WHERE ended", "1").await?;
         waiting.keeps_waiting(MOMENT).await?;
-        let refused = postgres.sql(0, &format!("{}; {}", fence.sql(&handle), write(&handle))).await;
+        let refused = postgres.sql(0, &format!("{}; {}", fence.sql(), write(&handle))).await;
         ensure!(refused.unwrap_err().to_string().contains("does not lead"), "{level:?}");
         transaction.batch_execute(&write(&handle)).await?;
         transaction.commit().await?;
@@ -64,16 +65,17 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
         let successor = waiting.wins().await?;
 
         // The failure aborts the transaction, so it writes nothing even if the caller ignores the error.
-        let error = fence.lock(&stale, &handle).await.unwrap_err();
+        let error = fence.lock(&stale).await.unwrap_err();
         let kind =
             if matches!(level, IsolationLevel::ReadCommitted) { Kind::NotLeader } else { Kind::Timeout };
         ensure!(error.kind() == kind, "{level:?}: {error}");
         stale.commit().await?;
         ensure!(writes_of(&postgres, &handle).await? == 1, "SAFETY BROKEN at {level:?}");
+        ensure!(RecordFence::new(&handle).unwrap_err().kind() == Kind::NotLeader);
         successor.resign().await?;
     }
     // The waiter purged an ended row of this session, and must not have ended the session.
-    postgres.sql(0, &format!("{}; {}", fence.sql(&elsewhere), write(&elsewhere))).await?;
+    postgres.sql(0, &format!("{}; {}", RecordFence::new(&elsewhere)?.sql(), write(&elsewhere))).await?;
     ensure!(elsewhere.check().is_ok() && writes_of(&postgres, &elsewhere).await? == 1);
     Ok(())
 }
@@ -86,14 +88,15 @@ async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
         (connect(&postgres.endpoints(), LONG).await?, sqlx::PgPool::connect(&postgres.url()).await?);
     let leader = lead(&coordinator, "e").await?;
     let (handle, mut waiting) = (leader.handle(), Campaign::queued(&coordinator, "e").await?);
+    let fence = RecordFence::new(&leader)?;
     let mut transaction = pool.begin().await?;
-    coordinator.fence().lock_sqlx(&mut transaction, &handle).await?;
+    fence.lock_sqlx(&mut transaction).await?;
     drop(leader);
     waiting.keeps_waiting(MOMENT).await?;
     sqlx::raw_sql(sqlx::AssertSqlSafe(write(&handle))).execute(&mut *transaction).await?;
     transaction.commit().await?;
     let _successor = waiting.wins().await?;
-    let error = coordinator.fence().lock_sqlx(&mut pool.begin().await?, &handle).await.unwrap_err();
+    let error = fence.lock_sqlx(&mut pool.begin().await?).await.unwrap_err();
     ensure!(error.kind() == Kind::NotLeader, "{error}");
     ensure!(writes_of(&postgres, &handle).await? == 1);
     Ok(())
@@ -107,15 +110,16 @@ async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothin
         (connect(&[link.endpoint()], "").await?, connect(&postgres.endpoints(), LONG).await?);
     let leader = lead(&first, "e").await?;
     let waiting = Campaign::queued(&second, "e").await?;
+    let fence = RecordFence::new(&leader)?;
     let mut connection = client(&postgres.url()).await?;
     // The timeout and the planner's settings do not outlast the transaction or the call.
     let settings =
         "SELECT current_setting('idle_in_transaction_session_timeout') || current_setting('enable_seqscan')";
-    connection.batch_execute(&format!("BEGIN; {}; COMMIT", first.fence().sql(&leader))).await?;
+    connection.batch_execute(&format!("BEGIN; {}; COMMIT", fence.sql())).await?;
     ensure!(connection.query_one(settings, &[]).await?.get::<_, &str>(0) == "0on");
 
     let transaction = connection.transaction().await?;
-    first.fence().lock(&transaction, &leader).await?;
+    fence.lock(&transaction).await?;
     ensure!(transaction.query_one(settings, &[]).await?.get::<_, &str>(0).ends_with("son"));
     transaction.batch_execute(&write(&leader)).await?;
     link.sever();
@@ -129,7 +133,8 @@ async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothin
 
 /// Writes with a leadership, ignoring `check`, until the fence refuses. Each transaction lasts for `busy`.
 async fn write_until_fenced(connection: &Client, leader: &LeadershipHandle, busy: Duration) -> Result<()> {
-    let (fence, seconds) = (RowFence::new("election")?.sql(leader), busy.as_secs_f64());
+    let fence = format!("SELECT election.fence('{}', {})", leader.election(), leader.token());
+    let seconds = busy.as_secs_f64();
     loop {
         match connection
             .batch_execute(&format!("{fence}; SELECT pg_sleep({seconds}); {}", write(leader)))

@@ -4,6 +4,7 @@
 use anyhow::{Result, ensure};
 use election_core::Kind;
 use election_core::conformance::{self, run};
+use election_postgres::RecordFence;
 use testkit::conformance::postgres::pooled;
 use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
@@ -37,14 +38,14 @@ async fn the_fence_holds_without_notifications() -> Result<()> {
     let coordinator = connect(&[pooler.endpoint()], &format!("{LONG}&listen=no")).await?;
     let mut connection = client(&format!("postgres://postgres@{}/postgres", pooler.endpoint())).await?;
     let leader = lead(&coordinator, "e").await?;
-    let (handle, mut waiting) = (leader.handle(), Campaign::queued(&coordinator, "e").await?);
+    let (fence, mut waiting) = (RecordFence::new(&leader)?, Campaign::queued(&coordinator, "e").await?);
     let transaction = connection.transaction().await?;
-    coordinator.fence().lock(&transaction, &handle).await?;
+    fence.lock(&transaction).await?;
     drop(leader);
     waiting.keeps_waiting(ttl() / 3).await?;
     transaction.commit().await?;
     let _successor = waiting.wins().await?;
-    let error = coordinator.fence().lock(&connection.transaction().await?, &handle).await.unwrap_err();
+    let error = fence.lock(&connection.transaction().await?).await.unwrap_err();
     ensure!(error.kind() == Kind::NotLeader, "{error}");
     Ok(())
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use election_core::{Candidate, Coordinator, Loss};
+use election_core::{Candidate, Coordinator, Loss, SessionOptions};
 use election_postgres::{Config, PostgresCoordinator};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
@@ -19,8 +19,8 @@ async fn pooled(server: &str, parameters: &str) -> Result<(PgPool, Arc<PostgresC
     let (url, ttl) = (format!("postgres://postgres@{server}/postgres"), ttl().as_millis());
     let pool = PgPoolOptions::new().max_connections(2).connect(&url).await?;
     let config =
-        Config::parse(&format!("{url}?create=yes&ttl={ttl}ms&max_ttl=60s&timeout={ttl}ms&{parameters}"))?;
-    Ok((pool.clone(), PostgresCoordinator::with_pool(pool, config).await?))
+        format!("{url}?create=yes&ttl={ttl}ms&max_ttl=60s&timeout={ttl}ms&{parameters}").parse::<Config>()?;
+    Ok((pool.clone(), PostgresCoordinator::connect(config.with_client(pool)).await?))
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn a_leader_whose_pool_is_cut_off_stops_in_time_and_leads_again_later() ->
     shows(&postgres, "SELECT count(*) FROM election.candidates WHERE NOT ended", "1").await
 }
 
-/// The limit that `with_pool` documents.
+/// The limit that `with_client` documents.
 #[tokio::test]
 async fn an_exhausted_pool_costs_the_leadership_and_nothing_more() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -87,10 +87,11 @@ async fn a_leader_whose_pool_stays_on_the_old_primary_stops_before_its_successor
 async fn a_single_client_whose_connection_ends_loses_its_leadership_for_good() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let second = connect(&postgres.endpoints(), LONG).await?;
-    let config = Config { ttl: ttl(), timeout: ttl(), ..Config::default() };
+    let mut config = Config::default();
+    config.session = SessionOptions::new(ttl(), ttl());
     let client = client(&postgres.url()).await?;
     let pid: i32 = client.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
-    let first = PostgresCoordinator::with_pool(client, config).await?;
+    let first = PostgresCoordinator::connect(config.with_client(client)).await?;
     let leader = lead(&first, "e").await?;
     let waiting = Campaign::queued(&second, "e").await?;
     postgres.sql(0, &format!("SELECT pg_terminate_backend({pid})")).await?;

@@ -63,7 +63,10 @@ async fn delaying(
 ) -> Result<(Arc<PostgresCoordinator>, Arc<Mutex<Vec<String>>>)> {
     let (client, held) = (client(url).await?, Arc::<Mutex<_>>::default());
     let pool = Delaying { client, function, held: held.clone() };
-    Ok((PostgresCoordinator::with_pool(pool, Config::parse(&format!("{url}?{LONG}"))?).await?, held))
+    Ok((
+        PostgresCoordinator::connect(format!("{url}?{LONG}").parse::<Config>()?.with_client(pool)).await?,
+        held,
+    ))
 }
 
 #[tokio::test]

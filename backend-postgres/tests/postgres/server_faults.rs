@@ -11,7 +11,9 @@ use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Campaign, HANG, LONG, client, connect, lead, renewed, shows, start, start_with, ttl};
+use crate::support::{
+    Campaign, HANG, LONG, client, connect, connect_to, lead, renewed, shows, start, start_with, ttl,
+};
 
 #[tokio::test]
 async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
@@ -170,7 +172,7 @@ async fn a_process_that_can_only_renew_does_not_block_the_queue() -> Result<()> 
     postgres.sql(0, "CREATE ROLE app LOGIN IN ROLE pg_read_all_data, pg_write_all_data").await?;
     let (server, millis) = (&postgres.endpoints()[0], ttl().as_millis());
     let url = format!("postgres://app@{server}/postgres?ttl={millis}ms&timeout={millis}ms");
-    let first = election_postgres::connect(&url).await?;
+    let first = connect_to(&url).await?;
     let leader = lead(&first, "e").await?;
     let waiting = Campaign::queued(&second, "e").await?;
     renewed(&leader).await?;

@@ -1,8 +1,10 @@
 //! The schema, roles, TLS, and the application's own clients.
 
+use std::fs;
+
 use anyhow::{Result, ensure};
-use election_core::{Candidate, Coordinator, Kind};
-use election_postgres::{Config, Pool, PostgresCoordinator};
+use election_core::{Candidate, Coordinator, Credential, Kind, TlsOptions};
+use election_postgres::{Config, Pool, PostgresCoordinator, RecordFence};
 use futures::future::try_join_all;
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
@@ -11,10 +13,10 @@ use testkit::until;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::support::{Campaign, HANG, LONG, client, connect, lead, start, start_with, ttl};
+use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, start, start_with, ttl};
 
 async fn refusal(url: &str) -> (Kind, String) {
-    let error = election_postgres::connect(url).await.expect_err(url);
+    let error = connect_to(url).await.expect_err(url);
     (error.kind(), error.to_string())
 }
 
@@ -38,7 +40,7 @@ async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
 
     // Several processes create it at once.
     let creating = url("owner:secret", "create=yes");
-    let owners = try_join_all((0..4).map(|_| election_postgres::connect(&creating))).await?;
+    let owners = try_join_all((0..4).map(|_| connect_to(&creating))).await?;
     let leader = lead(&owners[0], "e").await?;
     let (kind, text) = refusal(&url("owner:secret", "ttl=61s")).await;
     ensure!(kind == Kind::InvalidConfig && text.contains("max_ttl of 60000 ms"), "{text}");
@@ -49,25 +51,28 @@ async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
     for grant in grants {
         postgres.sql(0, &format!("GRANT {}", grant.replace("election TO app", "\"user\" TO guest"))).await?;
     }
-    let guest = election_postgres::connect(&url("guest:secret", "")).await?;
+    let guest = connect_to(&url("guest:secret", "")).await?;
     let waiting = Campaign::queued(&guest, "e").await?;
     leader.resign().await?;
     let mut connection = client(&format!("postgres://guest:secret@{server}/postgres")).await?;
-    guest.fence().lock(&connection.transaction().await?, &*waiting.wins().await?).await?;
+    // The fence knows the schema from the leadership.
+    let leader = waiting.wins().await?;
+    RecordFence::new(&leader)?.lock(&connection.transaction().await?).await?;
     Ok(guest.close().await?)
 }
 
 #[tokio::test]
 async fn the_printed_migration_serves_the_applications_own_client_and_pool() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let config = Config::parse(&format!("{}?{LONG}", postgres.url()))?;
+    let mut config = format!("{}?{LONG}", postgres.url()).parse::<Config>()?;
     postgres.sql(0, &config.migration()?).await?;
-    let first = PostgresCoordinator::with_pool(client(&postgres.url()).await?, config.clone()).await?;
+    let first =
+        PostgresCoordinator::connect(config.clone().with_client(client(&postgres.url()).await?)).await?;
     #[cfg(feature = "sqlx")]
     let pool = sqlx::PgPool::connect(&postgres.url()).await?;
     #[cfg(not(feature = "sqlx"))]
     let pool = client(&postgres.url()).await?;
-    let second = PostgresCoordinator::with_pool(pool, config.clone()).await?;
+    let second = PostgresCoordinator::connect(config.clone().with_client(pool)).await?;
 
     let leader = first.elector("e")?.campaign(Candidate::new("a")?.with_value(&b"\0'\\"[..])?).await?;
     let waiting = Campaign::queued(&second, "e").await?;
@@ -76,19 +81,23 @@ async fn the_printed_migration_serves_the_applications_own_client_and_pool() -> 
     first.close().await?;
     let successor = waiting.succeeds(&leader).await?;
     // The server's errors keep their meaning through a pool.
-    let too_long = Config { ttl: config.ttl * 2, ..config.clone() };
+    let mut too_long = config.clone();
+    too_long.session.ttl *= 2;
     #[cfg(feature = "sqlx")]
     let pool = sqlx::PgPool::connect(&postgres.url()).await?;
     #[cfg(not(feature = "sqlx"))]
     let pool = client(&postgres.url()).await?;
-    ensure!(PostgresCoordinator::with_pool(pool, too_long).await.unwrap_err().kind() == Kind::InvalidConfig);
+    ensure!(
+        PostgresCoordinator::connect(too_long.with_client(pool)).await.unwrap_err().kind()
+            == Kind::InvalidConfig
+    );
     successor.resign().await?;
 
     // Inside the application's transaction a response would not mean a commit.
     let in_transaction = client(&postgres.url()).await?;
     in_transaction.run("BEGIN").await.map_err(anyhow::Error::from_boxed)?;
-    let config = Config { timeout: std::time::Duration::from_millis(500), ..config };
-    let coordinator = PostgresCoordinator::with_pool(in_transaction, config).await?;
+    config.session.timeout = std::time::Duration::from_millis(500);
+    let coordinator = PostgresCoordinator::connect(config.with_client(in_transaction)).await?;
     let won = coordinator.elector("e")?.campaign(Candidate::new("a")?).await;
     ensure!(won.is_err(), "SAFETY BROKEN: elected by a transaction that was never committed");
     Ok(())
@@ -110,7 +119,7 @@ async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Resul
         let (kind, text) = refusal(&refused).await;
         ensure!(kind == Kind::PermissionDenied, "{refused}: {text}");
     }
-    let coordinator = election_postgres::connect(&(trusting(&ours) + &identity)).await?;
+    let coordinator = connect_to(&(trusting(&ours) + &identity)).await?;
     lead(&coordinator, "e").await?.resign().await?;
 
     // There is no fallback to plain text.
@@ -121,6 +130,44 @@ async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Resul
     let error = downgraded.candidates("e").await.unwrap_err();
     ensure!(error.to_string().contains("does not support TLS"), "{error}");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_new_connection_uses_the_new_password_and_certificates() -> Result<()> {
+    let (old, new) = (Certificates::new("app")?, Certificates::new("app")?);
+    let options = PostgresOptions::default().rule("hostssl all app all scram-sha-256 clientcert=verify-full");
+    let Some(postgres) = start_with(options.tls(&old)).await? else { return Ok(()) };
+    connect(&postgres.endpoints(), LONG).await?;
+    postgres
+        .sql(0, "CREATE ROLE app LOGIN PASSWORD 'old' IN ROLE pg_read_all_data, pg_write_all_data")
+        .await?;
+    let password = old.authority().with_file_name("password");
+    fs::write(&password, "old\n")?;
+    let url = format!(
+        "postgres://app@{}/postgres?{LONG}&password_file={}",
+        postgres.endpoints()[0],
+        password.display()
+    );
+    // One from each kind of source.
+    let both = [fs::read(old.authority())?, fs::read(new.authority())?].concat();
+    let key = old.client_key();
+    let key = Credential::callback(move || std::future::ready(fs::read(&key)));
+    let mut config: Config = url.parse()?;
+    config.tls = Some(
+        TlsOptions::new(Credential::new(both)).with_identity(Credential::file(old.client_certificate()), key),
+    );
+    let coordinator = PostgresCoordinator::connect(config).await?;
+    let leader = lead(&coordinator, "e").await?;
+
+    // From now on the server accepts neither the old password nor the old certificate.
+    fs::write(&password, "new\n")?;
+    fs::copy(new.client_certificate(), old.client_certificate())?;
+    fs::copy(new.client_key(), old.client_key())?;
+    fs::write(postgres.sql(0, "SHOW data_directory").await? + "/ca.crt", fs::read(new.authority())?)?;
+    postgres.sql(0, "ALTER ROLE app PASSWORD 'new'").await?;
+    postgres.restart(0).await?;
+    lead(&coordinator, "other").await?.resign().await?;
+    Ok(leader.resign().await?)
 }
 
 #[tokio::test]
@@ -137,7 +184,7 @@ async fn tls_verifies_the_servers_name_in_every_mode() -> Result<()> {
             authority.display()
         )
     };
-    let named = election_postgres::connect(&url(&server.replace("127.0.0.1", "localhost"), "")).await?;
+    let named = connect_to(&url(&server.replace("127.0.0.1", "localhost"), "")).await?;
     lead(&named, "e").await?.resign().await?;
 
     // The same server, at an address that its certificate does not name.
@@ -195,7 +242,7 @@ async fn a_silent_server_does_not_hide_that_another_rejects_the_password() -> Re
     ensure!(kind == Kind::PermissionDenied && text.contains(&rejection), "{text}");
 
     // A running process keeps trying, because the silent server may be a primary that accepts it.
-    let coordinator = election_postgres::connect(&url("secret", millis)).await?;
+    let coordinator = connect_to(&url("secret", millis)).await?;
     lead(&coordinator, "e").await?.resign().await?;
     postgres.sql(0, "ALTER ROLE app PASSWORD 'changed'").await?;
     postgres

@@ -38,8 +38,11 @@ pub(crate) async fn start() -> Result<Option<Postgres>> {
 pub(crate) async fn connect(servers: &[String], parameters: &str) -> Result<Arc<PostgresCoordinator>> {
     let (servers, ttl) = (servers.join(","), ttl().as_millis());
     let defaults = format!("create=yes&ttl={ttl}ms&max_ttl=60s&timeout={ttl}ms");
-    Ok(election_postgres::connect(&format!("postgres://postgres@{servers}/postgres?{defaults}&{parameters}"))
-        .await?)
+    Ok(connect_to(&format!("postgres://postgres@{servers}/postgres?{defaults}&{parameters}")).await?)
+}
+
+pub(crate) async fn connect_to(url: &str) -> election_core::Result<Arc<PostgresCoordinator>> {
+    PostgresCoordinator::connect(url.parse()?).await
 }
 
 pub(crate) async fn client(url: &str) -> Result<Client> {

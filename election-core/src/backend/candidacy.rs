@@ -1,5 +1,6 @@
 //! [`Candidacy`]: a guard that removes a candidate's record, however its campaign or leadership ends.
 
+use std::any::Any;
 use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,38 +11,111 @@ use futures::future::{BoxFuture, pending};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
-use super::RequestLimiter;
+use super::coordinator::Shared;
+use super::{Backend, RequestLimiter, RequestPermit};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
-use crate::leadership::{LeaderRecord, Leadership, Removed};
+use crate::leadership::{LeaderRecord, Leadership, LeadershipHandle, Removed};
+use crate::runtime::run_on;
 
-/// The requests that update and remove a candidate's record in the coordination service.
+/// The requests that create, update and remove a candidate's record in the coordination service.
+///
+/// A candidate has won when the service has shown, at a single revision, that its record exists **and** is first in the
+/// queue. The record is dropped after its removal, or when its session ends.
 pub trait CandidateRecord: Send + Sync + 'static {
-    /// Replaces the record's value. [`LeadershipHandle::set_value`](crate::LeadershipHandle::set_value) retries it
-    /// after a retryable error.
+    /// What [`join`](Self::join) has learned about the queue, for [`wait`](Self::wait).
+    type Position: Send;
+
+    /// Makes one attempt to create the record, and returns within a bounded time.
+    ///
+    /// It is **never cancelled** while the session lasts, and never runs at the same time as [`remove`](Self::remove).
+    /// If the service answers that the session is gone, [`end`](SessionState::end) it: the campaign then joins on the
+    /// next one.
+    ///
+    /// Return [`Break`](ControlFlow::Break) with the outcome, or [`Continue`](ControlFlow::Continue) if it is safe to
+    /// try again. That is done with backoff, until the timeout has passed or the campaign is dropped.
+    fn join(&self) -> impl Future<Output = ControlFlow<Result<Joined<Self::Position>>, Error>> + Send {
+        pending()
+    }
+
+    /// Waits until the record is first in the queue, and returns the token. It is dropped when the campaign is, and when
+    /// the session ends.
+    ///
+    /// # Errors
+    /// [`Kind::SessionLost`] as soon as the record is known to be gone.
+    fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send {
+        drop(position);
+        pending()
+    }
+
+    /// Takes the leadership that the record has won. [`depose`](super::depose) it as soon as the record is gone, which
+    /// it may be already.
+    fn elected(&self, leadership: LeadershipHandle) {
+        drop(leadership);
+    }
+
+    /// Makes one attempt to replace the record's value. Calls never overlap, but can be dropped at any point.
     ///
     /// The request must be conditional on the record's identity, so that it neither changes a successor's record nor
     /// recreates a removed one. A delayed request must not overwrite a later one.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the record is gone.
+    /// [`Kind::NotLeader`] if the record is gone. After a retryable error it is called again.
     fn set_value(&self, value: Bytes) -> impl Future<Output = Result<()>> + Send;
 
-    /// Makes one attempt to remove the record, **only if it still belongs to this candidacy**.
-    ///
-    /// If the request that creates the record is still in flight, wait for its outcome first. Otherwise the record
-    /// could appear after its removal.
+    /// Makes one attempt to remove the record, **only if it still belongs to this candidacy**. If a join got no response,
+    /// its request may yet arrive, and must not leave a record either.
     ///
     /// Return [`Break`](ControlFlow::Break) when done: the record is gone, is certain to expire with its session, or
     /// was already gone ([`Kind::NotLeader`]). Return [`Continue`](ControlFlow::Continue) to be called again.
     fn remove(&self) -> impl Future<Output = ControlFlow<Result<()>, Error>> + Send;
 
-    /// Returns the limiter for removals, if any. It keeps thousands of concurrent removals from starving renewals.
-    fn limiter(&self) -> Option<&RequestLimiter> {
+    /// Returns the limiter, if any, for joins ([`Operation::Campaign`]), for [`Operation::SetValue`] or for removals
+    /// ([`Operation::Resign`]). Each is then sent with a permit, so that thousands of them cannot starve renewals.
+    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
+        let _ = operation;
         None
+    }
+}
+
+/// Where a record stands after its join. There will be no third case.
+#[derive(Debug)]
+pub enum Joined<P> {
+    /// It is first in the queue, with this token.
+    First(FencingToken),
+    /// It has to wait.
+    Behind(P),
+}
+
+/// Returns the record of a leadership on the backend `B`, for a fence that checks it. Copy what the fence needs, and
+/// do not keep the record.
+///
+/// # Errors
+/// [`Kind::NotLeader`] if the leadership has ended; a graceful shutdown does not count. [`Kind::InvalidConfig`] if it was
+/// won on another backend.
+pub fn leader_record<B: Backend>(leadership: &LeadershipHandle) -> Result<Arc<B::Record>> {
+    let error = |kind| {
+        Error::new(kind, Operation::Fence).with_backend(B::BACKEND).with_election(leadership.election())
+    };
+    let record = leadership.record().map_err(|loss| error(Kind::NotLeader).with_source(loss))?;
+    record.downcast().map_err(|_| {
+        let why = "the leadership was won on another backend: use that backend's fence, or one that compares tokens";
+        error(Kind::InvalidConfig).with_message(why)
+    })
+}
+
+/// Waits for the permit that the record needs for `operation`, if any.
+pub(super) async fn acquire(
+    record: &impl CandidateRecord,
+    operation: Operation,
+    timeout: Duration,
+) -> Result<Option<RequestPermit<'_>>> {
+    match record.limiter(operation) {
+        Some(limiter) => limiter.acquire(timeout).await.map(Some),
+        None => Ok(None),
     }
 }
 
@@ -51,19 +125,62 @@ pub trait CandidateRecord: Send + Sync + 'static {
 /// or when the leadership returned by [`win`](Self::win) ends. Removal is retried in the background, with backoff,
 /// until it is confirmed or the session ends, which removes all its records.
 pub struct Candidacy<R: CandidateRecord> {
-    session: Arc<SessionState>,
+    /// Taken when the removal begins.
     record: Option<Arc<R>>,
+    context: Arc<Context>,
+}
+
+/// What a candidacy shares with the tasks that run its requests.
+struct Context {
+    session: Arc<SessionState>,
+    backend: &'static str,
+    election: ElectionName,
+    /// How long a resignation waits for confirmation, not counting the wait for a permit.
     timeout: Duration,
+    /// Held while the value is written, so that a call that was dropped cannot overtake the next.
+    writing: tokio::sync::Mutex<()>,
+    /// Dropping the coordinator would close the session.
+    _coordinator: Arc<dyn Any + Send + Sync>,
+}
+
+impl Context {
+    fn annotate(&self, error: Error, operation: Operation) -> Error {
+        error.within(self.backend, operation, self.election.as_str())
+    }
 }
 
 impl<R: CandidateRecord> Candidacy<R> {
     /// Arms the removal of `record`.
-    ///
-    /// `timeout` bounds how long a resignation waits for confirmation, not counting the wait for the
-    /// [limiter](CandidateRecord::limiter).
     #[must_use]
     pub fn new(session: Arc<SessionState>, timeout: Duration, record: R) -> Self {
-        Self { session, record: Some(Arc::new(record)), timeout }
+        let election = ElectionName::new("unknown").expect("valid");
+        let context = Context {
+            session,
+            backend: "unknown",
+            election,
+            timeout,
+            writing: Default::default(),
+            _coordinator: Arc::new(()),
+        };
+        Self { record: Some(Arc::new(record)), context: Arc::new(context) }
+    }
+
+    /// Arms the removal of `record`.
+    pub(super) fn arm<B: Backend>(
+        coordinator: &Arc<Shared<B>>,
+        session: Arc<SessionState>,
+        election: ElectionName,
+        record: Arc<R>,
+    ) -> Self {
+        let context = Context {
+            session,
+            backend: B::BACKEND,
+            election,
+            timeout: coordinator.backend.options().timeout,
+            writing: tokio::sync::Mutex::default(),
+            _coordinator: coordinator.clone(),
+        };
+        Self { record: Some(record), context: Arc::new(context) }
     }
 
     /// Returns the record.
@@ -83,19 +200,19 @@ impl<R: CandidateRecord> Candidacy<R> {
         candidate: Candidate,
         token: FencingToken,
     ) -> Result<Leadership> {
-        Leadership::new(election, candidate, token, self.session.clone(), Box::new(self))
+        Leadership::new(election, candidate, token, self.context.session.clone(), Box::new(self))
     }
 
     fn remove_in_background(&mut self, confirm: Option<oneshot::Sender<Result<()>>>) {
         // If the session has ended, send nothing: the service removes its records with it.
         if let Some(record) = self.record.take()
-            && self.session.valid().is_ok()
+            && self.context.session.valid().is_ok()
         {
             // Registered before the spawn, so that a `close` right after this call waits for the removal.
-            let removing = self.session.removing();
-            let (session, timeout) = (self.session.clone(), self.timeout);
-            self.session.spawn(async move {
-                remove(&session, &*record, timeout, confirm).await;
+            let removing = self.context.session.removing();
+            let context = self.context.clone();
+            self.context.session.spawn(async move {
+                remove(&context, &*record, confirm).await;
                 drop((record, removing));
             });
         }
@@ -105,7 +222,21 @@ impl<R: CandidateRecord> Candidacy<R> {
 impl<R: CandidateRecord> LeaderRecord for Candidacy<R> {
     fn set_value(&self, value: Bytes) -> BoxFuture<'static, Result<()>> {
         let record = self.record().clone();
-        Box::pin(async move { record.set_value(value).await })
+        let context = self.context.clone();
+        let runtime = context.session.runtime();
+        let write = async move {
+            let _writing = context.writing.lock().await;
+            let written = async {
+                let permit = acquire(&*record, Operation::SetValue, context.timeout).await?;
+                record.set_value(value).await.map(|()| permit.map_or((), RequestPermit::answered))
+            };
+            written.await.map_err(|error| context.annotate(error, Operation::SetValue))
+        };
+        Box::pin(async move { run_on(&runtime, write).await })
+    }
+
+    fn as_any(&self) -> Arc<dyn Any + Send + Sync> {
+        self.record().clone()
     }
 
     fn remove(mut self: Box<Self>) -> Removed {
@@ -123,25 +254,23 @@ impl<R: CandidateRecord> Drop for Candidacy<R> {
 
 impl<R: CandidateRecord> fmt::Debug for Candidacy<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Candidacy").field("session", &self.session).finish_non_exhaustive()
+        f.debug_struct("Candidacy").field("session", &self.context.session).finish_non_exhaustive()
     }
 }
 
 /// Removes a record, retrying until that succeeds or the session ends.
 async fn remove(
-    session: &SessionState,
+    context: &Context,
     record: &impl CandidateRecord,
-    timeout: Duration,
     confirm: Option<oneshot::Sender<Result<()>>>,
 ) {
-    let (last, admitted) = (Mutex::new(None), Notify::new());
+    let Context { ref session, timeout, .. } = *context;
+    let last = Mutex::new(None);
+    let admitted = Notify::new();
     let removed = async {
         let mut backoff = Backoff::default();
         loop {
-            let permit = match record.limiter() {
-                Some(limiter) => limiter.acquire(timeout).await.map(Some),
-                None => Ok(None),
-            };
+            let permit = acquire(record, Operation::Resign, timeout).await;
             admitted.notify_one();
             let error = match permit {
                 Ok(permit) => match record.remove().await {
@@ -176,8 +305,9 @@ async fn remove(
         };
         let is_removed = outcome.is_some();
         let last = || last.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let outcome = outcome.unwrap_or_else(|| Err(last().unwrap_or_else(unconfirmed)));
         // The caller may have dropped the receiver.
-        let _ = confirm.send(outcome.unwrap_or_else(|| Err(last().unwrap_or_else(unconfirmed))));
+        let _ = confirm.send(outcome.map_err(|error| context.annotate(error, Operation::Resign)));
         if is_removed {
             return;
         }

@@ -151,6 +151,8 @@ pub struct LeaderFeed {
     served: u64,
     highest: Option<FencingToken>,
     down_since: Option<Instant>,
+    has_progressed: bool,
+    has_failed: bool,
 }
 
 /// Identifies the observers that a read serves: those that started before [`LeaderFeed::begin_read`].
@@ -161,13 +163,21 @@ impl LeaderFeed {
     fn new() -> (Self, Arc<SharedWatch>) {
         let (read_requests, requests) = watch::channel(0);
         let (state, receiver) = watch::channel(WatchState::default());
-        let feed = Self { read_requests: requests, state, served: 0, highest: None, down_since: None };
+        let feed = Self {
+            read_requests: requests,
+            state,
+            served: 0,
+            highest: None,
+            down_since: None,
+            has_progressed: false,
+            has_failed: false,
+        };
         (feed, Arc::new(SharedWatch { read_requests, state: receiver }))
     }
 
-    /// For backend tests: creates a feed and one observer's stream.
+    /// Creates a feed that no coordinator shares, and the stream of its one observer.
     #[must_use]
-    pub fn for_test() -> (Self, LeaderEvents) {
+    pub fn with_observer() -> (Self, LeaderEvents) {
         let (feed, shared) = Self::new();
         let events = unfold(Observer::new(shared), |mut observer| async {
             let item = observer.next().await;
@@ -212,14 +222,15 @@ impl LeaderFeed {
     pub fn publish(&mut self, leader: Option<Leader>) -> Result<()> {
         if let Some(Leader { token, .. }) = leader {
             if let Some(highest) = self.highest.filter(|highest| token < *highest) {
-                return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(format!(
+                return Err(self.fail(Error::new(Kind::Unavailable, Operation::Observe).with_message(format!(
                     "a leader has token {token}, after one with token {highest}: the service was re-created or restored from a \
                      backup. Observe again, and make sure that resources accept the lower tokens"
-                )));
+                ))));
             }
             self.highest = Some(token);
         }
         self.down_since = None;
+        self.has_progressed = true;
         self.send(leader.map_or(LeaderEvent::Vacant, LeaderEvent::Elected));
         Ok(())
     }
@@ -229,6 +240,22 @@ impl LeaderFeed {
         let since = *self.down_since.get_or_insert(since);
         self.served = *self.read_requests.borrow();
         self.send(LeaderEvent::Disconnected { since, last: None });
+    }
+
+    /// Makes `error` end the observers' streams although it is retryable: this watch cannot go on, but a new one may
+    /// succeed. Return it from [`follow`](super::Backend::follow).
+    pub fn fail(&mut self, error: Error) -> Error {
+        self.has_failed = true;
+        error
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Returns whether a state was published since the last call.
+    pub(super) fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.has_progressed)
     }
 
     fn send(&self, event: LeaderEvent) {

@@ -57,6 +57,18 @@ pub trait SessionService: Send + Sync + 'static {
     /// If the service does not confirm it within a bounded time. The session then expires with its TTL.
     fn close(&self, session: Arc<Self::Session>) -> impl Future<Output = Result<()>> + Send;
 
+    /// Stops the backend's own tasks, after the coordinator's last session was closed.
+    /// [`Coordinator::close`](crate::Coordinator::close) waits for it.
+    fn stop(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
+    /// Returns the session's id as the service's own tools show it, for the log. It must not be a secret.
+    fn id(session: &Self::Session) -> String {
+        let _ = session;
+        String::new()
+    }
+
     /// Returns the coordinator's session file, if it has one. [`Sessions`] keeps the [`handle`](Self::handle) in it.
     fn session_file(&self) -> Option<&SessionFile> {
         None
@@ -114,11 +126,18 @@ impl<S: SessionService> Sessions<S> {
     /// If called outside a tokio runtime.
     #[must_use]
     pub fn start(service: S, timeout: Duration) -> Self {
+        let file = service.session_file().cloned();
+        Self::spawn(Arc::new(service), timeout, file)
+    }
+
+    /// Spawns the session task on the current runtime. `timeout` is how long a campaign waits for a session.
+    pub(super) fn spawn(service: Arc<S>, timeout: Duration, file: Option<SessionFile>) -> Self {
         let (phase, phases) = watch::channel(Phase::Opening(None));
         let (closing, closed) = watch::channel(false);
         let wanted = Arc::<Notify>::default();
         let task = SessionTask {
-            service: Arc::new(service),
+            service,
+            file,
             timeout,
             phase,
             wanted: wanted.clone(),
@@ -278,6 +297,7 @@ fn closed() -> Error {
 /// The one task that owns a coordinator's session.
 struct SessionTask<S: SessionService> {
     service: Arc<S>,
+    file: Option<SessionFile>,
     timeout: Duration,
     phase: watch::Sender<Phase<S::Session>>,
     wanted: Arc<Notify>,
@@ -293,6 +313,7 @@ impl<S: SessionService> SessionTask<S> {
             // Before any campaign can use the session.
             self.store(&session).await;
             stored = Some(*state.timing());
+            tracing::debug!(backend = S::BACKEND, session = S::id(&session), ttl = ?state.timing().ttl, "session opened");
             self.phase.send_replace(Phase::Open(session.clone()));
             let ended = self.maintain(&session).await;
             let loss = state.valid().err();
@@ -314,15 +335,16 @@ impl<S: SessionService> SessionTask<S> {
         self.phase.send_replace(Phase::Closed(None));
         // Wait longer than the close requests' own timeouts, so that their more specific errors are reported.
         let outcome = self.cleanup.finish(self.timeout * 2).await;
-        if let (Ok(()), Some(file), Some(timing)) = (&outcome, self.service.session_file(), stored) {
+        if let (Ok(()), Some(file), Some(timing)) = (&outcome, &self.file, stored) {
             file.remove(&timing).await;
         }
+        self.service.stop().await;
         self.phase.send_replace(Phase::Closed(Some(outcome)));
     }
 
     /// Writes the session to the session file, if there is one.
     async fn store(&self, session: &Arc<S::Session>) {
-        if let Some(file) = self.service.session_file() {
+        if let Some(file) = &self.file {
             file.store(S::handle(session), state::<S>(session).timing()).await;
         }
     }

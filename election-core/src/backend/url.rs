@@ -1,18 +1,298 @@
-//! Helpers for parsing a backend's URL: `scheme://user:password@host,host?name=value&…`.
+//! The one dialect of settings: `scheme://user:password@host,host/path?name=value&…`, or the same through serde.
 //!
-//! Standard URL parsers accept only one host, so backends split the URL themselves. In all of them, values are
-//! percent-encoded and `+` is a literal plus sign.
+//! A backend describes its URLs in a [`Syntax`], and takes its settings from the parsed [`Url`]. Standard URL parsers
+//! accept only one host, so this is our own. Values are percent-encoded, and `+` is a literal plus sign.
 
+mod address;
+mod deserialize;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-use crate::{Error, Result};
+use crate::credential::{Credential, TlsOptions};
+use crate::error::{Error, Result};
+use crate::session_file::SessionFile;
+use crate::session_options::SessionOptions;
+pub use address::Address;
 
 /// The characters to escape: all except `/` and the unreserved characters of RFC 3986.
 const RESERVED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+
+/// What the URLs of one backend look like.
+#[derive(Debug, Clone, Copy)]
+pub struct Syntax {
+    backend: &'static str,
+    schemes: &'static [&'static str],
+    tls_scheme: Option<&'static str>,
+    default_port: Option<u16>,
+    has_login: bool,
+    has_sockets: bool,
+}
+
+impl Syntax {
+    /// The URLs of `backend`, which begin with one of `schemes`. Messages name the first.
+    #[must_use]
+    pub const fn new(backend: &'static str, schemes: &'static [&'static str]) -> Self {
+        Self { backend, schemes, tls_scheme: None, default_port: None, has_login: false, has_sockets: false }
+    }
+
+    /// TLS has a scheme of its own. Without one, the parameters for TLS turn it on.
+    #[must_use]
+    pub const fn with_tls_scheme(self, scheme: &'static str) -> Self {
+        Self { tls_scheme: Some(scheme), ..self }
+    }
+
+    /// A server may be given without its port.
+    #[must_use]
+    pub const fn with_default_port(self, port: u16) -> Self {
+        Self { default_port: Some(port), ..self }
+    }
+
+    /// What stands before the last `@` is `user:password`.
+    #[must_use]
+    pub const fn with_login(self) -> Self {
+        Self { has_login: true, ..self }
+    }
+
+    /// A host that begins with `/` is the path of a Unix socket.
+    #[must_use]
+    pub const fn with_sockets(self) -> Self {
+        Self { has_sockets: true, ..self }
+    }
+
+    /// Parses a URL, lets `read` take the settings from it, and checks that none is left.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the invalid part. It never contains the password.
+    pub fn parse<C>(&self, text: &str, read: impl FnOnce(&mut Url<'_>) -> Result<C>) -> Result<C> {
+        let parse = || {
+            let mut url = self.split(text)?;
+            let config = read(&mut url)?;
+            url.finish().map(|()| config)
+        };
+        parse().map_err(|error| error.with_backend(self.backend))
+    }
+
+    fn split<'a>(&self, text: &'a str) -> Result<Url<'a>> {
+        let known = || self.schemes.iter().chain(&self.tls_scheme);
+        let (scheme, rest) =
+            text.split_once("://").filter(|(scheme, _)| known().any(|it| it == scheme)).ok_or_else(|| {
+                let known: Vec<_> = known().map(|scheme| format!("{scheme}://")).collect();
+                Error::invalid_config(format!("the URL does not begin with {}", known.join(" or ")))
+            })?;
+        let (mut rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let mut given = Vec::new();
+        if self.has_login {
+            // The '?' is then probably part of a password, which would be mistaken for a host name and logged.
+            if query.contains('@') {
+                return Err(Error::invalid_config(
+                    "there is an '@' after the '?': write %3F for a question mark in a password, and %40 for an '@' in a \
+                     parameter",
+                ));
+            }
+            // At the last '@', which tolerates an unencoded one in the password.
+            if let Some((login, servers)) = rest.rsplit_once('@') {
+                for (name, value) in ["user", "password"].into_iter().zip(login.splitn(2, ':')) {
+                    given.push((name, decode(name, value)?));
+                }
+                rest = servers;
+            }
+        }
+        let (servers, path) = rest.split_once('/').unwrap_or((rest, ""));
+        if servers.ends_with(':') && path.starts_with('/') {
+            let why = format!("the URL repeats its scheme: write it once, as in {scheme}://host1,host2");
+            return Err(Error::invalid_config(why));
+        }
+        given.push((SERVERS, decode(SERVERS, servers)?));
+        for parameter in parameters(query) {
+            given.push(parameter?);
+        }
+        let is_tls = self.tls_scheme == Some(scheme);
+        Ok(Url { syntax: *self, text, is_tls, path, given, asked: Vec::new() })
+    }
+}
+
+/// The name under which the servers are kept. As a parameter, it replaces those before the `?`.
+const SERVERS: &str = "servers";
+
+/// A parsed URL, from which a backend takes its settings one by one. If a parameter is repeated, the last one counts.
+///
+/// Not `Debug`, because it may hold a password.
+pub struct Url<'a> {
+    syntax: Syntax,
+    text: &'a str,
+    is_tls: bool,
+    path: &'a str,
+    /// What has not been taken yet.
+    given: Vec<(&'a str, String)>,
+    /// The names that the backend knows, for the message about an unknown one.
+    asked: Vec<&'static str>,
+}
+
+impl<'a> Url<'a> {
+    /// Takes the parameter `name`.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if its value is not a `T`.
+    pub fn take<T: Parameter>(&mut self, name: &'static str) -> Result<Option<T>> {
+        self.asked.push(name);
+        let mut last = None;
+        for (_, value) in self.given.extract_if(.., |(given, _)| *given == name) {
+            last = Some(T::parse(name, value)?);
+        }
+        Ok(last)
+    }
+
+    /// Takes the parameter `name` into `setting`, which keeps its default if there is none.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub fn read<T: Parameter>(&mut self, name: &'static str, setting: &mut T) -> Result<()> {
+        if let Some(value) = self.take(name)? {
+            *setting = value;
+        }
+        Ok(())
+    }
+
+    /// Takes the servers, as they were written. [`Syntax::addresses`] checks them.
+    pub fn servers(&mut self) -> Vec<String> {
+        let servers = self.given.extract_if(.., |(name, _)| *name == SERVERS).last();
+        let servers = servers.iter().flat_map(|(_, servers)| servers.split(','));
+        servers.filter(|server| !server.is_empty()).map(Into::into).collect()
+    }
+
+    /// Takes what follows the servers and a `/`. It is not decoded.
+    pub fn path(&mut self) -> &'a str {
+        std::mem::take(&mut self.path)
+    }
+
+    /// Takes the parameters of [`SessionOptions`] into `options`.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take) and [`SessionFile::new`].
+    pub fn read_session(&mut self, options: &mut SessionOptions) -> Result<()> {
+        self.read("ttl", &mut options.ttl)?;
+        self.read("timeout", &mut options.timeout)?;
+        self.read("drift", &mut options.drift)?;
+        options.margin = self.take("margin")?;
+        let file = self.take::<PathBuf>("session_file")?;
+        options.file = file.map(|path| SessionFile::new(path, self.text)).transpose()?;
+        Ok(())
+    }
+
+    /// Takes a secret that is given either as `name` or in the file `file_name`: `password` and `password_file`, say. The
+    /// password before the `@` counts as `password`, and the user as `user`.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if both are given.
+    pub fn secret(&mut self, name: &'static str, file_name: &'static str) -> Result<Option<Credential>> {
+        match (self.take::<String>(name)?, self.take(file_name)?) {
+            (Some(_), Some(_)) => {
+                Err(Error::invalid_config(format!("both {name} and {file_name} are given: give one of them")))
+            }
+            (secret, file) => Ok(secret.map(Credential::new).or(file)),
+        }
+    }
+
+    /// Takes `ca`, `cert` and `key`. Returns `None` if TLS is off.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if one of them is given with the scheme for plain text.
+    pub fn tls(&mut self) -> Result<Option<TlsOptions>> {
+        let tls = TlsOptions { ca: self.take("ca")?, cert: self.take("cert")?, key: self.take("key")? };
+        let is_given = tls.ca.is_some() || tls.cert.is_some() || tls.key.is_some();
+        match self.syntax.tls_scheme {
+            Some(scheme) if is_given && !self.is_tls => Err(Error::invalid_config(format!(
+                "ca, cert and key are for TLS: give {scheme}:// instead of {}://",
+                self.syntax.schemes[0]
+            ))),
+            _ => Ok((is_given || self.is_tls).then_some(tls)),
+        }
+    }
+
+    /// Takes all parameters that are left, for a backend that passes them on to its client library.
+    pub fn rest(&mut self) -> Vec<(&'a str, String)> {
+        std::mem::take(&mut self.given)
+    }
+
+    fn finish(self) -> Result<()> {
+        let path = self.path.trim_end_matches('/');
+        if !path.is_empty() {
+            let remedy =
+                if self.asked.contains(&"root") { format!("give ?root=/{path}") } else { "remove it".into() };
+            return Err(Error::invalid_config(format!("the URL has the path /{path}: {remedy}")));
+        }
+        let Some((name, _)) = self.given.first() else { return Ok(()) };
+        Err(Error::invalid_config(format!("unknown parameter {name:?}: known are {}", self.asked.join(", "))))
+    }
+}
+
+/// A type that a parameter of a URL can have.
+pub trait Parameter: Sized {
+    /// Parses the decoded value of the parameter `name`.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the parameter, its value and what it may be.
+    fn parse(name: &str, value: String) -> Result<Self>;
+}
+
+impl Parameter for String {
+    fn parse(_: &str, value: String) -> Result<Self> {
+        Ok(value)
+    }
+}
+
+impl Parameter for PathBuf {
+    fn parse(_: &str, value: String) -> Result<Self> {
+        Ok(value.into())
+    }
+}
+
+/// The path of a file.
+impl Parameter for Credential {
+    fn parse(name: &str, value: String) -> Result<Self> {
+        // Errors quote a path, and this is probably a key.
+        if value.is_empty() || value.contains("-----BEGIN") {
+            return Err(Error::invalid_config(format!("{name} is not a path: give the path of a file")));
+        }
+        Ok(Self::file(value))
+    }
+}
+
+impl Parameter for Duration {
+    fn parse(name: &str, value: String) -> Result<Self> {
+        duration(name, &value)
+    }
+}
+
+impl Parameter for bool {
+    fn parse(name: &str, value: String) -> Result<Self> {
+        match value.as_str() {
+            "yes" | "true" => Ok(true),
+            "no" | "false" => Ok(false),
+            _ => Err(Error::invalid_config(format!("{name} is {value:?}: give yes or no"))),
+        }
+    }
+}
+
+impl Parameter for u64 {
+    fn parse(name: &str, value: String) -> Result<Self> {
+        number(name, &value, "give a whole number")
+    }
+}
+
+/// A fraction. Its range is not checked.
+impl Parameter for f64 {
+    fn parse(name: &str, value: String) -> Result<Self> {
+        fraction(name, &value)
+    }
+}
 
 /// Splits a URL into the part before the `?` and the query.
 ///

@@ -22,6 +22,10 @@ impl LeaderRecord for Record {
         unreachable!("set_value is covered by the conformance suite")
     }
 
+    fn as_any(&self) -> Arc<dyn Any + Send + Sync> {
+        Arc::new(())
+    }
+
     fn remove(self: Box<Self>) -> Removed {
         (self.0)();
         let (sender, receiver) = oneshot::channel();

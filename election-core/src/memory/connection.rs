@@ -93,12 +93,6 @@ impl Connection {
             }
         }
     }
-
-    /// Waits until the connection is up and the service is running. Cancel safe.
-    pub(super) async fn restored(&self) {
-        self.until_up().await;
-        let _ = self.service.running().wait_for(|running| *running).await;
-    }
 }
 
 impl fmt::Debug for Connection {

@@ -1,56 +1,45 @@
-//! [`MemoryCoordinator`]: a simulated client process of a [`Service`], and the smallest example of a backend.
+//! [`MemoryCoordinator`]: a simulated client process of a [`Service`].
 
-use std::convert::Infallible;
-use std::fmt;
-use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
-use bytes::Bytes;
-use tokio::sync::Notify;
-use tokio::time::sleep;
-
+use super::campaign::Record;
 use super::connection::Connection;
-use super::service::{Inner, Service};
-use super::state::{SessionId, State, Status, Ticket};
+use super::service::Service;
+use super::state::SessionId;
 use crate::backend::{
-    Candidacy, CandidateRecord, LeaderFeed, Observe, Observers, SessionService, SessionState, Sessions,
-    depose, malformed_handle, observe,
+    Backend, GenericCoordinator, LeaderFeed, SessionService, SessionState, Sessions, malformed_handle,
 };
-use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::Loss;
-use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
+use crate::elector::CandidateStatus;
 use crate::error::{Error, Kind, Operation, Result};
-use crate::fencing::FencingToken;
-use crate::leadership::{Leadership, LeadershipHandle};
 use crate::session_file::SessionFile;
-
-const BACKEND: &str = "memory";
+use crate::session_options::SessionOptions;
 
 /// A simulated client process of a [`Service`], with its own connection and session.
 ///
-/// Besides implementing [`Coordinator`], it can inject faults: cut and restore its connection, expire its session, or
-/// crash. Its session is closed when it is dropped together with all its electors and leaderships.
-pub struct MemoryCoordinator {
+/// Besides being a [`Coordinator`](crate::Coordinator), it can inject faults: cut and restore its connection, expire its
+/// session, or crash.
+pub type MemoryCoordinator = GenericCoordinator<Memory>;
+
+/// The backend of a [`MemoryCoordinator`].
+#[derive(Debug)]
+pub struct Memory {
     connection: Arc<Connection>,
-    sessions: Sessions<SessionClient>,
-    observers: Observers,
+    options: SessionOptions,
     tickets: AtomicU64,
-    /// Lets `elector` hand out strong references.
-    this: Weak<Self>,
 }
 
 impl Service {
-    /// Connects a new simulated process, with its own connection and session.
+    /// Connects a new simulated process, with its own connection and session. It runs on the current runtime and on the
+    /// service's clock, so it works in paused time.
     ///
     /// # Panics
     /// If called outside a tokio runtime.
     #[must_use]
     pub fn connect(&self) -> Arc<MemoryCoordinator> {
-        self.inner.start_reaper();
-        MemoryCoordinator::new(self.inner.clone())
+        GenericCoordinator::start(Memory::of(self, None), self.clock())
     }
 
     /// Like [`connect`](Self::connect), for a process that keeps its session in `file`.
@@ -59,8 +48,7 @@ impl Service {
     /// If called outside a tokio runtime.
     #[must_use]
     pub fn connect_with_session_file(&self, file: SessionFile) -> Arc<MemoryCoordinator> {
-        self.inner.start_reaper();
-        MemoryCoordinator::with_session_file(self.inner.clone(), Some(file))
+        GenericCoordinator::start(Memory::of(self, Some(file)), self.clock())
     }
 
     /// Ends the session that a [session file](crate::session_file) names, unless it has already ended.
@@ -68,85 +56,102 @@ impl Service {
     /// # Errors
     /// [`InvalidConfig`](Kind::InvalidConfig) if `handle` is not one of this backend.
     pub fn end_session(&self, handle: &str) -> Result<()> {
-        let id = handle.parse().map_err(|_| malformed_handle(BACKEND))?;
+        let id = handle.parse().map_err(|_| malformed_handle(Memory::BACKEND))?;
         self.inner.with_state(|state| state.close(id));
         Ok(())
     }
 }
 
 impl MemoryCoordinator {
-    pub(super) fn new(service: Arc<Inner>) -> Arc<Self> {
-        Self::with_session_file(service, None)
-    }
-
-    fn with_session_file(service: Arc<Inner>, file: Option<SessionFile>) -> Arc<Self> {
-        let timeout = service.timing().attempt_timeout;
-        let connection = Arc::new(Connection::new(service, timeout));
-        Arc::new_cyclic(|this| Self {
-            sessions: Sessions::start(SessionClient(connection.clone(), file), timeout),
-            connection,
-            observers: Observers::new(),
-            tickets: AtomicU64::new(0),
-            this: this.clone(),
-        })
-    }
-
     /// Cuts the connection without notifying either side: requests and responses are held back.
     pub fn sever(&self) {
-        self.connection.sever();
+        self.backend().connection.sever();
     }
 
     /// Restores the connection, unless the process has crashed.
     pub fn heal(&self) {
-        self.connection.heal();
+        self.backend().connection.heal();
     }
 
     /// Simulates a crash: the process sends nothing more, and its session is left to expire.
     pub fn crash(&self) {
-        self.connection.crash();
-        self.sessions.crash();
+        self.backend().connection.crash();
+        self.0.sessions.crash();
     }
 
     /// Expires this process's session in the service, as an administrator could. Returns `false` if it has none.
     pub fn expire(&self) -> bool {
-        let session = self.sessions.get();
-        session.is_some_and(|session| self.connection.service().with_state(|state| state.close(session.id)))
+        let service = self.backend().connection.service();
+        self.0.sessions.get().is_some_and(|session| service.with_state(|state| state.close(session.id)))
     }
 }
 
-impl fmt::Debug for MemoryCoordinator {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemoryCoordinator").field("connection", &self.connection).finish_non_exhaustive()
+impl Memory {
+    fn of(service: &Service, file: Option<SessionFile>) -> Self {
+        service.inner.start_reaper();
+        let timing = service.timing();
+        Self {
+            connection: Arc::new(Connection::new(service.inner.clone(), timing.attempt_timeout)),
+            options: SessionOptions { file, ..SessionOptions::new(timing.ttl, timing.attempt_timeout) },
+            tickets: AtomicU64::new(0),
+        }
     }
 }
 
-#[async_trait]
-impl Coordinator for MemoryCoordinator {
-    fn backend_name(&self) -> &'static str {
-        BACKEND
+impl Backend for Memory {
+    type Config = Service;
+    type Record = Record;
+
+    async fn new(service: Service) -> Result<Self> {
+        Ok(Self::of(&service, None))
     }
 
-    fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
-        let election = ElectionName::new(name)?;
-        let coordinator = self.this.upgrade().expect("`self` is in the Arc that `new` returned");
-        Ok(Arc::new(MemoryElector { coordinator, election }))
+    fn options(&self) -> &SessionOptions {
+        &self.options
     }
 
-    async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name)?;
-        self.sessions.check_open(Operation::Observe).map_err(|error| error.with_election(&election))?;
-        let listed = self.connection.call(Operation::Observe, |state, _| state.candidates(&election)).await;
-        listed.map_err(|error| error.with_backend(BACKEND).with_election(&election))
+    async fn record(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        election: &ElectionName,
+        candidate: &Candidate,
+    ) -> Result<Record> {
+        let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
+        Ok(Record::new(&self.connection, session, election, candidate, ticket))
     }
 
-    async fn close(&self) -> Result<()> {
-        self.sessions.close().await
+    async fn list(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
+        self.connection.call(Operation::Observe, |state, _| state.candidates(election)).await
+    }
+
+    async fn follow(&self, _: &Sessions<Self>, election: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
+        let connection = &self.connection;
+        // Subscribe before the first read, so that no change is missed in between.
+        let mut changes = connection.service().with_state(|state| state.subscribe(election));
+        loop {
+            changes.mark_unchanged();
+            let ticket = feed.begin_read();
+            let leader = connection.call(Operation::Observe, |state, _| state.leader(election)).await?;
+            feed.publish_read(ticket, leader)?;
+            tokio::select! {
+                // Cannot fail: the service keeps an election while it has observers.
+                _ = changes.changed() => {}
+                () = feed.read_requested() => {}
+                () = connection.broken() => return Err(Error::new(Kind::Unavailable, Operation::Observe)),
+            }
+        }
+    }
+
+    async fn end_session(service: Service, handle: &str) -> Result<()> {
+        service.end_session(handle)
     }
 }
 
-struct Session {
-    id: SessionId,
-    state: Arc<SessionState>,
+/// A session of the memory backend.
+#[derive(Debug)]
+pub struct Session {
+    pub(super) id: SessionId,
+    pub(super) state: Arc<SessionState>,
 }
 
 impl AsRef<Arc<SessionState>> for Session {
@@ -155,23 +160,21 @@ impl AsRef<Arc<SessionState>> for Session {
     }
 }
 
-struct SessionClient(Arc<Connection>, Option<SessionFile>);
-
-impl SessionService for SessionClient {
-    const BACKEND: &'static str = BACKEND;
+impl SessionService for Memory {
+    const BACKEND: &'static str = "memory";
 
     type Session = Session;
 
     async fn open(&self) -> Result<Session> {
-        let service = self.0.service();
+        let service = self.connection.service();
         let sent = service.clock().now();
-        let id = self.0.call(Operation::Connect, |state, now| state.open(now)).await?;
+        let id = self.connection.call(Operation::Connect, |state, now| state.open(now)).await?;
         Ok(Session { id, state: SessionState::new(service.clock().clone(), *service.timing(), sent) })
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
-        let (id, sent) = (session.id, self.0.service().clock().now());
-        if self.0.call(Operation::Renew, |state, now| state.renew(now, id)).await? {
+        let sent = session.state.clock().now();
+        if self.connection.call(Operation::Renew, |state, now| state.renew(now, session.id)).await? {
             // Fails only if the session has already ended, which the session task handles.
             let _ = session.state.prove(sent);
         } else {
@@ -181,205 +184,14 @@ impl SessionService for SessionClient {
     }
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {
-        let id = session.id;
-        self.0.call(Operation::Close, |state, _| state.close(id)).await.map(drop)
+        self.connection.call(Operation::Close, |state, _| state.close(session.id)).await.map(drop)
     }
 
-    fn session_file(&self) -> Option<&SessionFile> {
-        self.1.as_ref()
+    fn id(session: &Session) -> String {
+        session.id.to_string()
     }
 
     fn handle(session: &Session) -> String {
-        session.id.to_string()
-    }
-}
-
-#[derive(Debug)]
-struct MemoryElector {
-    coordinator: Arc<MemoryCoordinator>,
-    election: ElectionName,
-}
-
-#[async_trait]
-impl Elector for MemoryElector {
-    fn election(&self) -> &ElectionName {
-        &self.election
-    }
-
-    async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
-        let won = self.run_campaign(candidate).await;
-        won.map_err(|error| {
-            error.with_backend(BACKEND).during(Operation::Campaign).with_election(&self.election)
-        })
-    }
-
-    fn observe(&self) -> LeaderEvents {
-        observe(self.coordinator.clone(), self.election.clone())
-    }
-}
-
-impl MemoryElector {
-    async fn run_campaign(&self, candidate: Candidate) -> Result<Leadership> {
-        let coordinator = &self.coordinator;
-        let (connection, election) = (&coordinator.connection, &self.election);
-        let session = coordinator.sessions.current(Operation::Campaign).await?;
-        let (id, state) = (session.id, session.state.clone());
-        let ticket = coordinator.tickets.fetch_add(1, Ordering::Relaxed);
-        let record = Record { coordinator: coordinator.clone(), session: id, ticket };
-        // Armed before the first request, so that every exit path removes the record.
-        let candidacy = Candidacy::new(state.clone(), connection.service().timing().validity(), record);
-        let watch = Arc::new(Notify::new());
-        let (joining, own_watch) = (candidate.clone(), watch.clone());
-        let entry = QueueEntry { connection: connection.clone(), session, election: election.clone(), watch };
-        let token = state.campaign(async {
-            let joined = connection
-                .call(Operation::Campaign, |state, _| state.join(id, ticket, election, joining, own_watch));
-            let Some((token, status)) = joined.await? else {
-                return Err(entry.lost(Loss::SessionExpired));
-            };
-            if status != Status::Leading {
-                entry.wait(token).await?;
-            }
-            Ok(token)
-        });
-        let token = token.await?;
-        let leadership = candidacy.win(election.clone(), candidate, token)?;
-        state.spawn(entry.watch_leader(leadership.handle()));
-        Ok(leadership)
-    }
-}
-
-/// A candidate's entry in a queue.
-struct QueueEntry {
-    connection: Arc<Connection>,
-    session: Arc<Session>,
-    election: ElectionName,
-    /// Notified when the record becomes the first, and when it is removed.
-    watch: Arc<Notify>,
-}
-
-impl QueueEntry {
-    /// Waits until the record is first in the queue.
-    ///
-    /// A notification only triggers a read. One response shows both that the record exists and that it is first, so a
-    /// candidate whose record is gone cannot win.
-    async fn wait(&self, token: FencingToken) -> Result<()> {
-        loop {
-            match self.next_status(token).await {
-                Status::Leading => return Ok(()),
-                Status::Waiting => {}
-                Status::RecordGone => return Err(Loss::Deposed.during(Operation::Campaign)),
-                Status::SessionGone => return Err(self.lost(Loss::SessionExpired)),
-            }
-        }
-    }
-
-    /// Ends the leadership if its record is removed. Returns when the leadership ends.
-    async fn watch_leader(self, leader: LeadershipHandle) {
-        loop {
-            let status = tokio::select! {
-                _ = leader.ended() => return,
-                status = self.next_status(leader.token()) => status,
-            };
-            match status {
-                Status::Leading => {}
-                Status::SessionGone => return drop(self.lost(Loss::SessionExpired)),
-                Status::RecordGone => return depose(&leader),
-                Status::Waiting => unreachable!("a record cannot be inserted ahead of the leader"),
-            }
-        }
-    }
-
-    /// Waits for a notification, then reads the status, retrying until the service answers.
-    async fn next_status(&self, token: FencingToken) -> Status {
-        self.watch.notified().await;
-        let attempt = self.connection.attempt_timeout();
-        let mut retry = Backoff::new(attempt / 16, attempt);
-        loop {
-            let read = |state: &mut State, _| state.status(self.session.id, &self.election, token);
-            match self.connection.call(Operation::Campaign, read).await {
-                Ok(status) => return status,
-                Err(_) => sleep(retry.next_delay()).await,
-            }
-        }
-    }
-
-    /// Ends the session, and returns the campaign's error.
-    fn lost(&self, loss: Loss) -> Error {
-        self.session.state.end(loss);
-        loss.during(Operation::Campaign)
-    }
-}
-
-struct Record {
-    /// Keeps the coordinator alive as long as the leadership.
-    coordinator: Arc<MemoryCoordinator>,
-    session: SessionId,
-    ticket: Ticket,
-}
-
-impl CandidateRecord for Record {
-    async fn set_value(&self, value: Bytes) -> Result<()> {
-        let (session, ticket) = (self.session, self.ticket);
-        let set = self
-            .coordinator
-            .connection
-            .call(Operation::SetValue, |state, _| state.set_value(session, ticket, value));
-        if set.await? {
-            Ok(())
-        } else {
-            Err(Error::new(Kind::NotLeader, Operation::SetValue).with_backend(BACKEND))
-        }
-    }
-
-    async fn remove(&self) -> ControlFlow<Result<()>, Error> {
-        let (session, ticket) = (self.session, self.ticket);
-        match self
-            .coordinator
-            .connection
-            .call(Operation::Resign, |state, _| state.withdraw(session, ticket))
-            .await
-        {
-            Ok(()) => ControlFlow::Break(Ok(())),
-            Err(error) => ControlFlow::Continue(error),
-        }
-    }
-}
-
-impl Observe for MemoryCoordinator {
-    const BACKEND: &'static str = BACKEND;
-
-    fn observers(&self) -> &Observers {
-        &self.observers
-    }
-
-    async fn closed(&self) {
-        self.sessions.closed().await;
-    }
-
-    async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let (connection, clock) = (&self.connection, self.connection.service().clock());
-        // Subscribe before the first read, so that no change is missed in between.
-        let mut changes = connection.service().with_state(|state| state.subscribe(election));
-        loop {
-            changes.mark_unchanged();
-            let question = feed.begin_read();
-            if let Ok(leader) = connection.call(Operation::Observe, |state, _| state.leader(election)).await {
-                feed.publish_read(question, leader)?;
-                tokio::select! {
-                    // Cannot fail: the service keeps an election while it has observers.
-                    _ = changes.changed() => continue,
-                    () = feed.read_requested() => continue,
-                    () = connection.broken() => {}
-                }
-            }
-            feed.disconnected(clock.now());
-            loop {
-                tokio::select! {
-                    () = connection.restored() => break,
-                    () = feed.read_requested() => feed.disconnected(clock.now()),
-                }
-            }
-        }
+        Self::id(session)
     }
 }

@@ -127,6 +127,8 @@ fn session_lost(why: impl Into<String>) -> Error {
 }
 
 impl CandidateRecord for Record {
+    type Position = ();
+
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let command = Command::SetValue {
             candidacy: self.id(),

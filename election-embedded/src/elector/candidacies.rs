@@ -104,7 +104,7 @@ impl Candidacies {
         let mut inner = self.lock();
         let Some(slot) = inner.slots.get_mut(&number) else { return };
         if *slot.status.borrow() == CandidacyStatus::Deposed {
-            depose(leadership);
+            depose(&leadership);
         }
         slot.leadership = Some(leadership);
     }

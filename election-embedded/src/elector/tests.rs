@@ -131,7 +131,7 @@ async fn an_observer_that_every_member_refuses_gets_the_reason() {
     let refused = HandshakeError::Cluster { theirs: "b".into(), ours: "a".into() };
     let members = [(1, testing::refusing(refused).await)].into();
     let group = ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
-    let (mut feed, _events) = LeaderFeed::for_test();
+    let (mut feed, _events) = LeaderFeed::with_observer();
     let error = follow(&group, &mut feed).await;
     assert!(!error.is_retryable() && error.to_string().contains("belongs to cluster \"b\""), "{error}");
 }
@@ -150,7 +150,7 @@ async fn an_observation_over_the_stream_limit_fails_and_is_not_reopened() {
     };
     let members = [(1, testing::answering(answers).await)].into();
     let group = ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
-    let (mut feed, mut events) = LeaderFeed::for_test();
+    let (mut feed, mut events) = LeaderFeed::with_observer();
     let error = follow(&group, &mut feed).await;
     assert_eq!(events.next().await.unwrap().unwrap(), LeaderEvent::Vacant);
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");

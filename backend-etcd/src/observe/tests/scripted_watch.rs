@@ -31,7 +31,7 @@ impl Fixture {
         let coordinator =
             crate::connect(&format!("etcd://{}?timeout=30s", etcd.endpoints()[0])).await.unwrap();
         let (watch, mut watch_events) = mpsc::unbounded_channel();
-        let (mut feed, events) = LeaderFeed::for_test();
+        let (mut feed, events) = LeaderFeed::with_observer();
         let shared = coordinator.shared().clone();
         let following = tokio::spawn(async move {
             let election = ElectionName::new("billing").unwrap();

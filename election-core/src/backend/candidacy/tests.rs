@@ -13,6 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 struct FlakyRecord(Arc<AtomicUsize>);
 
 impl CandidateRecord for FlakyRecord {
+    type Position = ();
+
     async fn set_value(&self, _: Bytes) -> Result<()> {
         unreachable!("the tests are about removal")
     }

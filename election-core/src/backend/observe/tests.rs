@@ -26,7 +26,7 @@ fn tokens_never_decrease_and_no_event_repeats() {
 
 #[tokio::test]
 async fn an_observer_waits_for_a_state_that_was_read_since_it_began() {
-    let (mut feed, mut events) = LeaderFeed::for_test();
+    let (mut feed, mut events) = LeaderFeed::with_observer();
     feed.publish(Some(leader(1))).unwrap();
     assert!(events.next().now_or_never().is_none(), "it may be older than a claim before the observation");
     feed.read_requested().await;
@@ -41,7 +41,7 @@ async fn an_observer_waits_for_a_state_that_was_read_since_it_began() {
 
 #[tokio::test]
 async fn an_observer_started_in_an_outage_gets_disconnected() {
-    let (mut feed, mut events) = LeaderFeed::for_test();
+    let (mut feed, mut events) = LeaderFeed::with_observer();
     feed.disconnected(Instant::from_nanos(7));
     let event = events.next().await.unwrap().unwrap();
     assert_eq!(event, LeaderEvent::Disconnected { since: Instant::from_nanos(7), last: None });

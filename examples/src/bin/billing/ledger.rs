@@ -14,10 +14,10 @@ pub(crate) struct Ledger {
 impl Ledger {
     /// Connects without TLS. The table is temporary, so that the demo leaves no charges behind.
     pub(crate) async fn connect(url: &str) -> anyhow::Result<Self> {
-        let Config { servers, mut connection, schema, .. } = Config::parse(url)?;
-        for (host, port) in servers {
-            connection.host(host).port(port);
-        }
+        let Config { schema, .. } = url.parse()?;
+        // Without the parameters, which are the election's.
+        let mut connection: tokio_postgres::Config =
+            url.split_once('?').map_or(url, |(start, _)| start).parse()?;
         let (client, driver) =
             connection.target_session_attrs(TargetSessionAttrs::ReadWrite).connect(NoTls).await?;
         tokio::spawn(driver);
@@ -29,7 +29,7 @@ impl Ledger {
     pub(crate) async fn record(&mut self, token: FencingToken, invoice: Option<usize>) -> anyhow::Result<()> {
         let transaction = self.client.transaction().await?;
         // No token is stored or compared: this locks the leader's row. A process that has the leadership at hand calls
-        // `RowFence::lock` instead.
+        // `RecordFence::lock` instead.
         transaction.batch_execute(&format!("SELECT \"{}\".fence('billing', {token})", self.schema)).await?;
         if let Some(invoice) = invoice {
             transaction.execute("INSERT INTO charges VALUES ($1)", &[&i64::try_from(invoice)?]).await?;

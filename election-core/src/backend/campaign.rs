@@ -1,0 +1,115 @@
+//! A campaign, as it runs on every backend: take the session, join the queue, and wait to be first.
+//!
+//! # The rule of cancellation
+//! A campaign runs on a task of the backend's runtime, so it goes on if the caller stops polling. When the caller drops
+//! its future, the task stops at once, unless a [`join`](CandidateRecord::join) is in flight: a request cannot be
+//! called back, so the task waits for its outcome. Only then is the record removed.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::candidacy::{Candidacy, acquire};
+use super::coordinator::Shared;
+use super::{Backend, CandidateRecord, Joined, Retry};
+use crate::candidate::{Candidate, ElectionName};
+use crate::deadline::{Loss, SessionState};
+use crate::error::{Error, Kind, Operation, Result};
+use crate::leadership::Leadership;
+use crate::runtime::task_stopped;
+
+/// On how many sessions a campaign tries to join, if the service answers that they have expired.
+const SESSIONS: usize = 3;
+
+type Position<B> = <<B as Backend>::Record as CandidateRecord>::Position;
+
+/// Implements [`Elector::campaign`](crate::Elector::campaign).
+pub(super) async fn campaign<B: Backend>(
+    shared: &Arc<Shared<B>>,
+    election: &ElectionName,
+    candidate: Candidate,
+) -> Result<Leadership> {
+    let (sender, outcome) = oneshot::channel();
+    let campaign = Campaign { shared: shared.clone(), election: election.clone(), candidate };
+    shared.runtime.spawn(Box::pin(async move {
+        let mut caller = Caller(sender);
+        let won = campaign.run(&mut caller).await;
+        // If the caller is gone, this drops the leadership, which resigns it.
+        drop(caller.0.send(won));
+    }));
+    outcome.await.unwrap_or_else(|_| Err(task_stopped()))
+}
+
+struct Campaign<B: Backend> {
+    shared: Arc<Shared<B>>,
+    election: ElectionName,
+    candidate: Candidate,
+}
+
+impl<B: Backend> Campaign<B> {
+    async fn run(self, caller: &mut Caller) -> Result<Leadership> {
+        let mut sessions = 0;
+        let (state, candidacy, joined) = loop {
+            sessions += 1;
+            let session = caller.unless_gone(self.shared.sessions.current(Operation::Campaign)).await?;
+            let state = B::Session::as_ref(&session).clone();
+            match state.campaign(self.join(session, &state, caller)).await {
+                Ok((candidacy, joined)) => break (state, candidacy, joined),
+                // This process had not noticed the expiry. The candidate had no place in the queue to lose.
+                Err(error) if sessions < SESSIONS && state.valid() == Err(Loss::SessionExpired) => {
+                    tracing::debug!(%error, "the session had expired: joining again");
+                }
+                Err(error) => return Err(error),
+            }
+        };
+        let record = candidacy.record().clone();
+        let token = match joined {
+            Joined::First(token) => token,
+            Joined::Behind(position) => caller.unless_gone(state.campaign(record.wait(position))).await?,
+        };
+        let leadership = candidacy.win(self.election, self.candidate, token)?;
+        record.elected(leadership.handle());
+        Ok(leadership)
+    }
+
+    async fn join(
+        &self,
+        session: Arc<B::Session>,
+        state: &Arc<SessionState>,
+        caller: &mut Caller,
+    ) -> Result<(Candidacy<B::Record>, Joined<Position<B>>)> {
+        let Self { shared, election, candidate } = self;
+        let timeout = shared.backend.options().timeout;
+        let record =
+            Arc::new(caller.unless_gone(shared.backend.record(&session, election, candidate)).await?);
+        let permit = caller.unless_gone(acquire(&*record, Operation::Campaign, timeout)).await?;
+        // Armed before the first request, so that no error, drop or panic leaves the record behind.
+        let candidacy = Candidacy::arm(shared, state.clone(), election.clone(), record.clone());
+        let mut retry = Retry::within(timeout).retry_if(|_| true);
+        let joined = loop {
+            match record.join().await {
+                ControlFlow::Break(joined) => break joined?,
+                ControlFlow::Continue(error) => caller.unless_gone(retry.after(error)).await?,
+            }
+        };
+        if let Some(permit) = permit {
+            permit.answered();
+        }
+        Ok((candidacy, joined))
+    }
+}
+
+/// The future that waits for a campaign's outcome.
+struct Caller(oneshot::Sender<Result<Leadership>>);
+
+impl Caller {
+    /// Runs a step of the campaign, or drops it and fails as soon as the caller is gone.
+    async fn unless_gone<T>(&mut self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            () = self.0.closed() => Err(Error::new(Kind::Closed, Operation::Campaign)),
+            done = step => done,
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! [`GenericCoordinator`]: the one implementation of [`Coordinator`] and [`Elector`], on any [`Backend`].
+
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+
+use super::campaign::campaign;
+use super::{CandidateRecord, LeaderFeed, Observe, Observers, SessionService, Sessions, observe};
+use crate::backoff::Backoff;
+use crate::candidate::{Candidate, ElectionName};
+use crate::clock::{BootClock, Clock};
+use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
+use crate::error::{Error, Operation, Result};
+use crate::leadership::Leadership;
+use crate::log_throttle::log_due;
+use crate::runtime::{run_on, runtime};
+use crate::session_options::SessionOptions;
+
+/// A coordination service, as [`GenericCoordinator`] uses it: its requests, its proof of renewal and its errors.
+///
+/// All methods run on the backend's [`runtime`](Self::runtime), and go on if the application's is blocked. Their errors
+/// need not name the backend, the operation or the election: the coordinator adds these.
+pub trait Backend: SessionService + Sized {
+    /// The settings.
+    type Config: Send + 'static;
+
+    /// A candidate's record in the service.
+    type Record: CandidateRecord;
+
+    /// Validates the settings and prepares the connections. It must not wait for the service.
+    ///
+    /// # Errors
+    /// If the settings cannot be used.
+    fn new(config: Self::Config) -> impl Future<Output = Result<Self>> + Send;
+
+    /// Returns the session options of the settings.
+    fn options(&self) -> &SessionOptions;
+
+    /// Finds out whether the service accepts this process. By default, waits for the first session.
+    ///
+    /// # Errors
+    /// A retryable error is only logged. Any other fails [`GenericCoordinator::connect`].
+    fn connected(&self, sessions: &Sessions<Self>) -> impl Future<Output = Result<()>> + Send {
+        async { sessions.current(Operation::Connect).await.map(drop) }
+    }
+
+    /// Prepares a campaign on `session`. It may wait, for a connection say, but must leave nothing in the service: the
+    /// future can be dropped at any point, and no removal follows.
+    ///
+    /// # Errors
+    /// If the candidate cannot join.
+    fn record(
+        self: &Arc<Self>,
+        session: &Arc<Self::Session>,
+        election: &ElectionName,
+        candidate: &Candidate,
+    ) -> impl Future<Output = Result<Self::Record>> + Send;
+
+    /// Reads the queue of an election, linearizably and within a bounded time.
+    ///
+    /// # Errors
+    /// As [`Coordinator::candidates`].
+    fn list(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+    ) -> impl Future<Output = Result<Vec<CandidateStatus>>> + Send;
+
+    /// Watches an election for all its observers in the process. The future is dropped with the last observer. It must:
+    ///
+    /// - [publish](LeaderFeed::publish) each change that the service reports, in order;
+    /// - respond to a [read request](LeaderFeed::read_requested) with a linearizable read, and
+    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because the watch may lag, and not
+    ///   yet show a leader that was elected before the observation began.
+    ///
+    /// It returns `Ok` if the watch has ended without an outage, as with its session. It is then called again.
+    ///
+    /// # Errors
+    /// After a retryable error, observers see [`Disconnected`](crate::LeaderEvent::Disconnected), and it is called again
+    /// with backoff. Any other error, and one that was passed to [`LeaderFeed::fail`], ends the observers' streams.
+    fn follow(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        feed: &mut LeaderFeed,
+    ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Removes the records of another process's session, given its [`handle`](SessionService::handle). A takeover waits
+    /// for this, so open no session if possible. It must be harmless when repeated, and when the session has long gone.
+    ///
+    /// # Errors
+    /// As [`GenericCoordinator::end_session`].
+    fn end_session(config: Self::Config, handle: &str) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns the runtime for the backend's requests. Only a simulation needs another than the library's.
+    #[must_use]
+    fn runtime() -> Handle {
+        runtime()
+    }
+}
+
+/// The [`Coordinator`] on the backend `B`: one connection and one session for all elections of a process.
+///
+/// Each backend has an alias for it, such as `PostgresCoordinator`. It closes on [`close`](Coordinator::close), or when
+/// it and everything created from it (electors, leaderships, observations) has been dropped.
+pub struct GenericCoordinator<B: Backend>(pub(crate) Arc<Shared<B>>);
+
+/// Kept alive by the coordinator and by each of its electors, candidacies and observers.
+pub(crate) struct Shared<B: Backend> {
+    pub(crate) backend: Arc<B>,
+    pub(crate) sessions: Sessions<B>,
+    pub(super) runtime: Handle,
+    observers: Observers,
+    clock: Arc<dyn Clock>,
+}
+
+impl<B: Backend> GenericCoordinator<B> {
+    /// Connects to the service that `config` names. To get that from a URL, use [`str::parse`].
+    ///
+    /// An unreachable service is not an error, because it may start after this process. After the
+    /// [`timeout`](SessionOptions::timeout), this logs the reason, returns the coordinator and keeps trying. Until it
+    /// connects, campaigns fail with a retryable error, and observers see
+    /// [`Disconnected`](crate::LeaderEvent::Disconnected).
+    ///
+    /// # Errors
+    /// Only errors that are not retryable: [`InvalidConfig`](crate::Kind::InvalidConfig) if a setting or a file cannot be
+    /// used, or the servers are not one cluster; [`PermissionDenied`](crate::Kind::PermissionDenied) if the service
+    /// rejects the credentials.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops what was started. A session that was being opened expires with its TTL.
+    pub async fn connect(config: B::Config) -> Result<Arc<Self>> {
+        let connect = async {
+            let coordinator = Self::start(B::new(config).await?, Arc::new(BootClock));
+            match coordinator.backend().connected(&coordinator.0.sessions).await {
+                Err(error) if error.is_retryable() => {
+                    tracing::warn!(%error, "not connected yet: retrying in the background");
+                }
+                connected => connected?,
+            }
+            Ok(coordinator)
+        };
+        run_on(&B::runtime(), connect).await.map_err(|error| error.with_backend(B::BACKEND))
+    }
+
+    /// Starts a coordinator on the current runtime.
+    pub(crate) fn start(backend: B, clock: Arc<dyn Clock>) -> Arc<Self> {
+        let backend = Arc::new(backend);
+        let SessionOptions { timeout, file, .. } = backend.options();
+        let sessions = Sessions::spawn(backend.clone(), *timeout, file.clone());
+        let shared =
+            Shared { backend, sessions, runtime: Handle::current(), observers: Observers::new(), clock };
+        Arc::new(Self(Arc::new(shared)))
+    }
+
+    /// Ends the session that a [session file](crate::session_file) names, unless it has already ended. It starts no member
+    /// of an embedded group, even if `config` names one.
+    ///
+    /// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if `config` or `handle` is invalid. Any other error means that the end
+    /// was not confirmed: the session then expires with its TTL.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the session ends now or with its TTL.
+    pub async fn end_session(config: B::Config, handle: &str) -> Result<()> {
+        let handle = handle.to_owned();
+        let ended = run_on(&B::runtime(), async move { B::end_session(config, &handle).await }).await;
+        ended.map_err(|error| error.with_backend(B::BACKEND))
+    }
+
+    /// Returns the backend, which has the methods that only it can offer.
+    #[must_use]
+    pub fn backend(&self) -> &B {
+        &self.0.backend
+    }
+
+    /// Returns the id of the current session, as the service's own tools show it. `None` while there is no session.
+    #[must_use]
+    pub fn session_id(&self) -> Option<String> {
+        self.0.sessions.get().map(|session| B::id(&session))
+    }
+}
+
+impl<B: Backend> fmt::Debug for GenericCoordinator<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Coordinator")
+            .field("backend", &B::BACKEND)
+            .field("session", &self.session_id())
+            .finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl<B: Backend> Coordinator for GenericCoordinator<B> {
+    fn backend_name(&self) -> &'static str {
+        B::BACKEND
+    }
+
+    fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
+        Ok(Arc::new(GenericElector { shared: self.0.clone(), election }))
+    }
+
+    async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
+        let shared = self.0.clone();
+        let list = async move {
+            shared.sessions.check_open(Operation::Observe)?;
+            shared.backend.list(&shared.sessions, &election).await
+        };
+        let listed = run_on(&self.0.runtime, list).await;
+        listed.map_err(|error| error.within(B::BACKEND, Operation::Observe, name))
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.0.sessions.close().await
+    }
+}
+
+struct GenericElector<B: Backend> {
+    shared: Arc<Shared<B>>,
+    election: ElectionName,
+}
+
+impl<B: Backend> fmt::Debug for GenericElector<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Elector").field("backend", &B::BACKEND).field("election", &self.election).finish()
+    }
+}
+
+#[async_trait]
+impl<B: Backend> Elector for GenericElector<B> {
+    fn election(&self) -> &ElectionName {
+        &self.election
+    }
+
+    async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
+        let won = campaign(&self.shared, &self.election, candidate).await;
+        won.map_err(|error| error.within(B::BACKEND, Operation::Campaign, self.election.as_str()))
+    }
+
+    fn observe(&self) -> LeaderEvents {
+        observe(self.shared.clone(), self.election.clone())
+    }
+}
+
+impl<B: Backend> Observe for Shared<B> {
+    const BACKEND: &'static str = B::BACKEND;
+
+    fn observers(&self) -> &Observers {
+        &self.observers
+    }
+
+    async fn closed(&self) {
+        self.sessions.closed().await;
+    }
+
+    /// Follows an election across outages.
+    async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
+        let longest = (self.backend.options().ttl / 6).min(Duration::from_secs(1));
+        let mut backoff = Backoff::new(longest / 64, longest);
+        loop {
+            let followed = self.backend.follow(&self.sessions, election, feed).await;
+            if feed.take_progress() {
+                backoff.reset();
+            }
+            let is_outage = followed.is_err();
+            if let Err(error) = followed {
+                if !error.is_retryable() || feed.has_failed() {
+                    return Err(error);
+                }
+                log_outage(&error.within(B::BACKEND, Operation::Observe, election.as_str()));
+                feed.disconnected(self.clock.now());
+            }
+            tokio::select! {
+                () = sleep(backoff.next_delay()) => {}
+                // The service may be back, so try before a new observer is told anything.
+                () = feed.read_requested(), if is_outage => {}
+            }
+        }
+    }
+}
+
+fn log_outage(error: &Error) {
+    // By reason, not by election: an outage affects all elections.
+    if log_due(&error.reason()) {
+        tracing::warn!(%error, "cannot observe, retrying");
+    }
+}

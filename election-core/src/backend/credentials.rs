@@ -1,0 +1,220 @@
+//! [`Credentials`]: reads a backend's password and certificates for each new connection.
+
+#[cfg(test)]
+mod tests;
+#[cfg(feature = "tls")]
+mod tls;
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use secrecy::{ExposeSecret, SecretSlice};
+use tokio::runtime::Handle;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use crate::credential::{Credential, Source, TlsOptions};
+use crate::error::{Error, Kind, Operation, Result};
+use crate::log_throttle::log_due;
+
+/// A backend's password and certificates, and the `T` that it builds from them: the options of its client library, say.
+pub struct Credentials<T> {
+    reader: Arc<Reader<T>>,
+    /// The read in progress. It outlives an attempt that times out, so that a slow callback serves the next one.
+    reading: tokio::sync::Mutex<Option<JoinHandle<Result<Arc<T>>>>>,
+}
+
+type Build<T> = Box<dyn Fn(&Secrets) -> Result<T> + Send + Sync>;
+
+struct Reader<T> {
+    password: Option<Credential>,
+    tls: TlsOptions,
+    build: Build<T>,
+    /// The last contents that were valid, and what was built from them.
+    last: Mutex<Option<(Secrets, Arc<T>)>>,
+}
+
+/// The contents of all credentials, at one time.
+#[derive(Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Secrets {
+    /// The password or token, without a file's final line break.
+    pub password: Option<Secret>,
+    /// [`TlsOptions::ca`].
+    pub ca: Option<Secret>,
+    /// [`TlsOptions::cert`] and [`TlsOptions::key`].
+    pub identity: Option<(Secret, Secret)>,
+}
+
+/// The contents of one [`Credential`].
+#[derive(Debug)]
+pub struct Secret {
+    /// The setting and its source, as in `ca is /etc/ca.pem`.
+    origin: String,
+    contents: SecretSlice<u8>,
+}
+
+impl<T: Send + Sync + 'static> Credentials<T> {
+    /// Creates the credentials. It reads nothing yet. `build` is called on a thread that may block, whenever the contents
+    /// have changed, and should fail if they cannot be used.
+    pub fn new(
+        password: Option<&Credential>,
+        tls: Option<&TlsOptions>,
+        build: impl Fn(&Secrets) -> Result<T> + Send + Sync + 'static,
+    ) -> Self {
+        let reader = Reader {
+            password: password.cloned(),
+            tls: tls.cloned().unwrap_or_default(),
+            build: Box::new(build),
+            last: Mutex::default(),
+        };
+        Self { reader: Arc::new(reader), reading: tokio::sync::Mutex::default() }
+    }
+
+    /// Reads the credentials. Call it for each new connection, within that attempt's timeout. It returns the same `Arc`
+    /// as long as the contents stay the same, or have become invalid.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](Kind::InvalidConfig) if the contents have never been valid. [`Unavailable`](Kind::Unavailable)
+    /// if a callback fails.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the next call takes over a read that has begun.
+    pub async fn load(&self) -> Result<Arc<T>> {
+        if self.reader.sources().all(|source| matches!(source, Source::Memory(_))) {
+            return self.reader.load();
+        }
+        let mut reading = self.reading.lock().await;
+        let reader = self.reader.clone();
+        let loaded = reading.get_or_insert_with(|| spawn_blocking(move || reader.load())).await;
+        *reading = None;
+        loaded.map_err(|_| unavailable("a credential's callback panicked"))?
+    }
+
+    /// Like [`load`](Self::load), for the start of a process: a file that cannot be used fails it at once. Callbacks are
+    /// left to the first connection, since their service may start later.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](Kind::InvalidConfig), naming the setting and its file.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    pub async fn check(&self) -> Result<()> {
+        if self.reader.sources().any(|source| matches!(source, Source::Callback(_))) {
+            return self.reader.tls.validate_identity();
+        }
+        self.load().await.map(drop)
+    }
+}
+
+impl<T> fmt::Debug for Credentials<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Reader { password, tls, .. } = &*self.reader;
+        f.debug_struct("Credentials").field("password", password).field("tls", tls).finish()
+    }
+}
+
+impl<T> Reader<T> {
+    fn sources(&self) -> impl Iterator<Item = &Source> {
+        let TlsOptions { ca, cert, key } = &self.tls;
+        [&self.password, ca, cert, key].into_iter().flatten().map(|credential| &credential.0)
+    }
+
+    /// Blocks, unless all credentials are in memory.
+    fn load(&self) -> Result<Arc<T>> {
+        let read = self.read();
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let loaded = read.and_then(|secrets| match &*last {
+            Some((known, built)) if *known == secrets => Ok(built.clone()),
+            _ => {
+                let built = Arc::new((self.build)(&secrets)?);
+                if last.replace((secrets, built.clone())).is_some() {
+                    tracing::info!("new credentials are in use");
+                }
+                Ok(built)
+            }
+        });
+        match (loaded, &*last) {
+            // Not after a failed callback: its last token may have expired, and a rejected one is not retried.
+            (Err(error), Some((_, built))) if !error.is_retryable() => {
+                if log_due(&error.reason()) {
+                    tracing::error!(
+                        why = error.reason(),
+                        "the credentials are invalid: the previous ones stay in use"
+                    );
+                }
+                Ok(built.clone())
+            }
+            (loaded, _) => loaded,
+        }
+    }
+
+    fn read(&self) -> Result<Secrets> {
+        self.tls.validate_identity()?;
+        let read = |name, credential: &Option<Credential>| {
+            credential.as_ref().map(|credential| Secret::read(name, credential)).transpose()
+        };
+        let password = read(PASSWORD, &self.password)?;
+        let identity = read("cert", &self.tls.cert)?.zip(read("key", &self.tls.key)?);
+        Ok(Secrets { password, ca: read("ca", &self.tls.ca)?, identity })
+    }
+}
+
+const PASSWORD: &str = "the password or token";
+
+impl Secret {
+    fn read(name: &str, credential: &Credential) -> Result<Self> {
+        let origin = match credential.0 {
+            Source::File(_) if name == PASSWORD => format!("{name} is in {credential}"),
+            _ => format!("{name} is {credential}"),
+        };
+        let contents = match &credential.0 {
+            Source::Memory(contents) => contents.clone(),
+            Source::File(path) => {
+                let invalid = |why: String| Error::invalid_config(format!("{origin}: {why}"));
+                let mut contents =
+                    std::fs::read(path).map_err(|why| invalid(format!("cannot be read: {why}")))?;
+                while name == PASSWORD && contents.pop_if(|last| matches!(last, b'\n' | b'\r')).is_some() {}
+                // As it is for a moment while it is rewritten in place.
+                if contents.is_empty() {
+                    return Err(invalid("the file is empty".into()));
+                }
+                contents.into()
+            }
+            Source::Callback(fetch) => {
+                let fetched = Handle::current().block_on(async { fetch().await });
+                fetched.map_err(|why| unavailable(format!("{origin}, which failed")).with_source(why))?.into()
+            }
+        };
+        Ok(Self { origin, contents })
+    }
+
+    /// Returns the contents.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        self.contents.expose_secret()
+    }
+
+    /// Returns the contents as text.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](Kind::InvalidConfig) if they are not UTF-8.
+    pub fn text(&self) -> Result<&str> {
+        str::from_utf8(self.bytes()).map_err(|_| self.invalid("it is not UTF-8"))
+    }
+
+    /// Returns the error for contents that cannot be used. It names the setting and its source.
+    #[must_use]
+    pub fn invalid(&self, why: impl fmt::Display) -> Error {
+        Error::invalid_config(format!("{}: {why}", self.origin))
+    }
+}
+
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.bytes() == other.bytes()
+    }
+}
+
+fn unavailable(message: impl Into<String>) -> Error {
+    Error::new(Kind::Unavailable, Operation::Connect).with_message(message)
+}

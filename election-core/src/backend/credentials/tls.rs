@@ -1,0 +1,60 @@
+//! Parses certificates and keys for rustls.
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+
+use super::{Secret, Secrets};
+use crate::error::{Error, Result};
+
+impl Secret {
+    /// Parses a chain or a bundle of certificates.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) unless it is PEM with at least one certificate.
+    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
+        match CertificateDer::pem_slice_iter(self.bytes()).collect::<Result<Vec<_>, _>>() {
+            Ok(found) if !found.is_empty() => Ok(found),
+            // The parser's message may quote the contents, and a key may have been given by mistake.
+            _ => Err(self.invalid("it holds no certificate in PEM form")),
+        }
+    }
+
+    /// Parses the certificates of authorities. Those that rustls cannot use are skipped, as bundles have a few.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if none can be used.
+    pub fn roots(&self) -> Result<RootCertStore> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(self.certificates()?);
+        if roots.is_empty() { Err(self.invalid("it holds no valid certificate")) } else { Ok(roots) }
+    }
+
+    /// Parses a private key.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) unless it is an unencrypted key in PEM form.
+    pub fn private_key(&self) -> Result<PrivateKeyDer<'static>> {
+        PrivateKeyDer::from_pem_slice(self.bytes())
+            .map_err(|_| self.invalid("it is not a private key in PEM form, or is encrypted"))
+    }
+}
+
+impl Secrets {
+    /// Returns the configuration of a TLS client, with ring as its provider; `None` without a `ca`. For a client library
+    /// that parses PEM itself, call it all the same: few of them say what is wrong with a file.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the setting that cannot be used, or the key if it does not
+    /// belong to the certificate.
+    pub fn tls_client(&self) -> Result<Option<ClientConfig>> {
+        let Some(ca) = &self.ca else { return Ok(None) };
+        let builder = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .map_err(|why| Error::invalid_config(why.to_string()))?
+            .with_root_certificates(ca.roots()?);
+        let Some((cert, key)) = &self.identity else { return Ok(Some(builder.with_no_client_auth())) };
+        let config = builder.with_client_auth_cert(cert.certificates()?, key.private_key()?);
+        config.map(Some).map_err(|why| key.invalid(format_args!("it does not fit the certificate: {why}")))
+    }
+}

@@ -1,0 +1,48 @@
+use std::cell::RefCell;
+
+use super::*;
+use crate::error::Operation;
+
+const LIMIT: Duration = Duration::from_secs(3);
+
+/// Sends one request to servers that always answer the same. Returns its outcome, and the servers that were asked.
+async fn call(answers: &[Option<Kind>]) -> (Result<usize, Kind>, Vec<usize>) {
+    let servers = ServerList::new(answers.to_vec());
+    let asked = RefCell::new(Vec::new());
+    let attempt = |index: usize, _| {
+        asked.borrow_mut().push(index);
+        std::future::ready(servers[index].map_or(Ok(index), |kind| Err(Error::new(kind, Operation::Connect))))
+    };
+    let outcome = servers.call(Retry::within(LIMIT), attempt).await;
+    (outcome.map_err(|error| error.kind()), asked.into_inner())
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_server_is_tried_without_a_pause() {
+    let start = Instant::now();
+    let (outcome, asked) = call(&[Some(Kind::Timeout), Some(Kind::PermissionDenied), None]).await;
+    assert_eq!((outcome, asked, start.elapsed()), (Ok(2), vec![0, 1, 2], Duration::ZERO));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_is_final_when_all_servers_refuse() {
+    assert_eq!(call(&[Some(Kind::PermissionDenied); 3]).await, (Err(Kind::PermissionDenied), vec![0, 1, 2]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_refusal_of_one_server_is_not_reported_while_another_is_down() {
+    let (down, refusing) = (Some(Kind::Unavailable), Some(Kind::PermissionDenied));
+    for answers in [[down, refusing], [refusing, down]] {
+        let start = Instant::now();
+        assert_eq!(call(&answers).await.0, Err(Kind::Unavailable));
+        assert!((LIMIT * 7 / 8..=LIMIT).contains(&start.elapsed()), "{:?}", start.elapsed());
+    }
+}
+
+#[test]
+fn requests_that_fail_together_move_by_one_server() {
+    let servers = ServerList::new(vec!["a", "b", "c"]);
+    servers.fail_over(0);
+    servers.fail_over(0);
+    assert_eq!(servers[servers.current()], "b");
+}

@@ -1,0 +1,74 @@
+//! [`SessionOptions`]: the settings that every backend has.
+
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::session_file::SessionFile;
+use crate::timing::Timing;
+
+/// The settings that every backend has, in the field `session` of its `Config`.
+///
+/// | URL | field | default |
+/// | --- | --- | --- |
+/// | `ttl=5s` | [`ttl`](Self::ttl) | the backend's |
+/// | `timeout=4s` | [`timeout`](Self::timeout) | the backend's |
+/// | `drift=0.01` | [`drift`](Self::drift) | 0.01 |
+/// | `margin=50ms` | [`margin`](Self::margin) | a hundredth of the TTL |
+/// | `session_file=/run/app/session` | [`file`](Self::file) | none |
+///
+/// Durations need a unit: `500ms`, `5s`, `1m`.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct SessionOptions {
+    /// How long a session lasts without a renewal: 20 ms to 24 h, unless the backend allows less.
+    pub ttl: Duration,
+    /// How long one operation may take, with all its attempts, before it fails with
+    /// [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout): 1 ms to 1 h. Waiting in an
+    /// election's queue, or behind other requests of this process, does not count.
+    pub timeout: Duration,
+    /// How much slower this process's clock may run than the others, as a fraction: see [`Timing::drift`].
+    pub drift: f64,
+    /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
+    pub margin: Option<Duration>,
+    /// Where the session is kept, so that a supervisor can end it when this process has died: see
+    /// [`session_file`](crate::session_file).
+    pub file: Option<SessionFile>,
+}
+
+impl SessionOptions {
+    const MIN_TIMEOUT: Duration = Duration::from_millis(1);
+    const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
+
+    /// Creates the options with this TTL and timeout, and the defaults otherwise.
+    #[must_use]
+    pub fn new(ttl: Duration, timeout: Duration) -> Self {
+        Self { ttl, timeout, drift: Timing::for_ttl(ttl).drift, margin: None, file: None }
+    }
+
+    /// Applies the drift and the margin to the timing that a backend has chosen for the granted TTL, usually
+    /// [`Timing::for_ttl`].
+    #[must_use]
+    pub fn adjust(&self, timing: Timing) -> Timing {
+        Timing { margin: self.margin.unwrap_or(timing.margin), ..timing.with_drift(self.drift) }
+    }
+
+    /// Checks the ranges of the TTL and the timeout. [`Timing::validate`] checks the rest.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the setting and its limits.
+    pub fn validate(&self) -> Result<()> {
+        check_range("ttl", self.ttl, Timing::MIN_TTL, Timing::MAX_TTL)?;
+        check_range("timeout", self.timeout, Self::MIN_TIMEOUT, Self::MAX_TIMEOUT)
+    }
+}
+
+/// Checks that the setting `name` is between `least` and `most`, inclusive.
+///
+/// # Errors
+/// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the setting and its limits.
+pub fn check_range(name: &str, value: Duration, least: Duration, most: Duration) -> Result<()> {
+    if (least..=most).contains(&value) {
+        return Ok(());
+    }
+    Err(Error::invalid_config(format!("{name} is {value:?}: give {least:?} to {most:?}")))
+}
