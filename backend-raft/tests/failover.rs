@@ -40,7 +40,7 @@ async fn crash_with_the_raft_leader(profile: &str) {
     let tokens: Vec<u64> = workers.iter().map(Worker::wins).collect();
     let successor = cluster.client(TTL).await;
     let id =
-        block_until(|| (1..=3).find(|id| is_raft_leader(&cluster.log_path(*id)))).expect("a Raft leader");
+        block_until(|| (1..=3).find(|id| is_raft_leader(&cluster.log_path(*id)))).expect("TIMING: no leader");
     std::thread::sleep(random_delay());
     workers.remove(id as usize - 1).kill();
     let next = win(&successor, &format!("e{id}")).await;

@@ -39,7 +39,7 @@ impl Counts {
         };
         if tokio::time::timeout(common::PATIENCE, reached).await.is_err() {
             let [leading, lost] = [&self.leading, &self.lost].map(|count| count.load(Ordering::SeqCst));
-            panic!("{leading} elections are led instead of {wanted}, and {lost} were lost");
+            panic!("timed out: {leading} elections are led instead of {wanted}, and {lost} were lost");
         }
         elapsed(start)
     }

@@ -44,7 +44,7 @@ async fn a_thousand_elections_share_one_session_and_its_renewals() {
     let packets = received(&zk).await - before;
     println!("{packets} packets in {idle:?} of holding them");
     // A sync and a write per renewal, the client's pings, and our `mntr` request.
-    assert!(packets <= 30, "{packets} packets in {idle:?}");
+    assert!(packets <= 30, "TIMING: {packets} packets in {idle:?}");
     for leader in &leaders {
         leader.check().unwrap();
     }
@@ -113,7 +113,7 @@ async fn a_handover_in_a_queue_costs_two_requests_however_long_it_is() {
     let packets = received(&zk).await - before;
     println!("{packets} packets for {count} handovers");
     // One delete and one list per handover. The slack is for pings and renewals.
-    assert!(packets <= count * 2 + 20, "{packets} packets for {count} handovers");
+    assert!(packets <= count * 2 + 20, "TIMING: {packets} packets for {count} handovers");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,7 +142,7 @@ async fn a_handover_to_the_only_waiter_is_one_request() {
     }
     let packets = received(&zk).await - before;
     println!("{packets} packets for 60 handovers");
-    assert!(packets <= 60 + 20, "{packets} packets for 60 handovers");
+    assert!(packets <= 60 + 20, "TIMING: {packets} packets for 60 handovers");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,7 +172,7 @@ async fn a_hundred_observers_cost_one_request_per_change() {
     let packets = received(&zk).await - before;
     println!("{packets} packets for 20 rounds");
     // Per round: the create, the own-record watch, the delete, and one read for all observers.
-    assert!(packets <= 20 * 4 + 20, "{packets} packets for 20 rounds");
+    assert!(packets <= 20 * 4 + 20, "TIMING: {packets} packets for 20 rounds");
 }
 
 /// After a reconnect, zookeeper-client restores watches in frames of 128 KiB, and fails if it needs two.
@@ -309,5 +309,5 @@ async fn thousands_of_concurrent_campaigns_all_win() {
     let again = began.elapsed();
     println!("{ELECTIONS} lead again after {again:?}");
     assert_eq!(wins.load(Relaxed), 2 * ELECTIONS, "a session was lost");
-    assert!(again < first * 6, "{again:?} after an outage, {first:?} at first");
+    assert!(again < first * 6, "TIMING: {again:?} after an outage, {first:?} at first");
 }

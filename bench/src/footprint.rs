@@ -253,5 +253,5 @@ async fn at_rest() -> Result<Footprint> {
             return Ok(now);
         }
     }
-    bail!("the process did not become idle within {REST_WITHIN:?}: {last:?}")
+    bail!("timed out after {REST_WITHIN:?} waiting for the process to become idle: {last:?}")
 }

@@ -76,7 +76,7 @@ impl Supervised {
         until("a second candidate", READY_WITHIN, queued).await?;
         tokio::time::sleep(SETTLE).await;
         let leader = self.leader.take().context("no leader")?;
-        ensure!(leader.elect.exit_status()?.is_none(), "the leadership was lost before the kill");
+        ensure!(leader.elect.exit_status()?.is_none(), "not exercised: it had lost before the kill");
         let killed = clock::now_ns();
         kill_process(leader.pid.context("a leader without a process")?, Signal::KILL)?;
         next.leads().await?;

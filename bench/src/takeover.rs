@@ -107,7 +107,7 @@ impl Candidate {
         self.driver.kill()?;
         if let Some(partition) = self.partition {
             let dropped = partition.end()?;
-            ensure!(dropped > 0 || !was_takeover, "the partition dropped no packet");
+            ensure!(dropped > 0 || !was_takeover, "not exercised: the partition dropped no packet");
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl Candidates {
             }
             eprintln!("{}: the leadership was lost before the fault; retrying", self.fault);
         }
-        bail!("no leader lasted until it failed, {ATTEMPTS} times: this machine is too busy for such a TTL")
+        bail!("TIMING: no leader lasted until it failed, {ATTEMPTS} times: the machine is too busy")
     }
 
     /// In an embedded group, makes leaders resign until the election's leader is also the Raft leader, or for

@@ -21,7 +21,7 @@ async fn ends_in_a_takeover(environment: &Environment, fault: Fault) {
         }
         times.push(time);
     }
-    panic!("{fault}: {times:?}");
+    panic!("TIMING: {fault}: {times:?}");
 }
 
 /// Runs on etcd, whose minimum TTL is the shortest that a busy machine can keep alive.

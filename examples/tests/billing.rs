@@ -19,7 +19,10 @@ async fn run(billing: &mut Command) -> (Option<i32>, String) {
 /// Six leaders are killed or paused with a charge in flight, and all six late charges must be rejected.
 async fn every_invoice_is_charged_once(billing: &mut Command) {
     let (code, output) = run(billing).await;
-    assert_eq!(code, Some(0), "{output}");
+    assert!(!output.contains("is charged twice"), "SAFETY BROKEN: {output}");
+    // In the first line, which decides whether `cargo xtask test` repeats the test.
+    let error = output.lines().find(|line| line.starts_with("error: ")).unwrap_or("no error");
+    assert!(code == Some(0), "{error}\nexit code {code:?} after:\n{output}");
     assert!(output.contains("Every invoice was charged exactly once"), "{output}");
     assert_eq!(
         (output.matches(" arrives late").count(), output.matches("is refused").count()),

@@ -24,8 +24,9 @@ pub(crate) enum Task {
     /// First installs what is missing (see `setup`); without root's rights it says what is missing, and skips the tests that
     /// need it. The servers listen on free loopback ports, keep their data in temporary folders and end with the tests.
     ///
-    /// Up to ten failed tests are run up to twice more, one at a time: what passes then is called flaky, and listed. A test
-    /// that saw safety broken, say two leaders at once, stays a failure.
+    /// A test whose failure is known to be about time or set-up (a wait that timed out, a session lost in a stall, a server
+    /// that did not start) is run up to twice more, by itself: if it passes then, it is listed as flaky. Any other failure
+    /// is final, and the summary says why. If more than ten tests fail, none is repeated.
     #[command(after_help = TEST_EXAMPLES)]
     Test(TestArguments),
     /// Plant known defects, one at a time, and check that a test catches each

@@ -1,5 +1,6 @@
 //! `cargo xtask test`: runs the tests, and prints a summary that also shows skipped and flaky ones.
 
+mod failure;
 mod tally;
 mod tiers;
 
@@ -26,7 +27,7 @@ use crate::{
     runner::Seeds,
     steps::{Steps, bold},
 };
-pub(crate) use tally::SAFETY_BROKEN;
+pub(crate) use failure::SAFETY_BROKEN;
 use tally::{Counts, Tally};
 use tiers::{LAWS, Selection};
 
@@ -130,10 +131,9 @@ fn run_programs(
     done.try_iter().collect()
 }
 
-/// Repeats the failed tests up to twice, one at a time and with doubled timeouts: a stall of the machine may have failed
-/// them. A test that saw a safety violation is not repeated.
+/// Repeats the tests that a busy machine may have failed: up to twice, one at a time and with doubled timeouts.
 fn repeat_failures(done: &mut [(Binary, Tally)]) -> Result<()> {
-    if done.iter().map(|(_, tally)| tally.failures().len()).sum::<usize>() > FLAKY {
+    if too_many_failed(done) {
         return Ok(());
     }
     for _ in 0..2 {
@@ -145,6 +145,10 @@ fn repeat_failures(done: &mut [(Binary, Tally)]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn too_many_failed(done: &[(Binary, Tally)]) -> bool {
+    done.iter().map(|(_, tally)| tally.failures().len()).sum::<usize>() > FLAKY
 }
 
 /// Runs a test program, forwards its output, and counts the results. `slow` multiplies its timeouts, unless
@@ -209,6 +213,13 @@ fn report(done: &[(Binary, Tally)]) -> Result<()> {
         }
         for test in tally.failures() {
             println!("{} {program}: {test}: {}", bold("FAILED"), tally.reason(test));
+            match tally.why_final(test) {
+                Some(why) => println!("       not repeated: {why}"),
+                None if too_many_failed(done) => {
+                    println!("       not repeated: more than {FLAKY} tests failed")
+                }
+                None => println!("       repeated twice, and did not pass"),
+            }
         }
         for (what, tests) in tally.missing() {
             *missing.entry(what).or_default() += tests;

@@ -47,7 +47,7 @@ async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
     // The next campaign is affected neither by those attempts nor by the renewals that clean up after them.
     let leadership = win(&coordinator, "billing", "w-1").await?;
     renewed(&leadership).await?;
-    assert!(leadership.check().is_ok());
+    leadership.check().unwrap();
     Ok(())
 }
 
@@ -74,7 +74,7 @@ async fn a_dropped_coordinator_leaves_no_lease() -> Result<()> {
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     drop(coordinator);
-    assert!(leadership.check().is_ok(), "a leadership holds the session");
+    leadership.check().expect("a leadership holds the session");
     drop(leadership);
     let admin = etcd.admin().await?;
     testkit::until("no lease", crate::support::TIMEOUT, || async {

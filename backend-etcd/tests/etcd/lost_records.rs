@@ -28,7 +28,7 @@ async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
         assert_eq!(leadership.resign().await.unwrap_err().kind(), Kind::NotLeader);
     }
     // The watch must have detected it: the next renewal is 20 s away.
-    assert!(worst < Duration::from_secs(5), "{worst:?}");
+    assert!(worst < Duration::from_secs(5), "TIMING: {worst:?}");
     Ok(())
 }
 
@@ -69,7 +69,7 @@ async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()
     let next = within(waiter).await???;
     // If the old leader wrongly deleted its successor's record in the background, it would do so within this time.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(next.check().is_ok());
+    next.check().unwrap();
     records(&etcd, "/election/billing/", 1).await?;
     Ok(())
 }

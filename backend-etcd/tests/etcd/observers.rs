@@ -41,7 +41,7 @@ async fn a_hundred_observers_cost_no_request_per_change() -> Result<()> {
     }
     let used = calls(&etcd).await? - before;
     // The slack is for opening the watch stream, if a round was slow.
-    assert!(used <= 25.0, "{used} calls for 10 campaigns and 10 resignations");
+    assert!(used <= 25.0, "TIMING: {used} calls for 10 campaigns and 10 resignations");
     Ok(())
 }
 

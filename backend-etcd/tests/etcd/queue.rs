@@ -49,11 +49,11 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
             leadership = within(waiter).await???;
         }
         let used = (calls(&etcd).await? - before.0, requests(&etcd).await? - before.1);
-        assert!(used.0 <= 102.0, "{election}: {used:?} requests for 50 handovers");
+        assert!(used.0 <= 102.0, "TIMING: {election}: {used:?} requests for 50 handovers");
         // Each handover also sends two messages on the watch stream, off the critical path: one cancels a watch and
         // one starts the next. Each stream also sends heartbeats.
         let most = 204.0 + start.elapsed().as_secs_f64();
-        assert!(used.1 <= most, "{election}: {used:?} requests for 50 handovers");
+        assert!(used.1 <= most, "TIMING: {election}: {used:?} requests for 50 handovers");
         leadership.resign().await?;
     }
     Ok(())
@@ -77,7 +77,7 @@ async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() ->
             // This moves the revision of the join into the past.
             admin.put("noise", b"x").await?;
             // Each candidate watches its own record from its creation. The third watch is the one for the handover.
-            assert!(etcd.metric(0, "etcd_debugging_mvcc_slow_watcher_total").await? <= 2.0);
+            assert!(etcd.metric(0, "etcd_debugging_mvcc_slow_watcher_total").await? <= 2.0, "TIMING");
         }
         leadership.resign().await?;
         within(waiter).await???.resign().await?;
@@ -102,7 +102,7 @@ async fn a_handover_to_the_second_in_line_is_one_request() -> Result<()> {
         assert_eq!(calls(&etcd).await? - before.0, 1.0);
         let messages = requests(&etcd).await? - before.1;
         // Both candidates may cancel a watch meanwhile, and each stream may send a heartbeat.
-        assert!(messages <= 5.0, "{messages} messages for a handover");
+        assert!(messages <= 5.0, "TIMING: {messages} messages for a handover");
         won.resign().await?;
     }
     Ok(())
@@ -127,7 +127,7 @@ async fn an_elector_reuses_its_key() -> Result<()> {
         leadership.resign().await?;
         leadership = within(waiter).await???;
         assert!(leadership.token() > token);
-        assert!(leadership.check().is_ok());
+        leadership.check().unwrap();
     }
     assert_eq!(names.len(), 2, "{names:?}");
     Ok(())

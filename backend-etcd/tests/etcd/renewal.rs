@@ -55,7 +55,7 @@ async fn a_deleted_record_does_not_affect_other_elections() -> Result<()> {
     etcd.admin().await?.delete(&key).await?;
     assert_eq!(loss(&held[1]).await?, Loss::Deposed);
     renewed(&held[0]).await?;
-    assert!(held[0].check().is_ok() && held[2].check().is_ok());
+    held[0].check().and(held[2].check())?;
     coordinator.close().await.map_err(Into::into)
 }
 

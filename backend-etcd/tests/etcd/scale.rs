@@ -32,14 +32,14 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
     let before = requests(&etcd).await?;
     let until = Instant::now() + Duration::from_secs(13);
     while Instant::now() < until {
-        assert!(held.iter().all(|leadership| leadership.check().is_ok()));
+        held.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // One renewal every 6.7 s: two whole ones, and parts of two more. There is no request per election, and no new
     // stream.
     let used = requests(&etcd).await? - before;
     println!("{used} requests in 13 s");
-    assert!(used > 0.0 && used <= 5.0 * REQUESTS_PER_RENEWAL, "{used} requests in 13 s");
+    assert!(used > 0.0 && used <= 5.0 * REQUESTS_PER_RENEWAL, "TIMING: {used} requests in 13 s");
     two_leases(&etcd).await?;
     let start = Instant::now();
     coordinator.close().await?;
@@ -61,7 +61,7 @@ async fn renewals_adapt_to_a_low_max_txn_ops() -> Result<()> {
         held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
     }
     renewed(&held[0]).await?;
-    assert!(held.iter().all(|leadership| leadership.check().is_ok()));
+    held.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
     Ok(())
 }
 
@@ -115,7 +115,7 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
     etcd.resume(0)?;
     let (lost, again) = all_lead("after an outage").await?;
     assert_eq!(lost, ELECTIONS);
-    assert!(again < at_first * 10, "{again:?} after an outage, {at_first:?} at first");
+    assert!(again < at_first * 10, "TIMING: {again:?} after an outage, {at_first:?} at first");
     // All resign at once.
     drop(leaders);
     records(&etcd, "/election/", 0).await?;

@@ -32,7 +32,7 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() -> Result<()> {
         for host in host.split(',') {
             assert!(error.to_string().contains(host), "{error}");
         }
-        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
+        assert!(start.elapsed() < Duration::from_secs(10), "TIMING: {:?}", start.elapsed());
     }
     Ok(())
 }
@@ -150,10 +150,10 @@ async fn requests_to_a_hung_server_time_out() -> Result<()> {
     etcd.pause(0)?;
     let start = Instant::now();
     let error = leadership.resign().await.unwrap_err();
-    assert!(error.is_retryable() && start.elapsed() < Duration::from_secs(10), "{error}");
+    assert!(error.is_retryable() && start.elapsed() < Duration::from_secs(10), "TIMING: {error}");
     let start = Instant::now();
     let error = coordinator.elector("other")?.campaign(candidate("w-1")).await.unwrap_err();
-    assert!(error.is_retryable() && start.elapsed() < Duration::from_secs(10), "{error}");
+    assert!(error.is_retryable() && start.elapsed() < Duration::from_secs(10), "TIMING: {error}");
     etcd.resume(0)?;
     records(&etcd, "/election/", 0).await?;
     win(&coordinator, "billing", "w-1").await?.resign().await?;
@@ -169,7 +169,7 @@ async fn a_leadership_survives_a_server_restart() -> Result<()> {
     records(&etcd, "/election/billing/", 2).await?;
     etcd.restart(0).await?;
     renewed(&leadership).await?;
-    assert!(leadership.check().is_ok());
+    leadership.check().unwrap();
     leadership.resign().await?;
     within(waiter).await???.resign().await?;
     Ok(())
@@ -191,7 +191,7 @@ async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     let end = Instant::now() + Duration::from_secs(11);
     while Instant::now() < end {
         for leadership in &held {
-            assert!(leadership.check().is_ok(), "{leadership:?}");
+            leadership.check().unwrap();
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

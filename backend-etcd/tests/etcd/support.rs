@@ -83,7 +83,7 @@ pub(crate) fn spawn_campaign(
 }
 
 pub(crate) async fn within<F: Future>(future: F) -> Result<F::Output> {
-    tokio::time::timeout(TIMEOUT, future).await.context("timed out")
+    testkit::within("a future", TIMEOUT, future).await
 }
 
 /// Waits until there are exactly `count` records under a prefix.

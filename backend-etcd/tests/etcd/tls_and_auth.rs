@@ -251,7 +251,7 @@ async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> 
     auth.role_revoke_permission("worker", billing, Some(all)).await?;
     assert_eq!(loss(&forbidden).await?, Loss::Deposed);
     renewed(&held[0]).await?;
-    assert!(held.iter().all(|leadership| leadership.check().is_ok()));
+    held.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
     Ok(())
 }
 
@@ -282,7 +282,7 @@ async fn a_changed_password_ends_the_observation_and_the_login_attempts() -> Res
     tokio::time::sleep(Duration::from_secs(3)).await;
     // Closing the session may need one more login.
     let more = logins(&etcd).await? - before;
-    assert!(more <= 2.0, "{more} logins in 3 s");
+    assert!(more <= 2.0, "TIMING: {more} logins in 3 s");
     Ok(())
 }
 

@@ -33,8 +33,11 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
     for (sent, (_, writes, reads)) in sent.iter().zip(budgets) {
         let updates = sent.iter().filter(|verb| **verb == "update").count();
         // A period that has begun counts, and on a busy machine a late renewal makes others check their watch.
-        assert!(updates as f64 <= ttls * f64::from(writes) + 2.0, "{sent:?} in {ttls} TTLs");
-        assert!((sent.len() - updates) as f64 <= ttls * f64::from(reads) + 3.0, "{sent:?} in {ttls} TTLs");
+        assert!(updates as f64 <= ttls * f64::from(writes) + 2.0, "TIMING: {sent:?} in {ttls} TTLs");
+        assert!(
+            (sent.len() - updates) as f64 <= ttls * f64::from(reads) + 3.0,
+            "TIMING: {sent:?} in {ttls} TTLs"
+        );
     }
     next.check_waiting().and(last.check_waiting())
 }
@@ -68,8 +71,8 @@ async fn a_process_has_one_watch_for_all_its_elections() -> Result<()> {
     }
     // The watch on the first Lease is replaced by one on the namespace.
     let watches = verbs(&tap).into_iter().filter(|verb| *verb == "watch").count();
-    assert!(watches <= 2, "{watches} watches");
+    assert!(watches <= 2, "TIMING: {watches} watches");
     admin.kubectl(&["delete", "lease", "shard-19"]).await?;
-    tokio::time::timeout(crate::support::HANG, leaders[19].lost()).await?;
+    testkit::within("the loss", crate::support::HANG, leaders[19].lost()).await?;
     Ok(())
 }

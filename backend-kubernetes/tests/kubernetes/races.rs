@@ -92,7 +92,7 @@ async fn a_write_in_flight_does_not_bring_a_deleted_lease_back() -> Result<()> {
     let _writing = tokio::spawn(async move { handle.set_value("late").await });
     tap.holds().await?;
     leases(&admin)?.delete(ELECTION, &DeleteParams::default()).await?;
-    assert_eq!(timeout(HANG, leader.lost()).await?, Loss::Deposed);
+    assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::Deposed);
     tap.take();
     drop(gate);
     tap.sends(1, |exchange| exchange.is_election_write).await?;
@@ -239,7 +239,7 @@ async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() 
     patch(&admin, json!({ "spec": spec })).await?;
     let seen = sees(&mut events, |event| event.leader().is_some_and(|leader| leader.id == "go")).await?;
     let Leader { token, value, .. } = seen.leader().context("no leader")?;
-    assert_eq!(timeout(HANG, leader.lost()).await?, Loss::Deposed);
+    assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::Deposed);
     let successor = lead(&coordinator).await?;
     ensure!(began.elapsed().as_secs() >= seconds, "SAFETY BROKEN: taken over after {:?}", began.elapsed());
     assert!(leader.token() < *token && *token < successor.token() && value.is_empty(), "{seen:?}");

@@ -139,7 +139,7 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
     let began = tokio::time::Instant::now();
     while !matches!(probe.list(&Default::default()).await, Err(kube::Error::Api(status)) if status.code == 429)
     {
-        ensure!(began.elapsed() < HANG, "the server was never overloaded");
+        ensure!(began.elapsed() < HANG, "not exercised: the server was never overloaded");
         let (slow, large) = (slow.clone(), serde_json::from_value(large.clone())?);
         uploads.spawn(async move { slow.create(&PostParams::default(), &large).await });
         sleep(Duration::from_secs(1)).await;

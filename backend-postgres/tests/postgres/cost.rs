@@ -109,8 +109,11 @@ async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holdi
         made.len()
     );
     // Three renewals and ten polls.
-    ensure!(made.len() <= 16 && written < 20_000 && number(&postgres, SIZE).await? == bytes, "{made:?}");
-    ensure!(led.iter().all(|leader| leader.check().is_ok()));
+    ensure!(
+        made.len() <= 16 && written < 20_000 && number(&postgres, SIZE).await? == bytes,
+        "TIMING: {made:?}"
+    );
+    led.iter().try_for_each(|leader| leader.check().map(drop))?;
     Ok(())
 }
 
@@ -145,8 +148,8 @@ async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_wa
         idled - joined
     );
     // Each process: three renewals and ten polls per TTL, and one of each at the edges.
-    ensure!(f64::from(u32::try_from(made.len())?) <= 2.0 * (13.0 * ttls + 4.0), "{made:?}");
-    ensure!(idled - joined < 20_000 && number(&postgres, SIZE).await? == bytes);
+    ensure!(f64::from(u32::try_from(made.len())?) <= 2.0 * (13.0 * ttls + 4.0), "TIMING: {made:?}");
+    ensure!(idled - joined < 20_000 && number(&postgres, SIZE).await? == bytes, "TIMING");
 
     let before = requests(&postgres)?.len();
     first.close().await?;
@@ -156,6 +159,6 @@ async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_wa
     }
     let (made, written) = (requests(&postgres)?.split_off(before), number(&postgres, WAL).await? - idled);
     println!("1,000 handovers at once: {} requests, {written} bytes of WAL", made.len());
-    ensure!(made.len() < 100, "{made:?}");
+    ensure!(made.len() < 100, "TIMING: {made:?}");
     Ok(())
 }

@@ -41,7 +41,7 @@ async fn with_a_synchronous_standby_the_old_leader_stops_before_the_new_one_star
     // The epoch is stored as open, so a later process does not wait again.
     let (later, begun) = (connect(&servers[1..], "").await?, Instant::now());
     let _other = lead(&later, "other").await?;
-    ensure!(Instant::now() < begun + ttl());
+    ensure!(Instant::now() < begun + ttl(), "TIMING");
     Ok(())
 }
 
@@ -139,7 +139,7 @@ async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() 
     let first = first_process(&old.endpoints()).await?;
     let leader = lead(&first, "e").await?;
     old.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
-    ensure!(timeout(HANG, leader.lost()).await? == Loss::SessionExpired);
+    ensure!(testkit::within("the loss", HANG, leader.lost()).await? == Loss::SessionExpired);
     let raised = Campaign::start(&first, "e").succeeds(&leader).await?;
     ensure!((epoch(leader.token()), epoch(raised.token())) == (1, 101));
 

@@ -76,7 +76,8 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
     }
     // The waiter purged an ended row of this session, and must not have ended the session.
     postgres.sql(0, &format!("{}; {}", RecordFence::new(&elsewhere)?.sql(), write(&elsewhere))).await?;
-    ensure!(elsewhere.check().is_ok() && writes_of(&postgres, &elsewhere).await? == 1);
+    elsewhere.check()?;
+    ensure!(writes_of(&postgres, &elsewhere).await? == 1);
     Ok(())
 }
 

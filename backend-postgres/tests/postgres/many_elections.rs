@@ -35,7 +35,7 @@ async fn one_session_leads_five_thousand_elections_and_another_takes_them_all_ov
     })
     .await?;
     renewed(&led[0]).await?;
-    ensure!(led.iter().all(|leader| leader.check().is_ok()));
+    led.iter().try_for_each(|leader| leader.check().map(drop))?;
 
     // A fifth are handed over by resignations, the others when the session expires.
     let (kept, mut successors) = (led.split_off(ELECTIONS / 5), Vec::new());
@@ -46,12 +46,13 @@ async fn one_session_leads_five_thousand_elections_and_another_takes_them_all_ov
         ensure!(successor.token() > token, "SAFETY BROKEN: {successor:?} after {token}");
         successors.push(successor);
     }
-    ensure!(kept.iter().all(|leader| leader.check().is_ok()));
+    kept.iter().try_for_each(|leader| leader.check().map(drop))?;
     link.sever();
     for (leader, campaign) in kept.iter().zip(waiting) {
         successors.push(campaign.succeeds(leader).await?);
     }
-    ensure!(successors.len() == ELECTIONS && successors.iter().all(|leader| leader.check().is_ok()));
+    ensure!(successors.len() == ELECTIONS);
+    successors.iter().try_for_each(|leader| leader.check().map(drop))?;
     ensure!(postgres.sql(0, rows).await? == format!("{ELECTIONS}|1"));
     Ok(())
 }

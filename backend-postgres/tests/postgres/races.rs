@@ -143,7 +143,7 @@ async fn twenty_dead_candidates_expire_together() -> Result<()> {
     postgres.sql(0, &fleet).await?;
     let begun = Instant::now();
     let _leader = lead(&coordinator, "e").await?;
-    ensure!(Instant::now() < begun + ttl() * 4, "they expired one after another");
+    ensure!(Instant::now() < begun + ttl() * 4, "TIMING: they expired one after another");
     shows(&postgres, "SELECT count(*) FROM election.sessions", "1").await
 }
 

@@ -9,7 +9,7 @@ use testkit::WorkDir;
 use testkit::need::{self, Tool};
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::support::{
     Campaign, HANG, LONG, client, connect, connect_to, lead, renewed, shows, start, start_with, ttl,
@@ -77,7 +77,7 @@ async fn without_its_synchronous_standby_no_process_leads_and_connections_do_not
     let coordinator = connect(&postgres.endpoints(), "timeout=200ms").await?;
     let leader = lead(&coordinator, "e").await?;
     postgres.kill(1)?;
-    timeout(HANG, leader.lost()).await?;
+    testkit::within("the loss", HANG, leader.lost()).await?;
     let mut waiting = Campaign::start(&coordinator, "e");
     waiting.keeps_waiting(ttl() * 4).await?;
     // One renewal, and one attempt to open a session.
@@ -193,7 +193,7 @@ async fn a_running_process_does_not_move_to_an_unrelated_server() -> Result<()> 
     let leader = lead(&coordinator, "e").await?;
     link.heal().await?;
     ours.kill(0)?;
-    timeout(HANG, leader.lost()).await?;
+    testkit::within("the loss", HANG, leader.lost()).await?;
     let mut waiting = Campaign::start(&coordinator, "e");
     waiting.keeps_waiting(ttl() * 2).await?;
     ours.restart(0).await?;

@@ -299,7 +299,7 @@ async fn concurrent_appends_share_an_fsync() {
         result.await.unwrap().unwrap();
     }
     let used = disk.syncs.load(Ordering::SeqCst) - before;
-    assert!(used < 250, "{used} fsyncs for 500 appends");
+    assert!(used < 250, "TIMING: {used} fsyncs for 500 appends");
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Awaits `future`, and panics after [`PATIENCE`].
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
+    testkit::within(what, PATIENCE, future).await.unwrap()
 }
 
 /// Polls `probe` until it returns a value.
@@ -200,7 +200,7 @@ impl Process {
     /// Waits for the `ready` line, and returns the Raft leader that it names.
     pub(crate) fn ready(&self) -> u64 {
         let line = self.lines.recv_timeout(PATIENCE);
-        let line = line.unwrap_or_else(|_| panic!("a node is not ready:\n{}", self.log()));
+        let line = line.unwrap_or_else(|error| panic!("a node is not ready: {error}\n{}", self.log()));
         line.rsplit_once("leader=").unwrap().1.parse().unwrap()
     }
 
@@ -210,7 +210,7 @@ impl Process {
 
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let status = block_until(|| self.child.exit_status().unwrap());
-        status.unwrap_or_else(|| panic!("a node does not exit:\n{}", self.log()))
+        status.unwrap_or_else(|| panic!("timed out waiting for a node to exit:\n{}", self.log()))
     }
 
     /// Waits until it has logged `text`.
@@ -486,7 +486,7 @@ impl Cluster {
     pub(crate) fn raft_leader(&self) -> u64 {
         let leader =
             block_until(|| self.running().into_iter().find(|id| is_raft_leader(&self.log_path(*id))));
-        leader.expect("a Raft leader")
+        leader.expect("timed out waiting for a Raft leader")
     }
 
     /// One of the first two members that is not the Raft leader.

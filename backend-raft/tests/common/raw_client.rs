@@ -134,7 +134,10 @@ pub(crate) async fn greet(
 pub(crate) async fn read_until_closed(io: &mut (impl AsyncRead + Unpin), within: Duration) -> Vec<u8> {
     let mut rest = Vec::new();
     let read = async { io.read_to_end(&mut rest).await };
-    assert!(tokio::time::timeout(within, read).await.is_ok(), "it does not hang up within {within:?}");
+    assert!(
+        tokio::time::timeout(within, read).await.is_ok(),
+        "TIMING: it does not hang up within {within:?}"
+    );
     rest
 }
 

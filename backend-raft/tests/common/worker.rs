@@ -60,7 +60,7 @@ impl Worker {
     /// Waits until it wins, and returns the token.
     pub(crate) fn wins(&self) -> u64 {
         loop {
-            if let WorkerEvent::Won { token } = self.event(PATIENCE).expect("a worker wins") {
+            if let WorkerEvent::Won { token } = self.event(PATIENCE).expect("timed out waiting to win") {
                 return token;
             }
         }

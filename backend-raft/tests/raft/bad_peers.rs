@@ -254,6 +254,6 @@ async fn trickle(stream: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite
             return;
         }
         let took = elapsed(begun);
-        assert!(took < SOON, "the node listens for {took:?}");
+        assert!(took < SOON, "TIMING: the node listens for {took:?}");
     }
 }

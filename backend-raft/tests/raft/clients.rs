@@ -148,7 +148,7 @@ async fn a_handover_past_a_hanging_raft_leader_takes_less_than_the_ttl() {
     let next = soon("won", waiting).await.unwrap().unwrap();
     while next_leader(&mut events).await.token != next.token() {}
     let took = elapsed(started);
-    assert!(took < ttl, "{took:?}");
+    assert!(took < ttl, "TIMING: {took:?}");
     cluster.resume(hanging);
     next.check().unwrap();
 }

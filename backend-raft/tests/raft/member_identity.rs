@@ -229,7 +229,7 @@ async fn a_client_of_another_cluster_is_refused_at_once() {
     let error = RaftCoordinator::connect(config).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("belongs to cluster \"right\", not \"wrong\""), "{error}");
-    assert!(elapsed(started) < PATIENCE / 2);
+    assert!(elapsed(started) < PATIENCE / 2, "TIMING");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

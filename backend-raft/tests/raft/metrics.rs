@@ -149,9 +149,9 @@ async fn an_idle_session_is_renewed_once_a_period_whatever_it_leads() {
         );
         // A Raft leader that briefly lost its quorum writes an entry, so allow a few.
         let written = admin.status().await.committed - written;
-        assert!(written < u64::from(PERIODS) / 2, "{written} entries for {elections} elections");
+        assert!(written < u64::from(PERIODS) / 2, "TIMING: {written} entries for {elections} elections");
     }
-    assert!(held.iter().all(|leadership| leadership.check().is_ok()));
+    held.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,7 +173,7 @@ async fn concurrent_reads_share_a_quorum_round() {
     println!("{requests} requests in {rounds} quorum rounds");
     assert!(requests >= f64::from(OBSERVERS), "{requests} requests for {OBSERVERS} observers");
     // The batch size depends on the machine, so the bound is loose.
-    assert!(rounds * 4.0 <= requests, "{rounds} quorum rounds for {requests} requests");
+    assert!(rounds * 4.0 <= requests, "TIMING: {rounds} quorum rounds for {requests} requests");
 }
 
 /// Group commit: concurrent campaigns and resignations share an fsync on each member.
@@ -202,7 +202,7 @@ async fn concurrent_writes_share_an_fsync() {
     println!("{entries} entries, and {flushes:.0} flushes of each member");
     assert!(entries >= (2 * CANDIDATES * TERMS) as u64, "{entries} entries");
     // The batch size depends on the disk, so the bound is loose.
-    assert!(flushes * 2.0 <= entries as f64, "{flushes} flushes for {entries} entries");
+    assert!(flushes * 2.0 <= entries as f64, "TIMING: {flushes} flushes for {entries} entries");
 }
 
 /// Changes are pushed to observers.
@@ -229,5 +229,5 @@ async fn a_change_costs_its_observers_no_request() {
     let asked = total(&addresses, "election_quorum_round_requests_sum").await - before;
     println!("{asked} requests while {OBSERVERS} observers saw {} changes", 2 * TERMS);
     // The count includes the session's renewals.
-    assert!(asked <= f64::from(2 * TERMS), "{asked} requests for {} changes", 2 * TERMS);
+    assert!(asked <= f64::from(2 * TERMS), "TIMING: {asked} requests for {} changes", 2 * TERMS);
 }

@@ -23,7 +23,7 @@ async fn large_values_pass_slow_links_between_the_members() {
         async move { elect(&*elector, candidate).await }
     });
     let won = futures::future::join_all(campaigns).await;
-    assert!(won.iter().all(|leadership| leadership.check().is_ok()));
+    won.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

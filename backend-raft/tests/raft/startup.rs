@@ -21,7 +21,7 @@ async fn a_client_that_starts_before_the_group_leads_once_that_is_up() {
     let elector = client.elector("e").unwrap();
     let error = elector.campaign(candidate("c")).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains(&cluster.members[0]), "{error}");
-    assert!(elapsed(started) < PATIENCE / 3);
+    assert!(elapsed(started) < PATIENCE / 3, "TIMING");
     let mut events = elector.observe();
     let event = soon("the outage", events.next()).await.unwrap().unwrap();
     assert!(matches!(event, LeaderEvent::Disconnected { .. }), "{event:?}");

@@ -10,7 +10,6 @@ use election_zookeeper::ZkCoordinator;
 use futures::StreamExt;
 use testkit::zk::{Zk, ZkAdmin};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 
 /// The timeout for anything that a test waits for. It allows for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
@@ -19,10 +18,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 pub const ROOT: &str = "/election";
 
 pub async fn within<F: Future>(what: &str, future: F) -> F::Output {
-    match timeout(TIMEOUT, future).await {
-        Ok(output) => output,
-        Err(_) => panic!("{what} took longer than {TIMEOUT:?}"),
-    }
+    testkit::within(what, TIMEOUT, future).await.unwrap()
 }
 
 pub async fn connect(hosts: &str, timeout_ms: u64) -> Arc<ZkCoordinator> {

@@ -160,7 +160,7 @@ async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
     assert!(handle.check().is_err());
     let error = within("the resignation", resigning).await.unwrap_err();
     assert!(matches!(error.kind(), Kind::Timeout | Kind::Unavailable), "{error}");
-    assert!(began.elapsed() < Duration::from_secs(7), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(7), "TIMING: {:?}", began.elapsed());
     let error = within("closing", coordinator.close()).await;
-    assert!(began.elapsed() < Duration::from_secs(12), "{:?}: {error:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(12), "TIMING: {:?}: {error:?}", began.elapsed());
 }

@@ -146,7 +146,7 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() {
     let began = Instant::now();
     let coordinator = election_zookeeper::connect(&url).await.unwrap();
     let error = elector(&coordinator, "e").campaign(candidate("a")).await.unwrap_err();
-    assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(8), "TIMING: {:?}", began.elapsed());
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
     assert!(error.is_retryable());
     let text = error.to_string();
@@ -195,7 +195,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
     let began = Instant::now();
     let error = elector.campaign(candidate("b")).await.unwrap_err();
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
-    assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(8), "TIMING: {:?}", began.elapsed());
     // An observer that starts now also gets `Disconnected` instead of waiting.
     assert!(matches!(next(&mut elector.observe()).await, LeaderEvent::Disconnected { last: None, .. }));
     zk.restart(0).await.unwrap();

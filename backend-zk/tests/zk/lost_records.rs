@@ -33,7 +33,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     assert!(admin.delete(&queue[1].key).await.unwrap());
     assert_eq!(within("the loss", second.lost()).await, Loss::Deposed);
     // The watch must have detected it: renewals are 10 s apart.
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(5), "TIMING: {:?}", began.elapsed());
     // Resigning a deposed leadership does not affect the successor.
     let third = campaign(&elector, "c").await;
     let error = second.resign().await.unwrap_err();

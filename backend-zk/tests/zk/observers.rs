@@ -43,7 +43,7 @@ async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
     assert!(matches!(next(&mut fresh).await, LeaderEvent::Disconnected { last: None, .. }));
     assert!(
         Instant::now().saturating_duration_since(begun) < Duration::from_secs(15),
-        "reported only after the session was lost"
+        "TIMING: reported only after the session was lost"
     );
 }
 

@@ -76,7 +76,7 @@ async fn commands_never_overlap(site: Site) -> Result<()> {
             }
         }
         let next = ticking(&site, leader.token).await.with_context(|| format!("after {faults:?}"))?;
-        ensure_dead(&leader.pids).with_context(|| format!("TWO LEADERS after {faults:?}"))?;
+        ensure_dead(&leader.pids).with_context(|| format!("SAFETY BROKEN: two leaders after {faults:?}"))?;
         machine.link.heal().await?;
         let _ = machine.supervisor.resume();
         machine.supervisor.ended().await?;
@@ -144,8 +144,8 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
     let report = checker::check(&history, &RunMetadata::new(&election, Bounds::for_ttl(site.service.ttl())));
     assert!(
         !report.violations.iter().any(|found| [Law::S1, Law::S2, Law::S4].contains(&found.law)),
-        "TWO LEADERS: {report}"
+        "SAFETY BROKEN: {report}"
     );
-    assert!(!report.undecided.contains(&Law::S1), "{report}");
+    assert!(!report.undecided.contains(&Law::S1), "not exercised: {report}");
     Ok(())
 }

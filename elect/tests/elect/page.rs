@@ -60,7 +60,7 @@ impl Browser {
                 return Ok(leader.as_str().context("no leader")?.to_owned());
             }
             if Instant::now() > deadline {
-                bail!("the page does not show {texts:?}: {page}");
+                bail!("timed out: the page does not show {texts:?}: {page}");
             }
             sleep(Duration::from_millis(100)).await;
         }

@@ -46,7 +46,7 @@ pub(crate) async fn ticking(site: &Site, after: u64) -> Result<Leader> {
         for line in lines(site, "ticks") {
             let (next, who) = line.split_once(' ').context("a torn line")?;
             let next = next.parse()?;
-            assert!(next >= token, "TWO LEADERS: {who} with {next} has acted after {id} with {token}");
+            assert!(next >= token, "SAFETY BROKEN: {who} with {next} has acted after {id} with {token}");
             (token, id) = (next, who.to_owned());
         }
         let pids: Vec<u32> =
@@ -116,5 +116,7 @@ pub(crate) fn ensure_dead(pids: &[u32]) -> Result<()> {
 }
 
 pub(crate) async fn death_of(pids: &[u32]) -> Result<()> {
-    until(format!("the death of {pids:?}"), PATIENCE, || async { Ok(ensure_dead(pids).ok()) }).await
+    // A survivor is not reported as a timeout, which `cargo xtask test` would repeat.
+    let died = until("their death", PATIENCE, || async { Ok(ensure_dead(pids).ok()) }).await;
+    died.or_else(|_| ensure_dead(pids))
 }

@@ -16,7 +16,7 @@ pub async fn a_sole_candidate_is_elected(fixture: &dyn Fixture) {
     let leadership =
         within(HANG_TIMEOUT, "a sole candidate's election", campaign.campaign(alone.clone())).await;
     let leadership = leadership.expect("elected");
-    assert_eq!(leadership.check(), Ok(leadership.token()));
+    assert_eq!(leadership.check().expect("it leads"), leadership.token());
     assert_eq!(leadership.election(), &election);
     assert_eq!(leadership.candidate(), &alone);
     let (until, now) = (leadership.valid_until().expect("valid"), leadership.now());
@@ -35,7 +35,7 @@ pub async fn a_leadership_outlives_many_ttls(fixture: &dyn Fixture) {
         let rest = until.saturating_duration_since(leadership.now());
         tokio::time::sleep(rest).await;
     }
-    assert_eq!(leadership.check(), Ok(leadership.token()));
+    assert_eq!(leadership.check().expect("it leads"), leadership.token());
 }
 
 /// A second candidate waits as long as the first leads, and is elected after a resign.
@@ -44,12 +44,12 @@ pub async fn a_second_candidate_waits_until_the_first_resigns(fixture: &dyn Fixt
     let leader = lead(&*first, &election).await;
     let mut waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     waiting.keeps_waiting().await;
-    assert!(leader.check().is_ok());
+    leader.check().expect("it leads");
     let (handle, token) = (leader.handle(), leader.token());
     leader.resign().await.expect("confirmed");
     let successor = waiting.wins(fixture.prompt()).await;
     assert_eq!(handle.check(), Err(Loss::Closed));
-    assert!(successor.check().is_ok());
+    successor.check().expect("it leads");
     assert!(successor.token() > token);
     records(fixture, &election, 1, fixture.prompt()).await;
 }
@@ -120,7 +120,7 @@ pub async fn a_leadership_outlives_the_runtime_that_it_was_won_on(fixture: &dyn 
     renewed(&leader).await;
     let next = Campaign::queued(fixture, &*second, &election, 2).await;
     leader.resign().await.expect("confirmed");
-    assert!(next.wins(fixture.prompt()).await.check().is_ok());
+    next.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// Invalid names are rejected before any request is sent, and all valid ones work.

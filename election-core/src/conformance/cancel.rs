@@ -61,7 +61,7 @@ pub async fn a_waiting_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fi
     for polls in 0..MAX_POLLS {
         let outcome = drop_at_poll(elector.campaign(candidate("dropped")), polls, QUIET).await;
         records(fixture, &election, 1, fixture.prompt()).await;
-        assert!(leader.check().is_ok());
+        leader.check().expect("it leads");
         match outcome {
             PollOutcome::Done(result) => {
                 let won = result.expect("a campaign behind a leader keeps waiting");
@@ -122,12 +122,12 @@ pub async fn a_waiter_that_leaves_does_not_disturb_the_queue(fixture: &dyn Fixtu
     drop(leaving);
     records(fixture, &election, 3, fixture.prompt()).await;
     next.keeps_waiting().await;
-    assert!(leader.check().is_ok());
+    leader.check().expect("it leads");
     leader.resign().await.expect("confirmed");
     let next = next.wins(fixture.prompt()).await;
     last.keeps_waiting().await;
     drop(next);
-    assert!(last.wins(fixture.prompt()).await.check().is_ok());
+    last.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// The record of a campaign dropped during a partition is removed within the TTL, so the next candidate can lead.
@@ -142,6 +142,6 @@ pub async fn a_campaign_dropped_in_a_partition_is_removed_within_the_ttl(fixture
     let next = next.wins(fixture.takeover_bound()).await;
     records(fixture, &election, 1, fixture.prompt()).await;
     second.heal().await;
-    assert!(next.check().is_ok());
+    next.check().expect("it leads");
     records(fixture, &election, 1, fixture.prompt()).await;
 }

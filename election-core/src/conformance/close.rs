@@ -30,7 +30,7 @@ pub async fn close_ends_everything(fixture: &dyn Fixture) {
     // A later resign or drop does not affect the successor.
     assert_eq!(leader.resign().await.expect_err("it had ended").kind(), Kind::NotLeader);
     drop(other);
-    assert!(next.check().is_ok());
+    next.check().expect("it leads");
     assert_eq!(fixture.records(&election).await, 1);
 }
 
@@ -48,7 +48,7 @@ pub async fn close_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     // The service cannot confirm it, so it must fail, and in time.
     let closed = within(fixture.unreachable_bound(), "close in a partition", closed).await;
     assert!(closed.expect("no panic").is_err());
-    assert!(waiting.wins(fixture.takeover_bound()).await.check().is_ok());
+    waiting.wins(fixture.takeover_bound()).await.check().expect("it leads");
 }
 
 /// `close` completes in the background if its future is dropped after the first poll.
@@ -74,6 +74,6 @@ pub async fn an_unpolled_campaign_ends_with_its_coordinator(fixture: &dyn Fixtur
     }
     within(HANG_TIMEOUT, "close", first.coordinator().close()).await.expect("confirmed");
     records(fixture, &election, 1, fixture.prompt()).await;
-    assert!(leader.check().is_ok());
+    leader.check().expect("it leads");
     assert_eq!(within(HANG_TIMEOUT, "the campaign", held).await.expect_err("closed").kind(), Kind::Closed);
 }

@@ -14,7 +14,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::fixture::{Fixture, Process};
-use crate::{Candidate, ElectionName, Elector, Error, Leadership, LeadershipHandle, Result, clock::Instant};
+use crate::{
+    Candidate, ElectionName, Elector, Error, Leadership, LeadershipHandle, Loss, Result, clock::Instant,
+};
 
 /// The timeout for operations that no law bounds. Only a hang exceeds it.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,12 +45,20 @@ pub(super) fn elector(process: &dyn Process, election: &ElectionName) -> Arc<dyn
     process.coordinator().elector(election.as_str()).expect("a valid name")
 }
 
-/// Awaits `future`, and panics with `what` if it takes longer than `bound`.
+/// Awaits `future`, and panics with `what` if it takes longer than `bound`. `cargo xtask test` repeats a test that
+/// "timed out".
 pub(super) async fn within<T>(bound: Duration, what: &str, future: impl Future<Output = T>) -> T {
     match timeout(bound, future).await {
         Ok(output) => output,
         Err(_) => panic!("timed out after {bound:?} waiting for {what}"),
     }
+}
+
+/// Waits for a loss that the deadline enforces. A busy machine cannot delay that, so this does not say "timed out".
+pub(super) async fn expires(bound: Duration, leadership: &LeadershipHandle) -> Loss {
+    timeout(bound, leadership.lost())
+        .await
+        .unwrap_or_else(|_| panic!("not lost after {bound:?}: {leadership:?}"))
 }
 
 /// Polls `condition` until it holds, and panics with `what` if that takes longer than `bound`.
@@ -74,9 +84,9 @@ pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, coun
     }
     let late = timeout(HANG_TIMEOUT, poll_until(reached)).await.is_ok();
     let found = fixture.records(election).await;
-    // The wording matters: `cargo xtask test` retries a test that was "too late", which a busy machine can cause, but
-    // never one that leaked a record.
-    let verdict = if !late && found > count { "LEFT BEHIND" } else { "too late" };
+    // The wording matters: `cargo xtask test` repeats a test that failed for its "TIMING", which a busy machine can cause,
+    // but never one that leaked a record.
+    let verdict = if !late && found > count { "LEFT BEHIND" } else { "TIMING" };
     panic!(
         "{verdict}: waited {bound:?} for {count} records in election {election}, and later there are {found}"
     );
@@ -250,7 +260,7 @@ pub(super) async fn drop_at_poll<F: Future>(
 }
 
 /// Checks a leadership in a tight loop on its own thread, to find the time of its last successful check.
-pub(super) struct LastClaim(oneshot::Receiver<Instant>);
+pub(super) struct LastClaim(oneshot::Receiver<Instant>, LeadershipHandle);
 
 impl LastClaim {
     pub(super) fn watch(handle: LeadershipHandle) -> Self {
@@ -258,6 +268,7 @@ impl LastClaim {
         // Read the clock before the check, so that a pause of this thread cannot cause a false overlap.
         let mut last = Instant::now();
         handle.check().expect("valid when the watching begins");
+        let claim = Self(receiver, handle.clone());
         thread::spawn(move || {
             // Stop if the law has already failed.
             while !sender.is_closed() {
@@ -270,12 +281,16 @@ impl LastClaim {
             }
             let _ = sender.send(last);
         });
-        Self(receiver)
+        claim
     }
 
     /// Waits until the leadership ends, and returns a time just before its last successful check.
     pub(super) async fn at(self, bound: Duration) -> Instant {
-        within(bound, "the end of a leadership", self.0).await.expect("the thread sends its result")
+        let Ok(last) = timeout(bound, self.0).await else {
+            assert!(self.1.check().is_err(), "its check still succeeds after {bound:?}");
+            panic!("timed out after {bound:?} waiting for the thread that checks a leadership");
+        };
+        last.expect("the thread sends its result")
     }
 }
 

@@ -16,15 +16,15 @@ pub async fn elections_never_interfere(fixture: &dyn Fixture) {
         led.push(lead(if i % 2 == 0 { &*first } else { &*second }, &fixture.election(election)).await);
         assert_eq!(fixture.records(&fixture.election(election)).await, 1, "{election}");
     }
-    assert!(led.iter().all(|leader| leader.check().is_ok()));
+    led.iter().try_for_each(|leader| leader.check().map(drop)).expect("it leads");
     let mut waiting = Campaign::queued(fixture, &*second, &fixture.election("a"), 2).await;
     for other in led.split_off(1) {
         other.resign().await.expect("confirmed");
     }
     waiting.keeps_waiting().await;
-    assert!(led[0].check().is_ok());
+    led[0].check().expect("it leads");
     led.pop().expect("the leader of a").resign().await.expect("confirmed");
-    assert!(waiting.wins(fixture.prompt()).await.check().is_ok());
+    waiting.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// Observers see the leaders of their own election only.
@@ -66,6 +66,6 @@ pub async fn removals_touch_no_other_election(fixture: &dyn Fixture) {
     within(fixture.prompt(), "the loss of the removed leadership", short.lost()).await;
     // After a round trip on the same session, any notification about the other election would have arrived.
     lead(&*process, &fixture.election("after")).await.resign().await.expect("confirmed");
-    assert_eq!(long.check(), Ok(long.token()));
+    assert_eq!(long.check().expect("it leads"), long.token());
     assert_eq!(fixture.records(&fixture.election("ab")).await, 1);
 }

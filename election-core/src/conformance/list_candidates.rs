@@ -103,7 +103,7 @@ pub async fn a_list_dropped_anywhere_changes_nothing(fixture: &dyn Fixture) {
         }
         assert!(polls + 1 < MAX_POLLS, "the list never came");
     }
-    assert!(leader.check().is_ok());
+    leader.check().expect("it leads");
     assert_eq!(list(&*process, &election).await.len(), 1);
     assert_eq!(fixture.records(&election).await, 1);
 }

@@ -2,7 +2,7 @@
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, LastClaim, lead, lead_retrying, records, renewed, setup, within,
+    Campaign, HANG_TIMEOUT, LastClaim, expires, lead, lead_retrying, records, renewed, setup, within,
 };
 use crate::Loss;
 use crate::clock::Instant;
@@ -39,7 +39,7 @@ pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     process.sever();
     // Every proven renewal was sent before this instant.
     let severed = Instant::now();
-    let loss = within(fixture.ttl() * 2, "lost() in a partition", leader.lost()).await;
+    let loss = expires(fixture.ttl() * 2, &leader).await;
     assert_eq!(leader.check(), Err(loss));
     let lasted = claim.at(HANG_TIMEOUT).await.saturating_duration_since(severed);
     assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the partition began");
@@ -62,10 +62,10 @@ pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
     let successor = waiting.wins(fixture.prompt()).await;
     assert!(successor.token() > leader.token());
     // The session and its other leaderships are unaffected.
-    assert!(elsewhere.check().is_ok());
+    elsewhere.check().expect("it leads");
     drop(leader);
     let next = Campaign::queued(fixture, &*first, &election, 2).await;
-    assert!(successor.check().is_ok());
+    successor.check().expect("it leads");
     successor.resign().await.expect("confirmed");
     let next = next.wins(fixture.prompt()).await;
     fixture.delete_record(&election, next.token()).await;
@@ -105,9 +105,9 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     assert_eq!(leader.check(), Err(Loss::Stalled));
     assert!(successor.token() > leader.token());
     // The session and its other leaderships are unaffected.
-    assert!(elsewhere.check().is_ok());
+    elsewhere.check().expect("it leads");
     leader.restart_watchdog(timeout);
     assert_eq!(leader.check(), Err(Loss::Stalled), "a late restart revives nothing");
     drop(leader);
-    assert!(successor.check().is_ok());
+    successor.check().expect("it leads");
 }

@@ -8,8 +8,8 @@ use futures::{FutureExt, StreamExt};
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, PollOutcome, QUIET, cycle, drop_at_poll, elector, lead, on_temporary_runtime,
-    setup, within,
+    Campaign, HANG_TIMEOUT, PollOutcome, QUIET, cycle, drop_at_poll, elector, expires, lead,
+    on_temporary_runtime, setup, within,
 };
 use crate::{ElectionName, FencingToken, Kind, Leader, LeaderEvent, LeaderEvents};
 
@@ -234,7 +234,7 @@ pub async fn an_observer_outlives_its_process_session(fixture: &dyn Fixture) {
     let mut observer = Observer::new(&*watching, &election);
     assert_eq!(observer.next().await, LeaderEvent::Vacant);
     watching.expire().await;
-    within(fixture.takeover_bound(), "the loss of an expired leadership", own.lost()).await;
+    expires(fixture.takeover_bound(), &own).await;
     let leader = lead(&*process, &election).await;
     observer.sees(leader.token()).await;
     leader.resign().await.expect("confirmed");

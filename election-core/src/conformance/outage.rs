@@ -66,7 +66,7 @@ pub async fn claims_end_and_tokens_increase_over_a_restart(fixture: &dyn Fixture
     let next = lead_retrying(&*process, &election).await;
     assert!(next.token() > leader.token());
     drop(leader);
-    assert!(next.check().is_ok());
+    next.check().expect("it leads");
     records(fixture, &election, 1, fixture.takeover_bound()).await;
 }
 

@@ -54,5 +54,5 @@ pub async fn a_waiter_keeps_its_place_through_a_short_outage(fixture: &dyn Fixtu
     let waiting = waiting.wins(fixture.takeover_bound()).await;
     assert!(!last.is_finished());
     drop(waiting);
-    assert!(last.wins(fixture.prompt()).await.check().is_ok());
+    last.wins(fixture.prompt()).await.check().expect("it leads");
 }

@@ -2,7 +2,8 @@
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, PollOutcome, drop_at_poll, elector, eventually, lead, records, setup, within,
+    Campaign, HANG_TIMEOUT, PollOutcome, drop_at_poll, elector, eventually, expires, lead, records, setup,
+    within,
 };
 use crate::{Kind, Loss};
 
@@ -58,14 +59,14 @@ pub async fn a_late_resign_does_not_affect_the_successor(fixture: &dyn Fixture) 
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     first.expire().await;
     let successor = waiting.wins(fixture.takeover_bound()).await;
-    within(HANG_TIMEOUT, "the loss of an expired leadership", leader.lost()).await;
+    expires(HANG_TIMEOUT, &leader).await;
     let error = within(HANG_TIMEOUT, "a late resign", leader.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), Kind::NotLeader, "{error}");
     // Nor does it affect a new candidacy of the same process.
     let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
-    assert!(successor.check().is_ok());
+    successor.check().expect("it leads");
     successor.resign().await.expect("confirmed");
-    assert!(next.wins(fixture.prompt()).await.check().is_ok());
+    next.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// A stale resign does not remove the same process's next record in the same election, on the same session.
@@ -80,7 +81,7 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
     assert_eq!(error.kind(), Kind::NotLeader, "{error}");
     // After a round trip on the same session, any stale removal would have taken effect.
     lead(&*process, &fixture.election("after")).await.resign().await.expect("confirmed");
-    assert_eq!(present.check(), Ok(present.token()));
+    assert_eq!(present.check().expect("it leads"), present.token());
     assert_eq!(fixture.records(&election).await, 1);
 }
 
@@ -100,9 +101,9 @@ pub async fn resign_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) 
     let successor = waiting.wins(fixture.takeover_bound()).await;
     first.heal().await;
     let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
-    assert!(successor.check().is_ok());
+    successor.check().expect("it leads");
     successor.resign().await.expect("confirmed");
-    assert!(next.wins(fixture.prompt()).await.check().is_ok());
+    next.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// A resignation that starts during a partition takes effect, exactly once, when the partition heals.
@@ -118,6 +119,6 @@ pub async fn resign_completes_when_the_partition_heals(fixture: &dyn Fixture) {
     let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
     successor.resign().await.expect("confirmed");
     let next = next.wins(fixture.prompt()).await;
-    assert!(next.check().is_ok());
+    next.check().expect("it leads");
     records(fixture, &election, 1, fixture.prompt()).await;
 }

@@ -9,7 +9,8 @@ use tokio::time::sleep;
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, candidate, elector, eventually, lead, lead_retrying, records, setup, within,
+    Campaign, HANG_TIMEOUT, candidate, elector, eventually, expires, lead, lead_retrying, records, setup,
+    within,
 };
 use crate::clock::Instant;
 use crate::{Kind, Leadership};
@@ -23,7 +24,7 @@ pub async fn an_expired_session_fails_its_waiting_campaign(fixture: &dyn Fixture
     let error = waiting.fails(fixture.takeover_bound()).await;
     assert_eq!(error.kind(), Kind::SessionLost, "{error}");
     records(fixture, &election, 1, fixture.prompt()).await;
-    assert!(leader.check().is_ok());
+    leader.check().expect("it leads");
 }
 
 /// A candidate whose session has expired never wins, even if the leader resigns right after the expiry.
@@ -37,7 +38,7 @@ pub async fn a_candidate_whose_session_has_gone_never_wins(fixture: &dyn Fixture
     let next = next.wins(fixture.takeover_bound()).await;
     let error = gone.fails(fixture.takeover_bound()).await;
     assert_eq!(error.kind(), Kind::SessionLost, "{error}");
-    assert!(next.check().is_ok());
+    next.check().expect("it leads");
     records(fixture, &election, 1, fixture.prompt()).await;
 }
 
@@ -53,7 +54,7 @@ pub async fn a_partitioned_waiter_fails_at_its_deadline(fixture: &dyn Fixture) {
     second.heal().await;
     let again = Campaign::queued_retrying(fixture, &*second, &election, 2).await;
     leader.resign().await.expect("confirmed");
-    assert!(again.wins(fixture.prompt()).await.check().is_ok());
+    again.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// A waiting candidate whose own record is deleted fails with `SessionLost` and never wins.
@@ -70,7 +71,7 @@ pub async fn a_waiter_whose_record_is_deleted_fails(fixture: &dyn Fixture) {
     // Its session is unaffected.
     let again = Campaign::queued(fixture, &*second, &election, 2).await;
     leader.resign().await.expect("confirmed");
-    assert!(again.wins(fixture.prompt()).await.check().is_ok());
+    again.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// A waiting candidate does not win if its own record and the leader's are deleted together.
@@ -95,7 +96,7 @@ pub async fn a_new_session_replaces_an_expired_one(fixture: &dyn Fixture) {
         let leader = lead_retrying(&*process, &election).await;
         assert!(Some(leader.token()) > token, "SAFETY BROKEN: {} after {token:?}", leader.token());
         token = Some(leader.token());
-        assert_eq!(leader.check(), Ok(leader.token()));
+        assert_eq!(leader.check().expect("it leads"), leader.token());
         process.expire().await;
         records(fixture, &election, 0, fixture.prompt()).await;
     }
@@ -177,7 +178,7 @@ pub async fn a_thousand_elections_share_one_session(fixture: &dyn Fixture) {
     assert_eq!(fixture.records(&fixture.election("e999")).await, 1);
     process.expire().await;
     for leadership in &led {
-        within(fixture.takeover_bound(), "the loss of each of a thousand", leadership.lost()).await;
+        expires(fixture.takeover_bound(), leadership).await;
     }
     assert_eq!(fixture.records(&fixture.election("e0")).await, 0);
 }

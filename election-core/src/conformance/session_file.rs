@@ -66,7 +66,7 @@ pub async fn ending_a_stored_session_removes_all_its_records(fixture: &dyn Fixtu
     fixture.end_session(&file.read().await.session).await;
     records(fixture, &second_election, 0, fixture.prompt()).await;
     records(fixture, &election, 1, fixture.prompt()).await;
-    assert!(leader.check().is_ok());
+    leader.check().expect("it leads");
 }
 
 /// Closing the coordinator removes the file, so that a supervisor has nothing to do.

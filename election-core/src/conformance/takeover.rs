@@ -42,7 +42,7 @@ pub async fn a_partitioned_leader_stops_before_its_successor_starts(fixture: &dy
         first.heal().await;
         // The old leader is reconnected, and its resignation must not affect the successor.
         drop(leader);
-        assert!(successor.check().is_ok());
+        successor.check().expect("it leads");
         successor.resign().await.expect("confirmed");
         records(fixture, &election, 0, fixture.prompt()).await;
     }
@@ -63,7 +63,7 @@ pub async fn a_leadership_survives_a_short_partition(fixture: &dyn Fixture) {
     renewed(&leader).await;
     waiting.keeps_waiting().await;
     leader.resign().await.expect("confirmed");
-    assert!(waiting.wins(fixture.prompt()).await.check().is_ok());
+    waiting.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// A graceful handover does not wait for the TTL.
@@ -83,7 +83,7 @@ pub async fn a_handover_is_far_faster_than_a_takeover(fixture: &dyn Fixture) {
     times.sort();
     // Use the median, to tolerate a briefly busy machine.
     let (median, bound) = (times[HANDOVERS / 2], fixture.ttl() / 5);
-    assert!(median < bound, "handovers took {times:?}, the bound is {bound:?}");
+    assert!(median < bound, "TIMING: handovers took {times:?}, the bound is {bound:?}");
 }
 
 /// A crashed waiting candidate blocks the queue for no longer than the takeover bound.
@@ -95,5 +95,5 @@ pub async fn a_crashed_waiter_is_skipped(fixture: &dyn Fixture) {
     second.crash();
     leader.resign().await.expect("confirmed");
     let successor = waiting.result(fixture.takeover_bound(), "the waiter behind a crashed one").await;
-    assert!(successor.expect("elected").check().is_ok());
+    successor.expect("elected").check().expect("it leads");
 }

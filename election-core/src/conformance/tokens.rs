@@ -1,7 +1,7 @@
 //! Tokens strictly increase, whatever happens between two leaderships.
 
 use super::fixture::{Fixture, Process};
-use super::helpers::{Campaign, HANG_TIMEOUT, lead, lead_retrying, records, setup, within};
+use super::helpers::{Campaign, HANG_TIMEOUT, expires, lead, lead_retrying, records, setup, within};
 use crate::{ElectionName, FencingToken};
 
 /// Wins, asserts that the token has increased, and resigns.
@@ -37,7 +37,7 @@ pub async fn tokens_increase_over_a_loss(fixture: &dyn Fixture) {
     let successor = waiting.wins(fixture.takeover_bound()).await;
     assert!(successor.token() > crashed.token());
     second.expire().await;
-    within(fixture.takeover_bound(), "the loss of an expired leadership", successor.lost()).await;
+    expires(fixture.takeover_bound(), &successor).await;
     assert!(lead_retrying(&*second, &election).await.token() > successor.token());
 }
 
@@ -68,7 +68,7 @@ pub async fn a_removed_election_can_be_used_again(fixture: &dyn Fixture) {
     drop(leader);
     let next = Campaign::queued(fixture, &*first, &election, 2).await;
     successor.resign().await.expect("confirmed");
-    assert!(next.wins(fixture.prompt()).await.check().is_ok());
+    next.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
 /// Under contention, tokens strictly increase in the order of the leaderships.

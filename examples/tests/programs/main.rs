@@ -42,7 +42,8 @@ impl Program {
             }
             None
         };
-        let found = tokio::time::timeout(Duration::from_secs(30), found).await.ok().flatten();
+        let found = tokio::time::timeout(Duration::from_secs(30), found).await;
+        let found = found.unwrap_or_else(|_| panic!("timed out waiting for {words:?} after {output:?}"));
         found.unwrap_or_else(|| panic!("not {words:?} but {output:?}"))
     }
 
@@ -239,7 +240,9 @@ async fn a_collector_gets_the_metrics_and_traces_of_a_leadership() {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), found).await.unwrap_or_else(|_| panic!("no {word}"));
+        tokio::time::timeout(Duration::from_secs(30), found)
+            .await
+            .unwrap_or_else(|_| panic!("timed out waiting for {word}"));
     };
 
     let data = tempfile::tempdir().unwrap();

@@ -87,7 +87,7 @@ pub async fn run(
         tries,
         progress,
     };
-    ensure!(run.leads_since(0).await?, "no leader within {LEADER_WITHIN:?}, without any fault");
+    ensure!(run.leads_since(0).await?, "TIMING: no leader within {LEADER_WITHIN:?}, without any fault");
     run.inject_all(kinds, length, at_once).await?;
     run.finish(kinds).await
 }

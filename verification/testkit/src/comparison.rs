@@ -229,7 +229,7 @@ async fn try_library(
     }
     let missing = tallies.iter().filter(|tally| tally.done < args.trials).map(|tally| tally.row.fault);
     let missing: Vec<&str> = missing.collect();
-    ensure!(missing.is_empty(), "{name}: too few trials of {} counted", missing.join(", "));
+    ensure!(missing.is_empty(), "{name}: not exercised: too few trials of {} counted", missing.join(", "));
     Ok(())
 }
 
@@ -274,7 +274,7 @@ async fn try_fault(
     let leader = loop {
         ensure!(
             begun.elapsed() < STARTS_WITHIN,
-            "no leader with two waiting candidates within {STARTS_WITHIN:?}"
+            "TIMING: no leader with two waiting candidates within {STARTS_WITHIN:?}"
         );
         cluster.workers().try_for_each(|worker| worker.with_node(|node| node.expect_running()))?;
         acts.update()?;
@@ -335,7 +335,7 @@ async fn succession(
         if begun.elapsed() >= row.patience {
             ensure!(
                 !row.needs_successor,
-                "no other than {} led within {:?}",
+                "TIMING: no other than {} led within {:?}",
                 cluster.candidates()[leader],
                 row.patience
             );

@@ -57,9 +57,10 @@ mod work_dir;
 pub mod worker;
 pub mod zk;
 
-use std::{fmt::Display, net::SocketAddr, time::Duration};
+use std::{any::type_name, fmt::Display, net::SocketAddr, time::Duration};
 
 use anyhow::{Result, bail};
+use election_core::Loss;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -98,6 +99,19 @@ where
     }
 }
 
+/// Awaits `future`.
+///
+/// # Errors
+/// If `bound` passes first. As with [`until`], the message begins with "timed out", so `cargo xtask test` repeats the
+/// test. The exception is a future that returns a [`Loss`]: a leadership that lasts too long is not a matter of speed.
+pub async fn within<T>(what: impl Display, bound: Duration, future: impl Future<Output = T>) -> Result<T> {
+    match timeout(bound, future).await {
+        Ok(output) => Ok(output),
+        Err(_) if type_name::<T>() == type_name::<Loss>() => bail!("it still leads after {bound:?} ({what})"),
+        Err(_) => bail!("timed out after {bound:?} waiting for {what}"),
+    }
+}
+
 /// Sends a request on a new connection and reads until the server closes it. The timeout is short, because a paused
 /// server never responds and retrying is cheap.
 async fn ask(address: SocketAddr, request: &str) -> Result<String> {
@@ -122,4 +136,19 @@ pub struct Record {
     pub session: i64,
     /// The place in the queue: create revision (etcd) or `czxid` (ZooKeeper).
     pub order: i64,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_leadership_that_does_not_end_is_not_reported_as_a_timeout() {
+        let late = within("a leader", Duration::ZERO, pending::<()>()).await.unwrap_err();
+        assert_eq!(late.to_string(), "timed out after 0ns waiting for a leader");
+        let too_long = within("the loss", Duration::ZERO, pending::<Loss>()).await.unwrap_err();
+        assert_eq!(too_long.to_string(), "it still leads after 0ns (the loss)");
+    }
 }

@@ -458,7 +458,7 @@ impl Subnet {
                 return Ok(subnet);
             }
         }
-        bail!("all {SUBNETS} subnets of the tests are taken: end the tests that hold them")
+        bail!("SET-UP: all {SUBNETS} subnets of the tests are taken: end the tests that hold them")
     }
 
     /// The name of the link between the bridge and this process; at most 15 bytes.

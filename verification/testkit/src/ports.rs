@@ -40,7 +40,7 @@ impl Port {
                 return Ok(port);
             }
         }
-        bail!("no free port between {LOWEST} and {}", highest())
+        bail!("SET-UP: no free port between {LOWEST} and {}", highest())
     }
 
     fn try_lease(number: u16) -> Result<Option<Self>> {

@@ -214,7 +214,10 @@ impl Postgres {
     /// When the standby is down.
     pub async fn promote(&self, i: usize) -> Result<()> {
         self.require_standbys(i, "").await?;
-        ensure!(self.sql(i, "SELECT pg_promote()").await? == "t", "server {i} was not promoted in time");
+        ensure!(
+            self.sql(i, "SELECT pg_promote()").await? == "t",
+            "TIMING: server {i} was not promoted in time"
+        );
         self.primary.store(i, Ordering::SeqCst);
         Ok(())
     }
@@ -380,7 +383,9 @@ async fn wait_for(servers: &Servers, i: usize, address: SocketAddr) -> Result<()
         node.expect_not_ended()?;
         Ok(run("pg_isready", &["-d", &url]).await.ok().map(drop))
     });
-    ready.await.with_context(|| format!("the end of its log:\n{}", node.log_tail()))
+    ready
+        .await
+        .with_context(|| format!("SET-UP: the server did not start; its log ends:\n{}", node.log_tail()))
 }
 
 fn give_away(path: &Path) -> Result<()> {

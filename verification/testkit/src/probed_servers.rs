@@ -77,7 +77,9 @@ impl ProbedServers {
             let answer = ask(probe.address, probe.request).await.unwrap_or_default();
             Ok(answer.contains(probe.ready).then_some(()))
         });
-        ready.await.with_context(|| format!("the end of its log:\n{}", node.log_tail()))
+        ready
+            .await
+            .with_context(|| format!("SET-UP: the server did not start; its log ends:\n{}", node.log_tail()))
     }
 }
 

@@ -86,7 +86,7 @@ impl Process {
             }
             thread::sleep(Duration::from_millis(1));
         }
-        bail!("process {pid} does not stop")
+        bail!("timed out waiting for process {pid} to stop")
     }
 
     /// Lets it go on (SIGCONT).
@@ -158,7 +158,7 @@ impl Process {
             }
             thread::sleep(Duration::from_millis(1));
         }
-        bail!("the children of process {parent} do not stop")
+        bail!("timed out waiting for the children of process {parent} to stop")
     }
 
     fn child(&self) -> MutexGuard<'_, Child> {

@@ -1,20 +1,8 @@
 //! Counting what libtest prints.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    iter::Sum,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, iter::Sum, time::Duration};
 
-/// Printed by a test that saw a safety violation, such as two leaders. No repetition excuses that.
-pub(crate) const SAFETY_BROKEN: &str = "SAFETY BROKEN";
-
-/// Part of the message of a failed assertion that tokens increase.
-const NO_GROWTH: &str = ".token() > ";
-
-/// Printed by a conformance law that found a record long after its candidate had gone.
-const LEFT_BEHIND: &str = "LEFT BEHIND";
+use super::failure::Failure;
 
 /// The results of one test program.
 #[derive(Debug, Default)]
@@ -23,12 +11,8 @@ pub(super) struct Tally {
     failures: Vec<String>,
     /// The failed test whose output is being read.
     current_test: String,
-    /// The first error or panic message of each failed test, in its last failed try.
-    reasons: BTreeMap<String, String>,
-    /// Whether the previous line announced a panic, whose message is on the next one.
-    after_panic: bool,
-    /// Tests that saw a safety violation.
-    broken: BTreeSet<String>,
+    /// What each failed test printed in its last failed try. Output that belongs to no test is under the empty name.
+    outputs: BTreeMap<String, Failure>,
     /// Tests that failed, and passed when repeated.
     flaky: Vec<String>,
     /// For each missing server or tool, the number of tests that were skipped.
@@ -49,11 +33,8 @@ pub(super) struct Counts {
 impl Tally {
     /// Takes note of one line of output.
     pub(super) fn add(&mut self, line: &str) {
+        self.outputs.entry(self.current_test.clone()).or_default().add(line);
         let line = line.trim();
-        let after_panic = std::mem::replace(&mut self.after_panic, line.contains(" panicked at "));
-        if after_panic || line.starts_with("Error: ") {
-            self.reasons.entry(self.current_test.clone()).or_insert_with(|| line.to_owned());
-        }
         if let Some(counts) = line.strip_prefix("test result: ") {
             self.counts.add(counts);
         } else if let Some(test) =
@@ -64,15 +45,14 @@ impl Tally {
             line.strip_prefix("---- ").and_then(|test| test.strip_suffix(" stdout ----"))
         {
             test.clone_into(&mut self.current_test);
-        } else if [SAFETY_BROKEN, NO_GROWTH, LEFT_BEHIND].iter().any(|word| line.contains(word)) {
-            self.broken.insert(self.current_test.clone());
         } else if let Some((_, missing)) = line.split_once("skipped: no ") {
             *self.missing.entry(missing.to_owned()).or_default() += 1;
         }
     }
 
     pub(super) fn end(&mut self, success: bool, took: Duration) {
-        (self.success, self.took) = (success, took);
+        self.success = success;
+        self.took = took;
     }
 
     pub(super) fn took(&self) -> Duration {
@@ -99,32 +79,40 @@ impl Tally {
 
     /// Why a test failed, in one line. Its full output is far up in the log.
     pub(super) fn reason(&self, test: &str) -> &str {
-        self.reasons.get(test).map_or("see above", String::as_str)
+        self.outputs.get(test).and_then(Failure::reason).unwrap_or("see above")
     }
 
     pub(super) fn flaky(&self) -> &[String] {
         &self.flaky
     }
 
-    /// The failed tests that saw no safety violation. Empty if the program crashed, or if a violation cannot be
-    /// attributed to a test (`--nocapture`).
+    /// Why a failed test must not be repeated; `None` if it may be.
+    pub(super) fn why_final(&self, test: &str) -> Option<String> {
+        if u64::try_from(self.failures.len()) != Ok(self.counts.failed) {
+            Some("its program crashed".to_owned())
+        } else if self.outputs.get("").is_some_and(Failure::is_marked) {
+            Some("its program reported a violation that cannot be attributed to a test".to_owned())
+        } else {
+            self.outputs.get(test).unwrap_or(&Failure::default()).why_final()
+        }
+    }
+
+    /// The failed tests that a busy machine may have failed.
     pub(super) fn repeatable(&self) -> Vec<&str> {
-        let named = u64::try_from(self.failures.len()) == Ok(self.counts.failed) && !self.broken.contains("");
-        let repeatable = self.failures.iter().filter(|test| named && !self.broken.contains(*test));
-        repeatable.map(String::as_str).collect()
+        self.failures.iter().map(String::as_str).filter(|test| self.why_final(test).is_none()).collect()
     }
 
     /// Counts the repeatable tests that passed in `again` as flaky instead of failed.
     pub(super) fn merge_repetition(&mut self, again: &Self) {
         let asked = self.repeatable().len() as u64;
-        self.broken.extend(again.broken.iter().cloned());
-        self.reasons.extend(again.reasons.clone());
+        // A test that failed again is judged by that try alone, also if its program crashed before it printed why.
+        self.outputs.retain(|test, _| !again.failures.contains(test));
+        self.outputs.extend(again.outputs.clone());
         // A program that crashed has not run the remaining tests.
         let ended = again.success || again.counts.failed > 0;
         if ended && again.counts.passed + again.counts.failed >= asked {
-            let stays = |test: &String| self.broken.contains(test) || again.failures.contains(test);
-            let (failures, flaky): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut self.failures).into_iter().partition(stays);
+            let stays = |test: &String| self.why_final(test).is_some() || again.failures.contains(test);
+            let (failures, flaky): (Vec<_>, Vec<_>) = self.failures.iter().cloned().partition(stays);
             self.counts.passed += flaky.len() as u64;
             self.counts.failed -= flaky.len() as u64;
             self.success = failures.is_empty();
@@ -171,6 +159,17 @@ impl fmt::Display for Counts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test::SAFETY_BROKEN;
+
+    const PASSED: &str = "test result: ok. 1 passed; 0 failed; 0 ignored";
+
+    /// The output of a program in which these tests returned these errors, and `passed` others passed.
+    fn output(errors: &[(&str, &str)], passed: usize) -> String {
+        let names = errors.iter().map(|(test, _)| format!("test {test} ... FAILED\n"));
+        let texts = errors.iter().map(|(test, error)| format!("---- {test} stdout ----\nError: {error}\n"));
+        let result = format!("test result: FAILED. {passed} passed; {} failed; 0 ignored", errors.len());
+        names.chain(texts).chain([result]).collect()
+    }
 
     fn tally(output: &str, success: bool) -> Tally {
         let mut tally = Tally::default();
@@ -228,10 +227,11 @@ stack backtrace:",
 
     #[test]
     fn a_second_run_takes_back_only_what_it_has_run() {
-        let failed = "test x ... FAILED\ntest result: FAILED. 2 passed; 1 failed; 0 ignored";
-        let one = "test result: ok. 1 passed; 0 failed; 0 ignored";
+        let failed = &output(&[("x", "timed out")], 2);
         let none = "test result: ok. 0 passed; 0 failed; 0 ignored";
-        for (again, success, taken_back) in [(one, true, true), (none, true, false), (one, false, false)] {
+        for (again, success, taken_back) in
+            [(PASSED, true, true), (none, true, false), (PASSED, false, false)]
+        {
             let mut first = tally(failed, false);
             assert_eq!(first.repeatable(), ["x"]);
             first.merge_repetition(&tally(again, success));
@@ -242,44 +242,30 @@ stack backtrace:",
 
     #[test]
     fn each_repetition_takes_back_what_it_can() {
-        let two = "test x ... FAILED\ntest y ... FAILED\ntest result: FAILED. 0 passed; 2 failed; 0 ignored";
-        let mut late = tally(two, false);
-        late.merge_repetition(&tally(
-            "test y ... FAILED\ntest result: FAILED. 1 passed; 1 failed; 0 ignored",
-            false,
-        ));
+        let mut late = tally(&output(&[("x", "timed out"), ("y", "timed out")], 0), false);
+        late.merge_repetition(&tally(&output(&[("y", "timed out")], 1), false));
         assert_eq!((late.flaky(), late.repeatable()), (&["x".into()][..], vec!["y"]));
-        late.merge_repetition(&tally("test result: ok. 1 passed; 0 failed; 0 ignored", true));
+        late.merge_repetition(&tally(PASSED, true));
         assert!(late.is_success() && late.flaky().len() == 2);
     }
 
     #[test]
     fn two_leaders_are_not_taken_back() {
-        let report = include_str!("../../../verification/history/src/checker/report.rs");
-        assert!(report.contains(SAFETY_BROKEN), "the checker has another word for it");
-        let laws = include_str!("../../../election-core/src/conformance/helpers.rs");
-        assert!(laws.contains(LEFT_BEHIND), "the laws have another word for it");
-        let failed = format!(
-            "test late ... FAILED
-test two ... FAILED
----- two stdout ----
-verdict        VIOLATED: {SAFETY_BROKEN}
----- late stdout ----
-verdict        VIOLATED
-test result: FAILED. 1 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out"
-        );
-        let mut first = tally(&failed, false);
-        assert_eq!(first.repeatable(), ["late"]);
-        first.merge_repetition(&tally("test result: ok. 1 passed; 0 failed; 0 ignored", true));
-        assert!(!first.is_success());
-        assert_eq!((first.flaky(), first.failures()), (&["late".into()][..], &["two".into()][..]));
-        // A violation that a repetition sees is final, too.
-        let mut late =
-            tally("test late ... FAILED\ntest result: FAILED. 1 passed; 1 failed; 0 ignored", false);
-        late.merge_repetition(&tally(&failed.replace("two", "late"), false));
-        assert!(late.repeatable().is_empty() && !late.is_success());
-        // Without libtest's headers the violation cannot be attributed to a test.
-        let told_at_once = failed.replace("---- two stdout ----", "").replace("---- late stdout ----", "");
-        assert!(tally(&told_at_once, false).repeatable().is_empty());
+        for error in ["two leaders", &format!("timed out\n{SAFETY_BROKEN}")] {
+            let mut first = tally(&output(&[("two", error), ("late", "timed out")], 1), false);
+            assert_eq!(first.repeatable(), ["late"]);
+            first.merge_repetition(&tally(PASSED, true));
+            assert!(!first.is_success());
+            assert_eq!((first.flaky(), first.failures()), (&["late".into()][..], &["two".into()][..]));
+            // What a repetition sees is final, too, even if its program crashes before it says what.
+            for again in [&output(&[("late", error)], 0), "test late ... FAILED"] {
+                let mut late = tally(&output(&[("late", "timed out")], 1), false);
+                late.merge_repetition(&tally(again, false));
+                assert!(late.repeatable().is_empty() && !late.is_success());
+            }
+        }
+        // Without libtest's header the violation cannot be attributed to a test.
+        let uncaptured = format!("{SAFETY_BROKEN}\n{}", output(&[("late", "timed out")], 1));
+        assert!(tally(&uncaptured, false).repeatable().is_empty());
     }
 }

@@ -90,9 +90,9 @@ async fn a_renewal_waits_behind_a_bounded_number_of_requests() {
     // Some may have been retried.
     let campaigns = before(renewal.clone(), |number| Request::Write { key, command: campaign(number) });
     let campaigns = campaigns.await;
-    assert!(campaigns < 200, "{campaigns} campaigns of a thousand were before it");
+    assert!(campaigns < 200, "TIMING: {campaigns} campaigns of a thousand were before it");
     let observations = before(renewal, |number| Request::Observe { election: format!("e-{number}") }).await;
-    assert!(observations < 3 * MAX_READS, "{observations} observations of a thousand were before it");
+    assert!(observations < 3 * MAX_READS, "TIMING: {observations} observations of a thousand were before it");
 }
 
 /// Closing the session removes all its candidacies in one entry.
@@ -105,7 +105,7 @@ async fn closing_a_session_does_not_wait_for_its_withdrawals() {
         write(Command::Withdraw { candidacy, floor: 0, election: "e".into() })
     };
     let end = write(Command::CloseSession { session: 1 });
-    assert!(before(end, withdraw).await < 3 * MAX_WRITES);
+    assert!(before(end, withdraw).await < 3 * MAX_WRITES, "TIMING");
 }
 
 /// Three members are partitioned: two redirect to the old leader, which knows no leader.

@@ -123,7 +123,7 @@ impl Fault for Partition {
         let Some(server) = self.server else { return Ok(()) };
         if let Some(victim) = &self.victim {
             let link_up = cluster.server_of(victim.worker(cluster).host())? == server;
-            ensure!(link_up, "the leader's client had gone to another server");
+            ensure!(link_up, "not exercised: the leader's client had gone to another server");
         } else if self.shape == Shape::ServerLeaderAndVoter {
             let voter = another(&mut self.rng, cluster.servers().len(), server);
             cluster.service().node(voter).restart()?;

@@ -210,7 +210,7 @@ impl Fault for FullDisk {
         match cluster.servers()[server].run("dd", &["if=/dev/zero", &output, "bs=16k"]) {
             Err(error) if format!("{error:#}").contains(NO_SPACE) => Ok(()),
             Err(error) => Err(error),
-            Ok(_) => bail!("the disk never filled up"),
+            Ok(_) => bail!("not exercised: the disk never filled up"),
         }
     }
 

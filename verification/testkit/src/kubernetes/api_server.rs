@@ -298,7 +298,9 @@ impl Kubernetes {
             }
             Ok(ready.then_some(()))
         });
-        ready.await.with_context(|| format!("the end of its log:\n{}", node.log_tail()))
+        ready
+            .await
+            .with_context(|| format!("SET-UP: the server did not start; its log ends:\n{}", node.log_tail()))
     }
 
     fn client_of(&self, i: usize) -> Result<kube::Client> {

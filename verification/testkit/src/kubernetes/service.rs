@@ -80,7 +80,7 @@ impl KubernetesService {
                 Err(error) => failure = error.to_string(),
             }
         }
-        bail!("no API server has answered: {failure}")
+        bail!("timed out: no API server has answered: {failure}")
     }
 
     /// Removes the candidates whose records `goes` accepts. Returns whether there were any.

@@ -80,7 +80,7 @@ impl LineProcess {
         match timeout(bound, self.lines.recv()).await {
             Ok(Some(line)) => Ok(self.keep(line)),
             Ok(None) => bail!("the program has ended; {}", self.recent_output()),
-            Err(_) => bail!("no output within {bound:?}; {}", self.recent_output()),
+            Err(_) => bail!("timed out after {bound:?} waiting for output; {}", self.recent_output()),
         }
     }
 
@@ -101,7 +101,9 @@ impl LineProcess {
             }
         };
         let found = timeout(bound, search).await;
-        found.unwrap_or_else(|_| bail!("no such line within {bound:?}; {}", self.recent_output()))
+        found.unwrap_or_else(|_| {
+            bail!("timed out after {bound:?} waiting for a line; {}", self.recent_output())
+        })
     }
 
     /// A line that has arrived already; `None` if there is none.

@@ -185,7 +185,7 @@ async fn a_throttled_link_splits_a_single_write() {
     assert_eq!(read_byte(&mut stream).await, 7);
     let mut rest = [0; 999];
     let read = timeout(SOON, stream.read(&mut rest)).await.unwrap().unwrap();
-    assert!(read < rest.len(), "all of it at once");
+    assert!(read < rest.len(), "TIMING: all of it at once");
     timeout(SOON, stream.read_exact(&mut rest[read..])).await.unwrap().unwrap();
     // 99 pauses lie between 100 pieces.
     assert!(start.elapsed() >= Duration::from_millis(900));
@@ -284,5 +284,5 @@ async fn jitter_lets_connections_overtake_each_other_and_keeps_each_in_order() {
             break;
         }
     }
-    assert!(overtaken && proxy.disturbed() > 0, "nothing overtook anything");
+    assert!(overtaken && proxy.disturbed() > 0, "not exercised: nothing overtook anything");
 }

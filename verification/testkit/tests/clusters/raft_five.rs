@@ -69,6 +69,6 @@ async fn elections_go_on_without_two_members_and_end_without_three() -> Result<(
     after.check()?;
     assert!(after.token() > token);
     victims.try_for_each(|node| node.kill())?;
-    timeout(PATIENCE, after.lost()).await.context("the end of a leadership that no majority confirms")?;
+    testkit::within("the end of a leadership that no majority confirms", PATIENCE, after.lost()).await?;
     Ok(())
 }

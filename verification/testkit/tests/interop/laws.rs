@@ -172,7 +172,7 @@ pub(crate) async fn they_lead_after_our_session_has_gone(fixture: Fixture<impl S
     let mut theirs = fixture.theirs("theirs").await?;
     fixture.end_first_session().await?;
     theirs.leads().await?;
-    tokio::time::timeout(SOON, ours.lost()).await?;
+    testkit::within("the loss", SOON, ours.lost()).await?;
     assert!(ours.check().is_err());
     Ok(())
 }

@@ -64,9 +64,11 @@ pub(crate) async fn run(
     if report.verdict() != Verdict::Passed {
         let kept = folder.keep()?;
         let pictures = outcome.draw(&kept)?;
-        panic!("the histories are in {}, pictures: {pictures:?}\n{outcome}", kept.display());
+        // Every law that is not about safety has a time bound, and a fault that missed is a matter of time too.
+        let about = if report.safety_broken { "SAFETY BROKEN" } else { "TIMING" };
+        panic!("{about}: the histories are in {}, pictures: {pictures:?}\n{outcome}", kept.display());
     }
-    assert!(report.margin.is_some() || !changes, "leaders came and went, and no margin is known");
-    assert!(report.undecided.is_empty() || !resigns, "laws that were not judged: {:?}", report.undecided);
+    assert!(report.margin.is_some() || !changes, "not exercised: no margin is known");
+    assert!(report.undecided.is_empty() || !resigns, "not exercised: the laws {:?}", report.undecided);
     Ok(Some(outcome))
 }

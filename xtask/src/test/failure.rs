@@ -1,0 +1,282 @@
+//! Which failures of a test a busy machine can cause. Only those are repeated; an unknown failure is final.
+//!
+//! A failure is judged by its messages (each panic, and the error that the test returned), not by its logs. To have a
+//! new assertion about speed repeated, begin its message with `TIMING`. Never do that for one about a token, an overlap
+//! or a check that succeeded too long.
+
+/// Printed by a test that saw a safety violation, such as two leaders.
+pub(crate) const SAFETY_BROKEN: &str = "SAFETY BROKEN";
+
+/// Printed by a test that found a record long after its candidate had gone.
+const LEFT_BEHIND: &str = "LEFT BEHIND";
+
+/// How a message, or an error that it quotes, begins if it is about time or set-up.
+const KNOWN: &[&str] = &[
+    // The tests' own words: a bound on speed or cost, a server that did not start, a fault that missed.
+    "TIMING",
+    "SET-UP",
+    "not exercised",
+    // The helpers that wait with a bound, and `Kind::Timeout`.
+    "timed out",
+    // tokio's `Elapsed`. Here and below, `unwrap` prints the first form and `?` the second.
+    "Elapsed(())",
+    "deadline has elapsed",
+    // The retryable kinds of `Error`.
+    "Error { kind: Timeout",
+    "Error { kind: Unavailable",
+    "unavailable",
+    "Error { kind: SessionLost",
+    "session lost",
+    // The losses that a stall causes. A leadership that ends early is safe.
+    "Unproven",
+    "the deadline passed without a proven renewal",
+    "SessionExpired",
+    "the service ended the session",
+    // The tests' own clients of ZooKeeper and etcd.
+    "ConnectionLoss",
+    "connection to server has lost",
+    "request timed out",
+    "leader changed",
+    // Another process has taken a port.
+    "Os { code: 98",
+    "Address already in use",
+];
+
+/// What a stall puts on the left of an `assert_eq!` that expects another loss or another kind of error.
+const KNOWN_LEFT: &[&str] = &["Unproven", "Err(Unproven)", "Timeout", "Unavailable", "SessionLost"];
+
+/// What stands before a quoted error: the text of `expect` or a context, and the two forms of tokio's `JoinError`.
+const QUOTES: &[&str] = &[": ", "), \"", "panicked with message \""];
+
+/// What follows one of these is a printed value or a line of a log, and not the reason of the failure.
+const DATA: &[&str] = &["{", "[", "INFO ", "WARN ", "ERROR ", "DEBUG "];
+
+/// What a failed test has printed in one try.
+#[derive(Debug, Default, Clone)]
+pub(super) struct Failure {
+    messages: Vec<Message>,
+    /// Whether any line had a marker that rules out a repetition, whatever the messages say.
+    marked: bool,
+    next: Next,
+}
+
+/// A panic, or the error that a test returned.
+#[derive(Debug, Default, Clone)]
+struct Message {
+    /// Its first line, and the first line of each cause. The other lines are often a server's log.
+    lines: Vec<String>,
+    /// The values of a failed `assert_eq!`.
+    left: String,
+    right: String,
+}
+
+/// What the next line can be.
+#[derive(Debug, Default, Clone, Copy)]
+enum Next {
+    #[default]
+    Log,
+    Panic,
+    Rest,
+    FirstCause,
+    Cause,
+}
+
+impl Failure {
+    /// Takes note of one line of the test's output.
+    pub(super) fn add(&mut self, line: &str) {
+        self.marked |= line.contains(SAFETY_BROKEN) || line.contains(LEFT_BEHIND);
+        if line.starts_with("thread '") && line.contains(" panicked at ") {
+            self.messages.push(Message::default());
+            self.next = Next::Panic;
+        } else if line.starts_with("Error: ") {
+            self.messages.push(Message { lines: vec![line.to_owned()], ..Message::default() });
+            self.next = Next::Rest;
+        } else if let Some(message) = self.messages.last_mut() {
+            self.next = message.add(line, self.next);
+        }
+    }
+
+    pub(super) fn is_marked(&self) -> bool {
+        self.marked
+    }
+
+    /// Why the test must not be repeated; `None` if it may be.
+    pub(super) fn why_final(&self) -> Option<String> {
+        if self.marked {
+            return Some(format!("its output says {SAFETY_BROKEN} or {LEFT_BEHIND}"));
+        }
+        if self.messages.is_empty() {
+            return Some("it left no message to judge".to_owned());
+        }
+        let unknown = self.messages.iter().find(|message| !message.is_known())?;
+        Some(format!("`{}` is not known to be about time or set-up", unknown.first_line()))
+    }
+
+    /// The first line of its first message.
+    pub(super) fn reason(&self) -> Option<&str> {
+        self.messages.first().map(Message::first_line)
+    }
+}
+
+impl Message {
+    fn add(&mut self, line: &str, next: Next) -> Next {
+        match next {
+            Next::Log => Next::Log,
+            Next::Panic => {
+                self.lines.push(line.to_owned());
+                Next::Rest
+            }
+            Next::Rest if line == "Caused by:" => Next::FirstCause,
+            Next::Rest if line == "stack backtrace:" || line.starts_with("note: run with") => Next::Log,
+            Next::Rest => {
+                if let Some(left) = line.strip_prefix("  left: ") {
+                    left.clone_into(&mut self.left);
+                } else if let Some(right) = line.strip_prefix(" right: ") {
+                    right.clone_into(&mut self.right);
+                }
+                Next::Rest
+            }
+            Next::FirstCause => {
+                self.lines.push(line.trim().to_owned());
+                if is_numbered(line) { Next::Cause } else { Next::Log }
+            }
+            Next::Cause if line.is_empty() => Next::Log,
+            Next::Cause => {
+                self.lines.extend(is_numbered(line).then(|| line.trim().to_owned()));
+                Next::Cause
+            }
+        }
+    }
+
+    fn first_line(&self) -> &str {
+        self.lines.first().map_or("", String::as_str)
+    }
+
+    fn is_known(&self) -> bool {
+        match self.first_line().strip_prefix("assertion `left ") {
+            // `Ok` on the right could be a check that succeeded, in an assertion that is written the other way round.
+            Some(assertion) => {
+                assertion.contains("failed: TIMING")
+                    || (KNOWN_LEFT.contains(&self.left.as_str()) && !self.right.starts_with("Ok("))
+            }
+            None => self.lines.iter().any(|line| is_known(line)),
+        }
+    }
+}
+
+/// anyhow numbers the causes of an error if there are several, and indents their other lines further.
+fn is_numbered(line: &str) -> bool {
+    line.split_at_checked(5)
+        .is_some_and(|(number, rest)| number.trim_start().parse::<u8>().is_ok() && rest.starts_with(": "))
+}
+
+/// Whether the line, or an error that it quotes, begins with a known text.
+fn is_known(line: &str) -> bool {
+    let data = DATA.iter().filter_map(|sign| line.find(sign)).min().unwrap_or(line.len());
+    let quoted = QUOTES.iter().flat_map(|quote| line[..data].match_indices(quote));
+    let mut starts = quoted.map(|(at, quote)| at + quote.len()).chain([0]);
+    starts.any(|start| KNOWN.iter().any(|known| line[start..].starts_with(known)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PANIC: &str = "thread 'a' (7) panicked at tests/a.rs:1:2:";
+    const UNWRAP: &str = "called `Result::unwrap()` on an `Err` value";
+
+    fn why_final(output: &str) -> Option<String> {
+        let mut failure = Failure::default();
+        output.lines().for_each(|line| failure.add(line));
+        failure.why_final()
+    }
+
+    fn panic_is_repeated(message: &str) -> bool {
+        why_final(&format!("{PANIC}\n{message}")).is_none()
+    }
+
+    #[test]
+    fn a_wrong_token_an_overlap_and_a_check_that_succeeded_too_long_are_final() {
+        for message in [
+            "assertion failed: token > leader.token()",
+            "assertion failed: Some(leader.token()) > token",
+            "assertion failed: Some(brief.token()) > token",
+            "assertion failed: leader.token > seen.token",
+            "assertion failed: token > tokens[id as usize - 1]",
+            "assertion failed: restarted.wins() > token",
+            "its claim overlapped with its successor's",
+            "it claimed for 2.1s after the partition began",
+            "assertion `left == right` failed\n  left: Ok(FencingToken(3))\n right: Err(Unproven)",
+            "assertion `left == right` failed\n  left: Err(Unproven)\n right: Ok(FencingToken(3))",
+            "assertion `left == right` failed: timed out\n  left: 3\n right: 4",
+            "Condition failed: `leader.check() == Err(Loss::Unproven)` (Ok(FencingToken(3)) vs Err(Unproven))",
+            "Leadership(LeadershipHandle { token: FencingToken(3), valid: Err(Unproven) })",
+            "[Disconnected { error: Error { kind: Unavailable } }, Elected(3), Elected(2)]",
+            "2026-01-01T00:00:00Z  WARN election: renew: timed out: retry",
+            &format!("{UNWRAP}: Deposed"),
+            "",
+        ] {
+            assert!(!panic_is_repeated(message), "{message}");
+        }
+    }
+
+    #[test]
+    fn what_a_busy_machine_causes_is_repeated() {
+        for message in [
+            "timed out after 2s waiting for the election of the next candidate",
+            "TIMING: handovers took [1s, 2s], the bound is 1s",
+            "etcd: SET-UP: etcd-0 did not start; the end of its log:\nbind: address already in use",
+            "it leads: Unproven",
+            "elected: Error { kind: SessionLost, operation: Campaign }",
+            "etcd: campaign in election \"e\": unavailable: no server answers",
+            "no panic: JoinError::Panic(Id(9), \"timed out after 2s waiting for a renewal\", ...)",
+            "assertion `left == right` failed\n  left: Unproven\n right: Deposed",
+            &format!("{UNWRAP}: Elapsed(())"),
+        ] {
+            assert!(panic_is_repeated(message), "{message}");
+        }
+    }
+
+    #[test]
+    fn an_error_is_judged_by_its_causes_and_not_by_the_logs_in_them() {
+        let is_repeated = |error: anyhow::Error| why_final(&format!("Error: {error:?}")).is_none();
+        let late = || anyhow::anyhow!("timed out after 60s waiting for a line");
+        let wrong = || anyhow::anyhow!("two leaders; the log:\ntimed out\n\n0: timed out");
+        let log = "stdout:\nrenew: timed out\n\nstderr:\ntimed out";
+        assert!(is_repeated(late()) && is_repeated(late().context(log)));
+        assert!(is_repeated(late().context(log).context("after a kill")));
+        assert!(!is_repeated(wrong()) && !is_repeated(wrong().context(log)));
+        assert!(!is_repeated(wrong().context(log).context("after a kill")));
+        assert!(is_repeated(std::io::Error::from_raw_os_error(98).into()));
+    }
+
+    #[test]
+    fn every_message_must_be_known_and_a_marker_wins() {
+        let late = format!("{PANIC}\ntimed out after 2s waiting for a leader\n");
+        assert_eq!(why_final(&format!("a line of the log\n{late}{late}")), None);
+        let unknown = Some("`two leaders` is not known to be about time or set-up".to_owned());
+        assert_eq!(why_final(&format!("{late}{PANIC}\ntwo leaders")), unknown);
+        assert_eq!(why_final(&format!("timed out\n{PANIC}\ntwo leaders\ntimed out\n{late}")), unknown);
+        assert!(why_final("timed out").is_some());
+        for marker in [SAFETY_BROKEN, LEFT_BEHIND] {
+            assert!(why_final(&format!("{late}verdict        VIOLATED: {marker}")).is_some());
+        }
+    }
+
+    #[test]
+    fn the_words_are_those_of_the_sources() {
+        let laws = include_str!("../../../election-core/src/conformance/helpers.rs");
+        let testkit = include_str!("../../../verification/testkit/src/lib.rs");
+        let losses = include_str!("../../../election-core/src/deadline.rs");
+        let errors = include_str!("../../../election-core/src/error.rs");
+        for (source, words) in [
+            (include_str!("../../../verification/history/src/checker/report.rs"), &[SAFETY_BROKEN][..]),
+            (laws, &[SAFETY_BROKEN, LEFT_BEHIND, "\"TIMING", "\"timed out"]),
+            (testkit, &["\"timed out"]),
+            (losses, &["\"the deadline passed without a proven renewal", "\"the service ended the session"]),
+            (errors, &["\"unavailable", "\"timed out", "\"session lost", "(\"Error\")"]),
+        ] {
+            assert_eq!(words.iter().find(|word| !source.contains(**word)), None);
+        }
+    }
+}
