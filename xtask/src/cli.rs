@@ -17,7 +17,9 @@ pub(crate) struct Cli {
 pub(crate) enum Task {
     /// Install the servers and tools that the tests need and the machine lacks
     ///
-    /// With apt-get, as root or through sudo; otherwise it prints the one command to run.
+    /// With apt-get, as root or through sudo; otherwise it prints the one command to run. ZooKeeper 3.9 and client-go
+    /// are unpacked from the Debian archive among the machine's sources. Ubuntu has none: set `DEBIAN_MIRROR` to the URL of
+    /// one, or `cargo xtask test` skips the tests that need them.
     Setup,
     /// Run the unit and doc tests, and the conformance laws and the short tests of the backends on real servers
     ///
@@ -75,6 +77,7 @@ Environment:
   TESTKIT_LOGS=all    a failing test shows the servers' logs from the beginning
   TESTKIT_KEEP=1      the servers' folders are kept
   TESTKIT_SLOW=2      everything may take twice as long, sessions too: for a busy machine
+  DEBIAN_MIRROR=URL   where ZooKeeper 3.9 and client-go come from, if the machine is not Debian
   CI=true             a test whose server is missing fails instead of being skipped";
 
 /// What to test.

@@ -12,7 +12,7 @@ pub(crate) use zookeeper::FOLDER as ZOOKEEPER_FOLDER;
 
 use std::env;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 
 use crate::run::Run;
 use needs::PROTOC;
@@ -46,17 +46,21 @@ pub(crate) fn provide(needs: &[Need]) -> Result<Provided> {
     if !packages.is_empty() {
         let installed = apt::install(&packages);
         missing = absent(needs);
-        if let (Err(error), false) = (installed, missing.iter().all(|need| need.otherwise().is_some())) {
-            return Err(error);
+        if missing.iter().any(|need| need.otherwise().is_none()) {
+            installed?;
         }
     }
     let mut provided = Provided::default();
+    // One that cannot be had does not cost the others.
+    let mut errors = Vec::new();
     for need in &missing {
-        match need.otherwise() {
-            Some(get) => provided.environment.extend(get()?),
-            None => bail!("still missing after the installation: {}", need.name()),
+        match need.otherwise().map(|get| get()) {
+            Some(Ok(environment)) => provided.environment.extend(environment),
+            Some(Err(error)) => errors.push(format!("{}: {error:#}", need.name())),
+            None => errors.push(format!("still missing after the installation: {}", need.name())),
         }
     }
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
     println!("nothing is missing");
     Ok(provided)
 }

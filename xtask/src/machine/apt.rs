@@ -16,6 +16,9 @@ const LOCK_TIMEOUT: &str = "DPkg::Lock::Timeout=300";
 /// What Debian signs its archive with; Ubuntu has a package of it, too.
 pub(super) const DEBIAN_KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
+/// The variable with the URL of a Debian archive, for a machine whose sources have none, such as Ubuntu.
+const MIRROR: &str = "DEBIAN_MIRROR";
+
 /// Installs packages, as root or through sudo.
 pub(super) fn install(packages: &[&str]) -> Result<()> {
     if on_path("apt-get").is_none() {
@@ -64,11 +67,11 @@ impl Archive {
 
     fn open(kind: &str, release: &str, folder: &Path) -> Result<Self> {
         ensure!(on_path("apt-get").is_some(), "there is no apt-get here");
+        let mirror = mirror()?;
         let _ = fs::remove_dir_all(folder);
         fs::create_dir_all(folder.join("lists/partial"))?;
         let sources = format!(
-            "{kind}\nURIs: {}\nSuites: {release}\nComponents: main\nSigned-By: {DEBIAN_KEYS}\n",
-            archive()
+            "{kind}\nURIs: {mirror}\nSuites: {release}\nComponents: main\nSigned-By: {DEBIAN_KEYS}\n"
         );
         fs::write(folder.join("debian.sources"), sources)?;
         let archive = Self { release: release.to_owned(), folder: env::current_dir()?.join(folder) };
@@ -133,14 +136,30 @@ impl Archive {
     }
 }
 
-/// The Debian archive that this machine uses, or else the public one.
-fn archive() -> String {
-    let lists =
-        Run::new("apt-get").args(["indextargets", "--format", "$(ORIGIN)/$(LABEL) $(REPO_URI)"]).output();
-    let lists = lists.unwrap_or_default();
+/// The Debian archive that [`MIRROR`] names, or else the one among this machine's sources.
+fn mirror() -> Result<String> {
+    if let Some(mirror) = env::var(MIRROR).ok().filter(|mirror| !mirror.is_empty()) {
+        return Ok(mirror);
+    }
+    // Only its list says who publishes a source.
+    if !has_lists()
+        && let Some(apt) = Apt::with_rights()
+    {
+        apt.update();
+    }
+    let format = "$(ORIGIN)/$(LABEL) $(REPO_URI)";
+    debian_among(&Run::new("apt-get").args(["indextargets", "--format", format]).output()?)
+}
+
+fn debian_among(sources: &str) -> Result<String> {
     // Security updates have another label, and an archive of their own.
-    let own = lists.lines().find_map(|line| line.strip_prefix("Debian/Debian "));
-    own.unwrap_or("http://deb.debian.org/debian").to_owned()
+    let own = sources.lines().find_map(|line| line.strip_prefix("Debian/Debian "));
+    own.map(str::to_owned).with_context(|| {
+        format!(
+            "apt knows no Debian archive on this machine: on Debian run `apt-get update`, and elsewhere set {MIRROR} \
+             to the URL of a Debian mirror"
+        )
+    })
 }
 
 #[derive(Clone, Copy)]
@@ -179,4 +198,18 @@ impl Apt {
 fn has_lists() -> bool {
     let lists = fs::read_dir("/var/lib/apt/lists").into_iter().flatten().flatten();
     lists.map(|list| list.file_name()).any(|name| name.to_string_lossy().contains("Packages"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_archive_is_the_machines_own_or_there_is_none() {
+        let debian =
+            "Debian/Debian-Security http://a.example/security/\nDebian/Debian http://a.example/debian/\n";
+        assert_eq!(debian_among(debian).unwrap(), "http://a.example/debian/");
+        let error = debian_among("Ubuntu/Ubuntu http://a.example/ubuntu/\n").unwrap_err();
+        assert!(error.to_string().contains(MIRROR), "{error}");
+    }
 }
