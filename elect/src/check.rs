@@ -35,7 +35,8 @@ impl Check {
         };
         let leads = left > self.at_least.unwrap_or_default();
         if global.json {
-            let (token, left_ms) = (env::var("ELECT_TOKEN").ok(), left.as_millis());
+            let token = env::var("ELECT_TOKEN").ok();
+            let left_ms = left.as_millis();
             // A closed output must not turn a no into success.
             let _ = output::print(
                 &serde_json::json!({ "leads": leads, "token": token, "left_ms": left_ms }).to_string(),

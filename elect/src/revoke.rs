@@ -64,7 +64,8 @@ impl Revoke {
 
 /// Runs a command, and returns its exit code once no descendant is left.
 async fn supervise(command: &[OsString], global: &Global) -> Result<u8> {
-    let (mut signals, mut children) = (Signals::catch()?, Children::adopt()?);
+    let mut signals = Signals::catch()?;
+    let mut children = Children::adopt()?;
     children.start(&mut Exec::command(command, global))?;
     let status = loop {
         tokio::select! {

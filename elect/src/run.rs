@@ -106,9 +106,11 @@ impl Run {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         // First of all: process 1 of a container ignores signals that it does not catch.
         let signals = Signals::catch()?;
-        let (candidate, folder) = (self.identity.candidate()?, temporary_folder()?);
+        let candidate = self.identity.candidate()?;
+        let folder = temporary_folder()?;
         let (url, session_file) = self.complete_url(global.url()?, folder.path().join("session"))?;
-        let (children, orders) = (Children::adopt()?, Orders::new()?);
+        let children = Children::adopt()?;
+        let orders = Orders::new()?;
         // cron mails all output.
         let is_verbose = global.json || self.wait().is_none();
         let mut supervisor = Supervisor { signals, children, orders, folder, is_verbose };
@@ -181,7 +183,8 @@ impl Run {
     ) -> Result<Turn> {
         let give_up_at = self.wait().map(|wait| Instant::now() + wait);
         let coordinator = &**coordinator.insert(election::connect(url).await?);
-        let (election, id) = (self.election.as_str(), candidate.id().as_str());
+        let election = self.election.as_str();
+        let id = candidate.id().as_str();
         if is_verbose {
             tracing::info!(event = "waiting", election, id, "waiting for the leadership");
         }
@@ -226,7 +229,8 @@ impl Run {
 
     /// Campaigns until this process leads with enough time left to start COMMAND.
     async fn campaign(&self, coordinator: &dyn Coordinator, candidate: &Candidate) -> Result<Turn> {
-        let (elector, mut backoff) = (coordinator.elector(self.election.as_str())?, Backoff::default());
+        let elector = coordinator.elector(self.election.as_str())?;
+        let mut backoff = Backoff::default();
         loop {
             match elector.campaign(candidate.clone()).await {
                 Ok(leadership) => {
@@ -273,7 +277,9 @@ impl Run {
     /// Runs COMMAND, and returns the exit code. Whatever it returns, no process of COMMAND is left.
     async fn lead(&self, supervisor: &mut Supervisor, leadership: &Leadership, grace: Grace) -> Result<u8> {
         let Supervisor { signals, children, orders, folder, is_verbose } = supervisor;
-        let (election, token, started) = (self.election.as_str(), leadership.token(), Instant::now());
+        let election = self.election.as_str();
+        let token = leadership.token();
+        let started = Instant::now();
         if *is_verbose {
             log(
                 leadership,

@@ -57,7 +57,7 @@ pub(crate) fn build(cargo_test: Run) -> Result<Vec<Binary>> {
 
 /// The test program that a JSON message of cargo announces, if any.
 fn binary(message: &Value) -> Result<Option<Binary>> {
-    let (Some(program), true) = (message["executable"].as_str(), message["profile"]["test"] == true) else {
+    let Some(program) = message["executable"].as_str().filter(|_| message["profile"]["test"] == true) else {
         return Ok(None);
     };
     let text = |value: &Value| value.as_str().map(str::to_owned).context("cargo has changed its messages");
@@ -82,8 +82,12 @@ fn package(id: &str) -> &str {
 #[cfg(test)]
 impl Binary {
     pub(crate) fn named(package: &str, target: &str) -> Self {
-        let (package, target) = (package.to_owned(), target.to_owned());
-        Self { package, target, program: PathBuf::new(), folder: PathBuf::new() }
+        Self {
+            package: package.to_owned(),
+            target: target.to_owned(),
+            program: PathBuf::new(),
+            folder: PathBuf::new(),
+        }
     }
 }
 

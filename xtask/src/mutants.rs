@@ -162,7 +162,8 @@ fn cargo_in_copy(provided: &Provided) -> Result<Run> {
         files.extend(added.map(str::to_owned));
     }
     // The copy of an earlier run may have files that no longer exist.
-    let (listing, list) = (copy().join("files.txt"), files.join("\n"));
+    let listing = copy().join("files.txt");
+    let list = files.join("\n");
     if copy().exists() && fs::read_to_string(&listing).ok().as_ref() != Some(&list) {
         fs::remove_dir_all(copy())?;
     }

@@ -68,7 +68,8 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
     if steps.any_failed() {
         return;
     }
-    let (mut done, mut others) = (Vec::new(), Vec::new());
+    let mut done = Vec::new();
+    let mut others = Vec::new();
     let name = if laws.is_empty() { "build the tests" } else { "run the laws, and build the other tests" };
     steps.run(name, || {
         thread::scope(|scope| {
@@ -116,7 +117,8 @@ fn run_programs(
     selection: &Selection,
     at_once: usize,
 ) -> Result<Vec<(Binary, Tally)>> {
-    let (queue, (results, done)) = (Mutex::new(programs.into_iter()), mpsc::channel());
+    let queue = Mutex::new(programs.into_iter());
+    let (results, done) = mpsc::channel();
     let next = || queue.lock().ok()?.next();
     thread::scope(|scope| {
         for _ in 0..at_once {
@@ -168,7 +170,9 @@ fn run_program<S: AsRef<OsStr>>(
         let threads = 2 * thread::available_parallelism().map_or(1, usize::from);
         command.env("RUST_TEST_THREADS", threads.to_string());
     }
-    if let (Some(times), None) = (slow, env::var_os("TESTKIT_SLOW")) {
+    if let Some(times) = slow
+        && env::var_os("TESTKIT_SLOW").is_none()
+    {
         command.env("TESTKIT_SLOW", times.to_string());
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -83,7 +83,8 @@ async fn readiness(trackers: Trackers) -> (StatusCode, String) {
 /// are queued for it.
 async fn events(State(trackers): Trackers) -> impl IntoResponse {
     let reports = select_all(trackers.iter().map(|tracker| {
-        let (tracker, mut sent) = (tracker.clone(), None);
+        let tracker = tracker.clone();
+        let mut sent = None;
         let changed = stream::once(ready(())).chain(tracker.updates()).filter_map(move |()| {
             let report = Some(tracker.report());
             let event = (report != sent).then(|| Event::default().json_data(&report));

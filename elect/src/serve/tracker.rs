@@ -167,7 +167,8 @@ impl Tracker {
 
     /// Answers `/leader`. This process then does not resign for as long as the answer says.
     pub(super) fn answer(&self) -> Answer {
-        let (mut state, mut valid_for) = (State::Unknown, None);
+        let mut state = State::Unknown;
+        let mut valid_for = None;
         self.known.send_if_modified(|known| {
             let left;
             (state, left) = known.state();
@@ -187,7 +188,8 @@ impl Tracker {
         // If the read disagrees about the leader, its queue is out of date too.
         let read = known.fresh_read();
         let waiting = if state == read.state { read.waiting.clone() } else { Vec::new() };
-        let (queue, changes) = (Queue { state, waiting }, known.changes.clone());
+        let queue = Queue { state, waiting };
+        let changes = known.changes.clone();
         Report { election: self.election.to_string(), queue, leading: left.is_some(), since, changes }
     }
 

@@ -19,7 +19,8 @@ pub(super) fn check_empty(owner: &Owner, own: &Owner) -> Result<()> {
         owner.cgroup_namespace == own.cgroup_namespace,
         "the file was written in another cgroup namespace"
     );
-    let (unit, own) = (unit(relative(&owner.cgroup)?), relative(&own.cgroup)?);
+    let unit = unit(relative(&owner.cgroup)?);
+    let own = relative(&own.cgroup)?;
     // A missing cgroup counts as empty, so a wrong mount point would give a false proof. Use only a mount under which
     // our own cgroup lists our pid.
     let leads_to_us = |mount: &&Path| {

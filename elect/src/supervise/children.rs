@@ -105,7 +105,8 @@ impl Children {
 
     /// Kills all descendants, and returns only when none is left.
     pub(crate) async fn kill_all(&mut self) {
-        let (mut interval, mut warn_at) = (KILL_AGAIN, Some(Instant::now() + SLOW));
+        let mut interval = KILL_AGAIN;
+        let mut warn_at = Some(Instant::now() + SLOW);
         while self.reap() {
             let left = self.signal_all(Signal::KILL);
             if warn_at.take_if(|at| Instant::now() >= *at).is_some() {

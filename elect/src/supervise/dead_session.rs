@@ -75,7 +75,8 @@ pub(crate) async fn end(path: &Path, proof: Proof, linger: Duration) -> Result<O
         opened => File::from(opened.with_context(unreadable)?),
     };
     // Read it once, before the proof: a new process may replace it at any time.
-    let (metadata, contents) = (file.metadata()?, Contents::read_from(&file).with_context(unreadable)?);
+    let metadata = file.metadata()?;
+    let contents = Contents::read_from(&file).with_context(unreadable)?;
     // Its writer chooses the session, the process to prove dead, and the key files that we would use.
     if metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
         return Ok(Outcome::Refused(anyhow!("another user can write the file: run as the service's user")));

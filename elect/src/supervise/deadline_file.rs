@@ -25,14 +25,16 @@ pub(crate) fn remove(folder: &Path) {
 
 /// Writes the file now, and again for each deadline that is sent. A slow disk delays only the file.
 pub(crate) fn keep(folder: &Path, first: Instant) -> io::Result<watch::Sender<Instant>> {
-    let (path, own_folder) = (path(folder), folder.join("leading"));
+    let path = path(folder);
+    let own_folder = folder.join("leading");
     fs::create_dir(&own_folder)?;
     fs::set_permissions(own_folder, Permissions::from_mode(0o711))?;
     write(&path, first)?;
     let (sender, mut deadlines) = watch::channel(first);
     tokio::spawn(async move {
         while deadlines.changed().await.is_ok() {
-            let (path, deadline) = (path.clone(), *deadlines.borrow_and_update());
+            let path = path.clone();
+            let deadline = *deadlines.borrow_and_update();
             if let Ok(Err(error)) = spawn_blocking(move || write(&path, deadline)).await
                 && deadlines.has_changed().is_ok()
             {

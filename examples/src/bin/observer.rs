@@ -44,7 +44,8 @@ async fn main() -> anyhow::Result<()> {
     let log = tracing_subscriber::fmt::layer().with_ansi(stdout().is_terminal()).log_internal_errors(false);
     tracing_subscriber::registry().with(log.with_filter(filter)).init();
     let mut args = std::env::args().skip(1);
-    let (url, name) = (args.next().context(USAGE)?, args.next().context(USAGE)?);
+    let url = args.next().context(USAGE)?;
+    let name = args.next().context(USAGE)?;
     let listen: Option<SocketAddr> = args.next().map(|listen| listen.parse()).transpose().context(USAGE)?;
     let mut terminate = signal(SignalKind::terminate())?;
 

@@ -60,7 +60,8 @@ fn leads_somewhere(from: &Path, link: &str) -> bool {
 
 /// The headings of a document, as GitHub writes them into links.
 fn anchors(text: &str) -> HashSet<String> {
-    let (mut anchors, mut heading) = (HashSet::new(), None);
+    let mut anchors = HashSet::new();
+    let mut heading = None;
     for event in Parser::new(text) {
         match event {
             Event::Start(Tag::Heading { .. }) => heading = Some(String::new()),

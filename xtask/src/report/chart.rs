@@ -81,11 +81,9 @@ fn bars<'a>(
     mesh.x_label_formatter(&|value| show(measure, *value)).y_label_formatter(&name).draw()?;
     for (i, figure) in figures.iter().rev().enumerate() {
         let value = figure.value(measure).unwrap_or_default();
-        let (top, middle, bottom) = (
-            || if i == last { SegmentValue::Last } else { SegmentValue::Exact(i + 1) },
-            || SegmentValue::CenterOf(i),
-            || SegmentValue::Exact(i),
-        );
+        let top = || if i == last { SegmentValue::Last } else { SegmentValue::Exact(i + 1) };
+        let middle = || SegmentValue::CenterOf(i);
+        let bottom = || SegmentValue::Exact(i);
         let colour =
             VARIABLES.iter().find(|(_, name)| *name == figure.backend()).map_or(OTHER, |(colour, _)| *colour);
         let mut bar = Rectangle::new([(0.0, top()), (value, bottom())], colour.mix(0.55).filled());

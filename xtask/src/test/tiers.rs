@@ -85,8 +85,9 @@ impl Selection {
 }
 
 pub(super) fn select(arguments: &TestArguments) -> Result<Selection> {
-    let (mut packages, asked, filter) =
-        (metadata::packages()?, &arguments.packages, arguments.filter.clone());
+    let mut packages = metadata::packages()?;
+    let asked = &arguments.packages;
+    let filter = arguments.filter.clone();
     for name in asked {
         ensure!(packages.iter().any(|package| package.name == *name), "there is no package {name}");
     }

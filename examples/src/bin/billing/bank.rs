@@ -115,7 +115,8 @@ async fn receive(
     loop {
         let line = read_line(&mut connection).await?;
         let [worker, token, invoice] = line.split(' ').collect::<Vec<_>>()[..] else { bail!("{line:?}") };
-        let (worker, token) = (worker.to_owned(), FencingToken::new(token.parse()?));
+        let worker = worker.to_owned();
+        let token = FencingToken::new(token.parse()?);
         let invoice = if invoice == "?" { None } else { Some(invoice.parse()?) };
         if invoice.is_some() {
             tokio::time::sleep(CHARGE).await;

@@ -210,7 +210,9 @@ impl Demo {
             let begin = (number + 1) * INVOICES / (FAULTS.len() + 1);
             loop {
                 let request = self.next_request().await?;
-                if let (Some(invoice), true) = (request.invoice, self.bank.charged_over(0) >= begin) {
+                if let Some(invoice) = request.invoice
+                    && self.bank.charged_over(0) >= begin
+                {
                     self.inject(fault, request, invoice).await?;
                     break;
                 }
@@ -254,7 +256,8 @@ impl Demo {
 
     /// Injects a fault into the leader while its charge is in flight.
     async fn inject(&mut self, fault: Fault, charge: Request, invoice: usize) -> anyhow::Result<()> {
-        let (name, token) = (charge.worker.clone(), charge.token);
+        let name = charge.worker.clone();
+        let token = charge.token;
         let leader = self.workers.iter().position(|worker| worker.name == name).context("unknown worker")?;
         let (signal, word) = match fault {
             Fault::Kill => (Signal::KILL, "killed"),
@@ -294,7 +297,8 @@ impl Demo {
 
     /// Prints the summary. Returns `true` if every invoice was charged exactly once.
     fn summarize(&self) -> bool {
-        let (paid, twice) = (self.bank.charged_over(0), self.bank.charged_over(1));
+        let paid = self.bank.charged_over(0);
+        let twice = self.bank.charged_over(1);
         println!("\n  {:27}{paid} of {INVOICES}\n  {:27}{twice}", "invoices charged", "charged twice");
         for (fault, what) in [(Fault::Kill, "a kill"), (Fault::Pause, "a pause"), (Fault::Stop, "a stop")] {
             let times = self.takeovers.iter().filter(|(cause, _)| *cause == fault);
