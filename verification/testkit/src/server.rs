@@ -144,7 +144,10 @@ impl Node {
     }
 
     /// Like `restart`, with more variables in its environment this once.
-    pub(crate) fn restart_with(&self, variables: &[(&str, String)]) -> Result<()> {
+    ///
+    /// # Errors
+    /// When it cannot be started.
+    pub fn restart_with(&self, variables: &[(&str, String)]) -> Result<()> {
         self.kill()?;
         let mut launch = self.launch.clone();
         launch.env.extend(variables.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));

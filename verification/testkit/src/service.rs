@@ -1,7 +1,6 @@
 //! [`Service`]: an administrator's view of a running coordination service, the same for every backend.
 
 use std::{
-    collections::BTreeMap,
     env,
     ops::Deref,
     path::PathBuf,
@@ -9,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+#[cfg(any(feature = "zk", feature = "raft", feature = "postgres"))]
+use anyhow::Context;
+use anyhow::{Result, bail};
 use async_trait::async_trait;
 #[cfg(feature = "raft")]
 use election::paxos::{PaxosAdmin, PaxosConfig};
@@ -164,14 +165,17 @@ impl<T> Deref for Used<T> {
 }
 
 /// An administrator's connection: bound to one server, and replaced after a failure.
+#[cfg(any(feature = "etcd", feature = "zk", feature = "postgres"))]
 struct Reconnecting<A>(Mutex<Option<Arc<A>>>);
 
+#[cfg(any(feature = "etcd", feature = "zk", feature = "postgres"))]
 impl<A> Default for Reconnecting<A> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
+#[cfg(any(feature = "etcd", feature = "zk", feature = "postgres"))]
 impl<A> Reconnecting<A> {
     async fn ask<T>(
         &self,
@@ -432,7 +436,7 @@ impl Service for RaftService {
 
     /// The leader that most members report. A partitioned member's view is stale.
     async fn leader(&self) -> Result<usize> {
-        let mut votes = BTreeMap::new();
+        let mut votes = std::collections::BTreeMap::new();
         for state in self.admin.status().await.members.into_iter().filter_map(|member| member.state.ok()) {
             if let Some(leader) = state.leader {
                 *votes.entry(leader).or_insert(0) += 1;
@@ -493,7 +497,11 @@ impl Service for RaftService {
             token: None,
         };
         // The admin client retries, so `false` may mean that an earlier attempt succeeded.
-        ensure!(self.admin.remove(election, &place).await?, "{} was removed, now or before", record.key);
+        anyhow::ensure!(
+            self.admin.remove(election, &place).await?,
+            "{} was removed, now or before",
+            record.key
+        );
         Ok(true)
     }
 
@@ -514,7 +522,10 @@ impl Service for RaftService {
     }
 
     async fn end_session(&self, session: i64) -> Result<()> {
-        ensure!(self.admin.end_session(u64::try_from(session)?).await?, "there is no session {session}");
+        anyhow::ensure!(
+            self.admin.end_session(u64::try_from(session)?).await?,
+            "there is no session {session}"
+        );
         Ok(())
     }
 }

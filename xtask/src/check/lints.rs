@@ -1,5 +1,5 @@
 //! Runs the compiler, clippy and rustdoc on the workspace with all features. Also lints the facade as users build it:
-//! with each backend alone, and with none.
+//! with each backend alone, and with none. The testkit is linted in the same way, as the backends' tests build it.
 
 use anyhow::{Context, Result};
 
@@ -16,21 +16,28 @@ pub(super) fn all(steps: &mut Steps, provided: &Provided) {
         return;
     }
     steps.run("clippy, every backend alone and none", || {
-        let packages = metadata::packages()?;
-        let facade = packages.iter().find(|package| package.name == FACADE).context("no facade")?;
-        // As a user builds it: other packages and tests would turn more features on.
-        let alone = || Run::cargo().args(["clippy", "--package", FACADE, "--no-default-features"]);
-        deny_warnings(provided, alone())?;
         // `kubernetes-any-version` builds only in an application that selects a version, as `kubernetes` does.
-        let skipped = ["default", "kubernetes-any-version"];
-        let mut backends = facade.features.iter().filter(|feature| !skipped.contains(&feature.as_str()));
-        backends.try_for_each(|backend| deny_warnings(provided, alone().args(["--features", backend])))
+        each_feature_alone(provided, FACADE, &["default", "kubernetes-any-version"])?;
+        // No code of the testkit depends on `faketime`.
+        each_feature_alone(provided, "testkit", &["default", "faketime"])
     });
     steps.run("the mutants apply and compile", || mutants::check(provided));
     steps.run("docs", || {
         let doc = Run::cargo().args(["doc", "--workspace", "--all-features", "--no-deps"]);
         provided.to(doc).env("RUSTDOCFLAGS", "-D warnings").succeed()
     });
+}
+
+/// Lints a package without features, and with each one that is not skipped.
+fn each_feature_alone(provided: &Provided, name: &str, skipped: &[&str]) -> Result<()> {
+    let packages = metadata::packages()?;
+    let package =
+        packages.iter().find(|package| package.name == name).with_context(|| format!("no {name}"))?;
+    // By itself: other packages and tests would turn more features on.
+    let alone = || Run::cargo().args(["clippy", "--package", name, "--no-default-features"]);
+    deny_warnings(provided, alone())?;
+    let mut features = package.features.iter().filter(|feature| !skipped.contains(&feature.as_str()));
+    features.try_for_each(|feature| deny_warnings(provided, alone().args(["--features", feature])))
 }
 
 /// Runs clippy with warnings as errors. `-D warnings` is passed as an argument: in RUSTFLAGS it would rebuild every
