@@ -128,7 +128,11 @@ impl TlsOptions {
         self.ca.as_ref().map(drop).ok_or_else(|| Error::invalid_config(why))
     }
 
-    pub(crate) fn validate_identity(&self) -> Result<()> {
+    /// Like [`validate`](Self::validate), for a backend that can find the authority elsewhere.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if only one of `cert` and `key` is given.
+    pub fn validate_identity(&self) -> Result<()> {
         match (&self.cert, &self.key) {
             (Some(_), None) => {
                 Err(Error::invalid_config("key is missing: give both cert and key, or neither"))
