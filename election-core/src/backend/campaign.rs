@@ -83,14 +83,19 @@ impl<B: Backend> Campaign<B> {
         let timeout = shared.backend.options().timeout;
         let record =
             Arc::new(caller.unless_gone(shared.backend.record(&session, election, candidate)).await?);
-        let permit = caller.unless_gone(acquire(&*record, Operation::Campaign, timeout)).await?;
+        let mut permit = caller.unless_gone(acquire(&*record, Operation::Campaign, timeout)).await?;
         // Armed before the first request, so that no error, drop or panic leaves the record behind.
         let candidacy = Candidacy::arm(shared, state.clone(), election.clone(), record.clone());
         let mut retry = Retry::within(timeout).retry_if(|_| true);
         let joined = loop {
             match record.join().await {
                 ControlFlow::Break(joined) => break joined?,
-                ControlFlow::Continue(error) => caller.unless_gone(retry.after(error)).await?,
+                ControlFlow::Continue(error) => {
+                    // Not held during the pause: joins that keep failing would block the requests of other elections.
+                    drop(permit);
+                    caller.unless_gone(retry.after(error)).await?;
+                    permit = caller.unless_gone(acquire(&*record, Operation::Campaign, timeout)).await?;
+                }
             }
         };
         if let Some(permit) = permit {
