@@ -106,7 +106,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => Ok(postgres::PostgresCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "kubernetes-any-version")]
-        "kubernetes" => Ok(election_kubernetes::connect(url).await?),
+        "kubernetes" => Ok(kubernetes::KubernetesCoordinator::connect(url.parse()?).await?),
         #[cfg(not(feature = "kubernetes-any-version"))]
         "kubernetes" => Err(feature_off(scheme, "kubernetes")),
         #[cfg(not(feature = "postgres"))]
@@ -148,7 +148,7 @@ pub async fn end_session(url: &str, handle: &str) -> Result<()> {
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => postgres::PostgresCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "kubernetes-any-version")]
-        "kubernetes" => election_kubernetes::end_session(url, handle).await,
+        "kubernetes" => kubernetes::KubernetesCoordinator::end_session(url.parse()?, handle).await,
         scheme => {
             let _ = handle;
             Err(Error::invalid_config(format!("no backend of this build has the scheme {scheme:?}")))

@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use election_core::backend::Retry;
 use election_core::clock::rounded;
-use election_core::{Backoff, Kind, Result};
+use election_core::{Kind, Result};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http::header::RETRY_AFTER;
@@ -15,11 +16,11 @@ use kube::client::Body;
 use kube::core::request;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::config::Config;
 use crate::connection::Connection;
-use crate::error::{error, from_client, from_status};
+use crate::error::{error, from_client, from_status, is_transient, is_unauthenticated};
 
 /// A request as kube's builder returns it.
 pub(crate) type Request = Result<http::Request<Vec<u8>>, request::Error>;
@@ -43,16 +44,13 @@ pub(crate) struct Api {
 }
 
 impl Api {
-    /// Uses the application's client, or else builds one. This sends no request.
-    pub(crate) async fn new(config: &Config, client: Option<kube::Client>) -> Result<Self> {
-        let connection = match client {
-            Some(client) => Connection::of(client),
-            None => Connection::load(config).await?,
-        };
-        let (_, client) = connection.client().await?;
+    /// Validates the settings, and finds the cluster. This sends no request.
+    pub(crate) fn new(config: &Config) -> Result<Self> {
+        config.validate()?;
+        let (connection, namespace) = Connection::new(config)?;
         Ok(Self {
-            namespace: config.namespace.as_deref().unwrap_or(client.default_namespace().trim()).into(),
-            timeout: config.timeout,
+            namespace: config.namespace.as_deref().unwrap_or(namespace.trim()).into(),
+            timeout: config.session.timeout,
             connection: Arc::new(connection),
             resumes: Arc::new(Mutex::new(Instant::now())),
             longest_pause: config.timing().attempt_timeout,
@@ -106,14 +104,13 @@ impl Api {
         selector: Selector<'_>,
         after: u64,
     ) -> Result<BoxStream<'static, WatchEvent<Lease>>> {
-        let (action, (field_selector, label_selector)) = (self.action("watch"), selector.fields_and_labels());
+        let (field_selector, label_selector) = selector.fields_and_labels();
         let parameters =
             WatchParams { field_selector, label_selector, bookmarks: false, ..Default::default() };
         let request = self.leases().watch(&parameters, &after.to_string());
-        let events = self.call(&action, |client| async move {
-            client.request_events::<Lease>(request.map_err(kube::Error::BuildRequest)?).await
-        });
-        let events = events.await?;
+        let open =
+            |client: kube::Client, request| async move { client.request_events::<Lease>(request).await };
+        let events = self.call(&self.action("watch"), request, open).await?;
         Ok(events.scan((), |(), event| std::future::ready(event.ok())).boxed())
     }
 
@@ -130,10 +127,11 @@ impl Api {
         action: &str,
         request: Request,
     ) -> Result<Option<T>> {
-        let body = self.call(action, |client| async move {
-            let response = client.send(request.map_err(kube::Error::BuildRequest)?.map(Body::from)).await?;
+        let body = self.call(action, request, |client, request| async move {
+            let response = client.send(request.map(Body::from)).await?;
             let (head, body) = response.into_parts();
-            let (code, body) = (head.status.as_u16(), body.collect_bytes().await?);
+            let code = head.status.as_u16();
+            let body = body.collect_bytes().await?;
             if head.status.is_success() {
                 return serde_json::from_slice(&body).map(Some).map_err(kube::Error::SerdeError);
             }
@@ -168,18 +166,37 @@ impl Api {
         }
     }
 
-    /// Runs one exchange with the server, and replaces the client if another one may do better.
-    async fn call<T, F>(&self, action: &str, exchange: impl FnOnce(kube::Client) -> F) -> Result<T>
-    where
-        F: Future<Output = kube::Result<T>>,
-    {
+    /// Runs an exchange with the server. If the credentials or the server's certificate are rejected, the request has had
+    /// no effect, and is sent once more by a new client: they may have been rotated.
+    async fn call<T, F: Future<Output = kube::Result<T>>>(
+        &self,
+        action: &str,
+        request: Request,
+        exchange: impl Fn(kube::Client, http::Request<Vec<u8>>) -> F,
+    ) -> Result<T> {
+        let request = request.map_err(|cause| from_client(action, &kube::Error::BuildRequest(cause)))?;
+        let outcome = match self.attempt(action, |client| exchange(client, request.clone())).await? {
+            Err(cause) if is_unauthenticated(&cause) => {
+                self.attempt(action, |client| exchange(client, request)).await?
+            }
+            outcome => outcome,
+        };
+        outcome.map_err(|cause| from_client(action, &cause))
+    }
+
+    /// Runs one exchange, and replaces the client if another one may do better.
+    async fn attempt<T, F: Future<Output = kube::Result<T>>>(
+        &self,
+        action: &str,
+        exchange: impl FnOnce(kube::Client) -> F,
+    ) -> Result<kube::Result<T>> {
         let resumes = *self.resumes.lock().unwrap_or_else(PoisonError::into_inner);
         if resumes > Instant::now() {
             sleep_until(resumes).await;
         }
         let (generation, client) = self.connection.client().await?;
         let cause = match timeout(self.timeout, exchange(client)).await {
-            Ok(Ok(response)) => return Ok(response),
+            Ok(Ok(response)) => return Ok(Ok(response)),
             Ok(Err(cause)) => cause,
             Err(_) => {
                 self.connection.replace(generation);
@@ -187,15 +204,18 @@ impl Api {
                 return Err(error(Kind::Timeout, format!("cannot {action}: {why}: check the API server")));
             }
         };
+        if is_unauthenticated(&cause) {
+            self.connection.replace(generation);
+        }
         match &cause {
             kube::Error::Api(status) if status.code == 403 => {
                 let forbidden = from_status(action, 403, &status.message);
                 self.check_ready().await.map_err(|error| error.with_source(forbidden.reason()))?;
             }
-            kube::Error::Api(status) if (402..500).contains(&status.code) => {}
+            kube::Error::Api(status) if (401..500).contains(&status.code) => {}
             _ => self.connection.replace(generation),
         }
-        Err(from_client(action, &cause))
+        Ok(Err(cause))
     }
 
     fn leases(&self) -> request::Request {
@@ -216,25 +236,9 @@ impl Selector<'_> {
     }
 }
 
-/// Repeats an attempt that fails, until `retry_for` has passed.
-///
-/// That includes rejected credentials: the token may just have been rotated, or the server may just have started.
-pub(crate) async fn retry<T, F>(retry_for: Duration, mut attempt: impl FnMut() -> F) -> Result<T>
-where
-    F: Future<Output = Result<T>>,
-{
-    let (until, mut backoff) = (Instant::now() + retry_for, Backoff::default());
-    loop {
-        match attempt().await {
-            Err(error)
-                if matches!(error.kind(), Kind::Unavailable | Kind::Timeout | Kind::PermissionDenied)
-                    && Instant::now() < until =>
-            {
-                sleep(backoff.next_delay().min(retry_for / 8)).await;
-            }
-            outcome => return outcome,
-        }
-    }
+/// Repeats failed attempts, until `limit` has passed.
+pub(crate) fn retry(limit: Duration) -> Retry {
+    Retry::within(limit).retry_if(is_transient)
 }
 
 /// Parses a `resourceVersion`. It is a revision of the cluster's etcd, so it grows with every write.

@@ -1,100 +1,159 @@
-//! Coordinator settings ([`Config`]) and URL parsing.
+//! [`Config`] and its URL.
 
+use std::fmt;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
-use election_core::backend::url;
-use election_core::session_file::SessionFile;
-use election_core::{Result, Timing};
-use http::uri::Authority;
+use election_core::backend::url::{Syntax, Url};
+use election_core::{Credential, Error, Result, SessionOptions, Timing, TlsOptions};
+use serde::{Deserialize, Deserializer};
 
 use crate::error::{BACKEND, invalid};
 use crate::names::is_object_name;
 
-/// Settings of a [`KubernetesCoordinator`](crate::KubernetesCoordinator).
+const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(443);
+
+/// The settings of a [`KubernetesCoordinator`](crate::KubernetesCoordinator). Parse them from a URL, deserialise them
+/// from a URL or a map of its parameters, or change the default.
 ///
 /// In a pod, `kubernetes://` is a complete URL. Elsewhere it uses the kubeconfig that `kubectl` would use.
 ///
 /// | URL | field | default |
 /// | --- | --- | --- |
-/// | `?namespace=jobs` | [`namespace`](Self::namespace) | that of the pod, or of the kubeconfig's context |
-/// | `?ttl=15s` | [`ttl`](Self::ttl) | 15 s |
-/// | `?timeout=4s` | [`timeout`](Self::timeout) | 4 s |
-/// | `?label=yes` | [`label`](Self::label) | `no` |
-/// | `?pod=billing-0` | [`pod`](Self::pod) | the pod that the process runs in |
-/// | `?kubeconfig=FILE` | [`kubeconfig`](Self::kubeconfig) | `$KUBECONFIG`, `~/.kube/config`, or the pod's service account |
-/// | `?context=NAME` | [`context`](Self::context) | the kubeconfig's current context |
 /// | `h1:6443,h2:6443` | [`servers`](Self::servers) | the server of the kubeconfig or the pod |
-/// | `?drift=0.01` | [`drift`](Self::drift) | 0.01 |
-/// | `?margin=150ms` | [`margin`](Self::margin) | a hundredth of the TTL |
-/// | `?session_file=/run/app/session` | [`session_file`](Self::session_file) | none |
+/// | `token_file=FILE` | [`token`](Self::token) | that of the kubeconfig or the pod |
+/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | those of the kubeconfig or the pod |
+/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 15 s, a timeout of 4 s |
+/// | `namespace=jobs` | [`namespace`](Self::namespace) | that of the pod or of the kubeconfig's context, or `default` |
+/// | `kubeconfig=FILE` | [`kubeconfig`](Self::kubeconfig) | `$KUBECONFIG`, `~/.kube/config`, or the pod's service account |
+/// | `context=NAME` | [`context`](Self::context) | the kubeconfig's current context |
+/// | `label=yes` | [`label`](Self::label) | `no` |
+/// | `pod=billing-0` | [`pod`](Self::pod) | the pod that the process runs in |
+///
+/// With `servers` and `ca`, neither a kubeconfig nor the pod's service account is used, unless `kubeconfig` or `context`
+/// is given: `kubernetes://h1:6443?ca=ca.pem&token_file=token&namespace=jobs`.
+///
+/// Credentials can rotate. When a connection fails or the server rejects them, all are read again, and so is the
+/// kubeconfig. The process stays with the context, the server and the namespace that it started with: if the kubeconfig
+/// names others by then, or cannot be read, that is only logged.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Config {
+    /// The API servers of one cluster as `host:port`, if no load balancer is in front of them. The next one is used
+    /// when one fails. Their certificates must be valid for these hosts.
+    pub servers: Vec<String>,
+    /// A bearer token. It replaces the whole user of the kubeconfig, or the pod's service account.
+    pub token: Option<Credential>,
+    /// `ca` replaces the authority of the kubeconfig or the pod, and may be left out. `cert` and `key` replace the user,
+    /// as a [`token`](Self::token) does.
+    pub tls: Option<TlsOptions>,
+    /// The TTL of the session, and the other settings that all backends have.
+    ///
+    /// `leaseDurationSeconds` is the TTL, rounded up. In an election with client-go's candidates it must not exceed their
+    /// `LeaseDuration`: see the [crate's documentation](crate).
+    pub session: SessionOptions,
     /// The namespace of the Leases. All candidates of an election must use the same.
     pub namespace: Option<String>,
-    /// How long a Lease lasts without a renewal. `leaseDurationSeconds` is this, rounded up. In an election with
-    /// client-go's candidates it must not exceed their `LeaseDuration`: see the [crate's documentation](crate).
-    pub ttl: Duration,
-    /// How long a request may take, and how long one that fails is retried before its error is returned.
-    pub timeout: Duration,
-    /// Whether the leader's pod gets the label `leader.election/<name of the Lease>: "true"`, for a Service to select.
-    pub label: bool,
-    /// The pod to [`label`](Self::label), in [`namespace`](Self::namespace).
-    pub pod: Option<String>,
     /// The file with the cluster's address and the credentials.
     pub kubeconfig: Option<PathBuf>,
     /// The context of the kubeconfig.
     pub context: Option<String>,
-    /// The API servers of one cluster as `host:port`, if no load balancer is in front of them. The next one is used
-    /// when one fails. Their certificates must be valid for these hosts.
-    pub servers: Vec<String>,
-    /// How much slower our clock may run than those of the other candidates: see [`Timing::drift`].
-    pub drift: f64,
-    /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
-    pub margin: Option<Duration>,
-    /// Where the session is kept, so that a supervisor can end it when this process has died: see
-    /// [`session_file`](election_core::session_file).
-    pub session_file: Option<SessionFile>,
+    /// Whether the leader's pod gets the label `leader.election/<name of the Lease>: "true"`, for a Service to select.
+    pub label: bool,
+    /// The pod to [`label`](Self::label), in [`namespace`](Self::namespace).
+    pub pod: Option<String>,
+    pub(crate) client: Option<GivenClient>,
+}
+
+/// The application's client, which is not `Debug`.
+#[derive(Clone)]
+pub(crate) struct GivenClient(pub(crate) kube::Client);
+
+impl fmt::Debug for GivenClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Client")
+    }
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
+            servers: Vec::new(),
+            token: None,
+            tls: None,
+            session: SessionOptions::new(Duration::from_secs(15), Duration::from_secs(4)),
             namespace: None,
-            ttl: Duration::from_secs(15),
-            timeout: Duration::from_secs(4),
-            label: false,
-            pod: None,
             kubeconfig: None,
             context: None,
-            servers: Vec::new(),
-            drift: 0.01,
-            margin: None,
-            session_file: None,
+            label: false,
+            pod: None,
+            client: None,
         }
     }
 }
 
+impl FromStr for Config {
+    type Err = Error;
+
+    fn from_str(url: &str) -> Result<Self> {
+        // An '@' outside a parameter's value follows a password, which another error could quote as a path or a name.
+        if url.split('&').any(|part| part.split('=').next().is_some_and(|name| name.contains('@'))) {
+            return Err(invalid_server());
+        }
+        SYNTAX.parse(url, Self::read)
+    }
+}
+
+impl<'de> Deserialize<'de> for Config {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        SYNTAX.deserialize(deserializer)
+    }
+}
+
 impl Config {
-    /// Parses a URL such as `kubernetes://?namespace=jobs&ttl=15s`.
-    ///
-    /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the invalid part.
-    pub fn parse(text: &str) -> Result<Self> {
-        let config = parse_url(text).map_err(|error| error.with_backend(BACKEND))?;
-        config.validate()?;
-        Ok(config)
+    fn read(url: &mut Url<'_>) -> Result<Self> {
+        let mut config = Self {
+            servers: url.servers(),
+            token: url.take("token_file")?,
+            tls: url.tls()?,
+            namespace: url.take("namespace")?,
+            kubeconfig: url.take("kubeconfig")?,
+            context: url.take("context")?,
+            pod: url.take("pod")?,
+            ..Self::default()
+        };
+        url.read("label", &mut config.label)?;
+        url.read_session(&mut config.session)?;
+        // `kubernetes://jobs` most likely means a namespace, and would otherwise wait for a host of that name for ever.
+        if !url.path().is_empty() || config.servers.iter().any(|server| !server.contains(':')) {
+            return Err(invalid_server());
+        }
+        config.validate().map(|()| config)
     }
 
-    /// Checks that the settings are in range and consistent with each other.
+    /// Uses the application's client. The servers, the credentials and the kubeconfig are then not used, and the
+    /// namespace is by default the client's. Prefer to do without, because with it:
+    ///
+    /// - Requests pass through the runtime on which the client was created. If that is blocked, the leadership is lost.
+    /// - The client cannot be replaced. If its API server is cut off, each of its pooled connections costs a timeout,
+    ///   and it may take a minute to read a token that has been replaced.
+    #[must_use]
+    pub fn with_client(self, client: kube::Client) -> Self {
+        Self { client: Some(GivenClient(client)), ..self }
+    }
+
+    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
-        self.timing().validate(0).map_err(|error| error.with_backend(BACKEND))?;
-        if !(Duration::from_millis(1)..=Duration::from_secs(3600)).contains(&self.timeout) {
-            return Err(invalid(format!("timeout is {:?}: give 1ms to 3600s", self.timeout)));
+        if self.servers.iter().any(|server| SYNTAX.address(server).is_err()) {
+            return Err(invalid_server());
         }
+        self.tls.iter().try_for_each(TlsOptions::validate_identity)?;
+        self.session.validate()?;
+        self.timing().validate(0)?;
         if let Some(name) = &self.namespace
             && (!is_object_name(name) || name.len() > 63 || name.contains('.'))
         {
@@ -105,57 +164,20 @@ impl Config {
         if let Some(name) = self.pod.as_ref().filter(|name| !is_object_name(name)) {
             return Err(invalid(format!("pod is {name:?}: give the name that `kubectl get pods` shows")));
         }
-        for server in &self.servers {
-            // The text is not quoted, because it may contain a password.
-            if server.contains('@') || server.parse::<Authority>().is_err() {
-                return Err(invalid(
-                    "a server address is invalid: give host:port, with commas between several, or none. \
-                     Credentials belong in a kubeconfig, and the namespace in ?namespace=",
-                ));
-            }
-        }
         Ok(())
     }
 
     pub(crate) fn timing(&self) -> Timing {
-        let timing = Timing::for_ttl(self.ttl);
-        Timing { margin: self.margin.unwrap_or(timing.margin), ..timing }.with_drift(self.drift)
+        self.session.adjust(Timing::for_ttl(self.session.ttl))
     }
 }
 
-fn parse_url(text: &str) -> Result<Config> {
-    let rest = text.strip_prefix("kubernetes://");
-    let rest = rest.ok_or_else(|| invalid("the URL does not begin with kubernetes://"))?;
-    let (servers, query) = url::split_query(rest)?;
-    let servers = servers.strip_suffix('/').unwrap_or(servers).split_terminator(',');
-    let mut config = Config { servers: servers.map(Into::into).collect(), ..Config::default() };
-    // `kubernetes://jobs` most likely means a namespace, and would otherwise wait for a host of that name for ever.
-    if config.servers.iter().any(|server| !server.contains(':')) {
-        return Err(invalid("a server has no port: give host:port, or no server and ?namespace=NAME"));
-    }
-    for parameter in url::parameters(query) {
-        let (name, value) = parameter?;
-        match name {
-            "namespace" => config.namespace = Some(value),
-            "ttl" => config.ttl = url::duration(name, &value)?,
-            "timeout" => config.timeout = url::duration(name, &value)?,
-            "label" if value == "yes" || value == "no" => config.label = value == "yes",
-            "label" => return Err(invalid(format!("label is {value:?}: give yes or no"))),
-            "pod" => config.pod = Some(value),
-            "kubeconfig" => config.kubeconfig = Some(value.into()),
-            "context" => config.context = Some(value),
-            "session_file" => config.session_file = Some(SessionFile::new(value, text)?),
-            "drift" => config.drift = url::fraction(name, &value)?,
-            "margin" => config.margin = Some(url::duration(name, &value)?),
-            _ => {
-                return Err(invalid(format!(
-                    "unknown parameter {name:?}: expected namespace, ttl, timeout, label, pod, kubeconfig, context, \
-                     drift, margin or session_file"
-                )));
-            }
-        }
-    }
-    Ok(config)
+/// Quotes nothing, because the address may contain a password or a token.
+fn invalid_server() -> Error {
+    invalid(
+        "a server address is invalid: give host:port, with commas between several, or none. Credentials belong in a \
+         kubeconfig or ?token_file=FILE, and the namespace in ?namespace=NAME",
+    )
 }
 
 #[cfg(test)]

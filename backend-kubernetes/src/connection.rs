@@ -1,117 +1,182 @@
-//! [`Connection`]: kube's client, built from a kubeconfig or the pod's service account, and replaced after a failure.
+//! [`Connection`]: kube's client, which is replaced after a failure by one with the current credentials.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use election_core::backend::{Credentials, Secrets};
+use election_core::clock::rounded;
 use election_core::{Kind, Result};
 use http::Uri;
 use hyper_util::client::legacy::{self, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use kube::Client;
 use kube::client::ConfigExt;
-use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
+use kube::config::AuthInfo;
 use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 use tokio_rustls::rustls::crypto::ring;
 use tower::{BoxError, ServiceBuilder};
 
 use crate::config::Config;
 use crate::error::{error, invalid, with_causes};
+use crate::kubeconfig::Cluster;
 
-pub(crate) struct Connection {
-    /// One entry for each API server. Empty for the application's own client, which is never replaced.
-    servers: Vec<kube::Config>,
+pub(crate) enum Connection {
+    /// The application's own client, which is never replaced.
+    Given(Client),
+    Own(Box<Connector>),
+}
+
+pub(crate) struct Connector {
+    /// The URL of each API server.
+    servers: Vec<Uri>,
+    credentials: Credentials<Overrides>,
+    timeout: Duration,
     /// The generation of the client to use: the number of failures so far.
     wanted: AtomicUsize,
-    current: Mutex<(usize, Client)>,
+    /// What the last client was built from, and that client with its generation.
+    current: Mutex<(Cluster, Option<(usize, Client)>)>,
+}
+
+/// What the settings `token` and `tls` replace of a kubeconfig or a service account.
+struct Overrides {
+    user: Option<AuthInfo>,
+    roots: Option<Vec<Vec<u8>>>,
 }
 
 impl Connection {
-    /// Loads the configuration and builds the first client. This sends no request.
-    pub(crate) async fn load(config: &Config) -> Result<Self> {
-        let mut first = load_kubeconfig(config).await?;
-        // kube's own retries would hide an overloaded server until the request times out.
-        first.default_retry = false;
-        let mut servers =
-            config.servers.iter().map(|server| at(&first, server)).collect::<Result<Vec<_>>>()?;
-        if servers.is_empty() {
-            servers.push(first);
+    /// Returns the connection and its default namespace. This sends no request.
+    pub(crate) fn new(config: &Config) -> Result<(Self, String)> {
+        if let Some(client) = &config.client {
+            return Ok((Self::Given(client.0.clone()), client.0.default_namespace().into()));
         }
-        let client = build(servers[0].clone(), Kind::InvalidConfig).await?;
-        Ok(Self { servers, ..Self::of(client) })
-    }
-
-    pub(crate) fn of(client: Client) -> Self {
-        Self { servers: Vec::new(), wanted: 0.into(), current: Mutex::new((0, client)) }
+        let cluster = Cluster::find(config)?;
+        let url = &cluster.settings.cluster_url;
+        if config.tls.is_some() && url.scheme_str() != Some("https") {
+            return Err(invalid("ca, cert and key are for TLS: give the kubeconfig's server as https://"));
+        }
+        let mut servers = config.servers.iter().map(|server| at(url, server)).collect::<Result<Vec<_>>>()?;
+        if servers.is_empty() {
+            servers.push(url.clone());
+        }
+        let namespace = cluster.settings.default_namespace.clone();
+        let connector = Connector {
+            servers,
+            credentials: Credentials::new(config.token.as_ref(), config.tls.as_ref(), Overrides::new),
+            timeout: config.session.timeout,
+            wanted: 0.into(),
+            current: Mutex::new((cluster, None)),
+        };
+        Ok((Self::Own(connector.into()), namespace))
     }
 
     /// Returns the client and its generation.
     pub(crate) async fn client(&self) -> Result<(usize, Client)> {
-        let mut current = self.current.lock().await;
-        let wanted = self.wanted.load(Ordering::Relaxed);
-        if current.0 != wanted && !self.servers.is_empty() {
-            let server = self.servers[wanted % self.servers.len()].clone();
-            *current = (wanted, build(server, Kind::Unavailable).await?);
+        match self {
+            Self::Given(client) => Ok((0, client.clone())),
+            Self::Own(connector) => connector.client().await,
         }
-        Ok(current.clone())
     }
 
     /// Makes later requests use a new client, unless the one of this generation was already replaced.
     ///
-    /// The new one goes to the next server and reads the token file again. It also has none of the old one's pooled
+    /// The new one goes to the next server and reads all credentials again. It also has none of the old one's pooled
     /// connections, each of which would cost another timeout if their server is cut off.
     pub(crate) fn replace(&self, generation: usize) {
-        self.wanted.fetch_max(generation + 1, Ordering::Relaxed);
+        if let Self::Own(connector) = self {
+            connector.wanted.fetch_max(generation + 1, Ordering::Relaxed);
+        }
     }
 }
 
-async fn load_kubeconfig(config: &Config) -> Result<kube::Config> {
-    let options = KubeConfigOptions { context: config.context.clone(), ..Default::default() };
-    let file = match &config.kubeconfig {
-        Some(path) => Kubeconfig::read_from(path),
-        None => Kubeconfig::read(),
-    };
-    let loaded = match file {
-        Ok(file) => kube::Config::from_custom_kubeconfig(file, &options).await,
-        Err(cause) => Err(cause),
-    };
-    let why = match loaded {
-        Ok(loaded) => return Ok(loaded),
-        // The parser's message quotes the file, which contains credentials.
-        Err(KubeconfigError::Parse(_)) => "it is not valid YAML, or not a kubeconfig".to_owned(),
-        Err(cause) => with_causes(&cause),
-    };
-    if config.kubeconfig.is_some() || config.context.is_some() {
-        return Err(invalid(format!("cannot use the kubeconfig: {why}")));
+impl Connector {
+    async fn client(&self) -> Result<(usize, Client)> {
+        let late = |_| {
+            let why =
+                format!("no credentials within {:?}: check their callback or plugin", rounded(self.timeout));
+            error(Kind::Timeout, why)
+        };
+        let mut current = timeout(self.timeout, self.current.lock()).await.map_err(late)?;
+        let wanted = self.wanted.load(Ordering::Relaxed);
+        let kind = match &current.1 {
+            Some((generation, client)) if *generation == wanted => return Ok((wanted, client.clone())),
+            Some(_) => Kind::Unavailable,
+            None => Kind::InvalidConfig,
+        };
+        let overrides = timeout(self.timeout, self.credentials.load()).await.map_err(late)??;
+        let server = self.servers[wanted % self.servers.len()].clone();
+        let mut cluster = current.0.clone();
+        // It reads files, and may run a credential plugin. No timeout: a slow plugin would never finish.
+        let built = spawn_blocking(move || {
+            cluster.reload();
+            let built = client(overrides.apply(cluster.settings.clone(), server));
+            built.map(|client| (cluster, client)).map_err(|cause| with_causes(&cause))
+        });
+        let (cluster, client) =
+            built.await.unwrap_or_else(|cause| Err(cause.to_string())).map_err(|cause| {
+                error(kind, format!("cannot use the certificates or the credentials: {cause}"))
+            })?;
+        *current = (cluster, Some((wanted, client.clone())));
+        Ok((wanted, client))
     }
-    kube::Config::incluster().map_err(|cause| {
-        invalid(format!(
-            "found neither a kubeconfig ({why}) nor a pod's service account ({cause}): give kubeconfig=FILE, or run \
-             in a pod that mounts its token"
-        ))
-    })
 }
 
-/// Returns the same configuration for another server.
-fn at(config: &kube::Config, server: &str) -> Result<kube::Config> {
-    let (mut config, mut parts) = (config.clone(), config.cluster_url.clone().into_parts());
+impl Overrides {
+    fn new(secrets: &Secrets) -> Result<Self> {
+        secrets.tls_client()?;
+        let mut user = AuthInfo::default();
+        if let Some(token) = &secrets.password {
+            let text = token.text()?.trim();
+            if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+                return Err(token.invalid("it is not a bearer token: give one word of printable ASCII"));
+            }
+            user.token = Some(text.into());
+        }
+        if let Some((cert, key)) = &secrets.identity {
+            cert.certificates().and(key.private_key())?;
+            user.client_certificate_data = Some(BASE64_STANDARD.encode(cert.bytes()));
+            user.client_key_data = Some(BASE64_STANDARD.encode(key.bytes()).into());
+        }
+        let roots = secrets.ca.as_ref().map(|ca| ca.certificates()).transpose()?;
+        Ok(Self {
+            // The whole user: the server would prefer the kubeconfig's certificate to our token.
+            user: (secrets.password.is_some() || secrets.identity.is_some()).then_some(user),
+            roots: roots.map(|roots| roots.iter().map(|root| root.to_vec()).collect()),
+        })
+    }
+
+    fn apply(&self, mut config: kube::Config, server: Uri) -> kube::Config {
+        config.cluster_url = server;
+        // kube's own retries would hide an overloaded server until the request times out.
+        config.default_retry = false;
+        if let Some(user) = &self.user {
+            config.auth_info = user.clone();
+        }
+        if self.roots.is_some() {
+            config.root_cert.clone_from(&self.roots);
+            config.root_cert_file = None;
+            config.accept_invalid_certs = false;
+        }
+        config
+    }
+}
+
+/// Returns the same URL for another server.
+fn at(url: &Uri, server: &str) -> Result<Uri> {
+    let mut parts = url.clone().into_parts();
     parts.authority = server.parse().ok();
-    config.cluster_url = Uri::from_parts(parts)
-        .map_err(|cause| invalid(format!("cannot use the server {server}: {cause}")))?;
-    Ok(config)
-}
-
-async fn build(config: kube::Config, kind: Kind) -> Result<Client> {
-    // kube uses the process's default provider, and rustls panics if there is none and two are compiled in. This fails,
-    // and changes nothing, if the application has installed one.
-    let _ = ring::default_provider().install_default();
-    // It reads files, and may run a credential plugin.
-    let built = tokio::task::spawn_blocking(|| client(config).map_err(|cause| with_causes(&cause)));
-    let built = built.await.unwrap_or_else(|cause| Err(cause.to_string()));
-    built.map_err(|cause| error(kind, format!("cannot use the certificates or the credentials: {cause}")))
+    Uri::from_parts(parts).map_err(|cause| invalid(format!("cannot use the server {server}: {cause}")))
 }
 
 /// Like kube's own client, but with `TCP_NODELAY`. Without it, the first request on each connection waits some 40 ms for
 /// the acknowledgement of the TLS handshake (the bench "crash under elect revoke").
 fn client(config: kube::Config) -> kube::Result<Client> {
+    // kube uses the process's default provider, and rustls panics if there is none and two are compiled in. This fails,
+    // and changes nothing, if the application has installed one.
+    let _ = ring::default_provider().install_default();
     if config.proxy_url.is_some() {
         return Client::try_from(config);
     }

@@ -68,8 +68,15 @@ impl Election {
             revision: 0,
             received: never,
         };
-        let (turn, renewing, attempted) = Default::default();
-        Arc::new(Self { name, api, timing, view: watch::Sender::new(view), turn, renewing, attempted })
+        Arc::new(Self {
+            name,
+            api,
+            timing,
+            view: watch::Sender::new(view),
+            turn: Mutex::default(),
+            renewing: Mutex::default(),
+            attempted: 0.into(),
+        })
     }
 
     pub(crate) fn view(&self) -> View {
@@ -91,8 +98,8 @@ impl Election {
         revision: u64,
         read_sent: Option<Instant>,
     ) -> Result<()> {
-        let (lease, now) =
-            (object.map(ElectionLease::parse).transpose()?.unwrap_or_default(), Instant::now());
+        let lease = object.map(ElectionLease::parse).transpose()?.unwrap_or_default();
+        let now = Instant::now();
         self.view.send_if_modified(|view| {
             if revision <= view.revision && read_sent.is_none_or(|sent| sent <= view.received) {
                 return false;
@@ -105,6 +112,7 @@ impl Election {
             if old.uid() != lease.uid() && old.holder.is_some() {
                 // Its holder may have renewed until the deletion, and may not have heard of it.
                 view.not_before = view.not_before.max(now + self.outlast(old));
+                // A new campaign must respect that, even if all campaigns that saw the deletion have ended.
                 self.keep_until(view.not_before);
             }
             if !old.has_same_renewal(&lease) {
@@ -172,8 +180,10 @@ impl Election {
             self.read_through(api).await?;
         }
         let view = self.view();
-        let (mut lease, version) = (ElectionLease::clone(&view.lease), view.lease.version);
-        let (changed, exists) = (change(&mut lease, &view)?, view.lease.uid().is_some());
+        let mut lease = ElectionLease::clone(&view.lease);
+        let version = lease.version;
+        let exists = lease.uid().is_some();
+        let changed = change(&mut lease, &view)?;
         // An earlier write that got no response may still be applied. Then write even if nothing has changed: the new
         // version makes that write's compare-and-swap fail.
         let is_in_doubt = exists && self.attempted.load(Ordering::SeqCst) == version;
@@ -211,9 +221,8 @@ impl Election {
         lease.ttl().unwrap_or(self.timing.ttl).mul_f64(1.0 + self.timing.drift)
     }
 
-    /// Keeps this `Election` alive until `instant`, so that a new campaign still respects `not_before` after all
-    /// campaigns that saw the deletion have ended.
-    fn keep_until(self: &Arc<Self>, instant: Instant) {
+    /// Keeps this `Election`, and so its view, alive until `instant`.
+    pub(crate) fn keep_until(self: &Arc<Self>, instant: Instant) {
         let election = self.clone();
         tokio::spawn(async move {
             sleep_until(instant).await;

@@ -8,7 +8,7 @@ use election_core::{Error, Kind, Operation};
 pub(crate) const BACKEND: &str = "kubernetes";
 
 pub(crate) fn error(kind: Kind, message: impl Into<String>) -> Error {
-    Error::new(kind, Operation::Connect).with_backend(BACKEND).with_message(message)
+    Error::new(kind, Operation::Connect).with_message(message)
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
@@ -37,18 +37,32 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
 
 /// Translates the error of a request that got no response, or whose response kube has already read.
 pub(crate) fn from_client(action: &str, cause: &kube::Error) -> Error {
-    let causes = with_causes(cause);
     let (kind, advice) = match cause {
         kube::Error::Api(status) => return from_status(action, status.code, &status.message),
         kube::Error::SerdeError(_) | kube::Error::BuildRequest(_) => {
             (Kind::Unexpected, "a malformed message")
         }
-        _ if causes.contains("invalid peer certificate") => {
-            (Kind::PermissionDenied, "the API server's certificate is not trusted: check the kubeconfig")
-        }
+        _ if is_unauthenticated(cause) => (
+            Kind::PermissionDenied,
+            "the API server's certificate is not trusted: check ca or the kubeconfig",
+        ),
         _ => (Kind::Unavailable, "the API server is unreachable: check that it is running"),
     };
-    error(kind, format!("cannot {action}: {advice}")).with_source(causes)
+    error(kind, format!("cannot {action}: {advice}")).with_source(with_causes(cause))
+}
+
+/// Returns whether an attempt is repeated. A refusal is: a token may be about to be rotated, or a Role to be bound.
+pub(crate) fn is_transient(error: &Error) -> bool {
+    matches!(error.kind(), Kind::Unavailable | Kind::Timeout | Kind::PermissionDenied)
+}
+
+/// Returns whether the server does not know who we are, or we do not trust its certificate.
+pub(crate) fn is_unauthenticated(cause: &kube::Error) -> bool {
+    match cause {
+        // Without any credentials, as from a kubeconfig that was half written, the status is 403.
+        kube::Error::Api(status) => status.code == 401 || status.message.contains("\"system:anonymous\""),
+        _ => with_causes(cause).contains("invalid peer certificate"),
+    }
 }
 
 /// Formats an error with its causes: hyper's own message is only "client error (Connect)".

@@ -186,7 +186,8 @@ impl ElectionLease {
         if self.queue.is_empty() {
             return;
         }
-        let (record, now) = (self.queue.remove(0), renew_time(None));
+        let record = self.queue.remove(0);
+        let now = renew_time(None);
         let spec = self.spec();
         let before = spec.lease_transitions.filter(|_| spec.acquire_time.is_some());
         spec.lease_transitions = Some(before.map_or(0, |before| before.saturating_add(1)));

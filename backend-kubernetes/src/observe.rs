@@ -1,109 +1,89 @@
 //! Observers, and the list of candidates. Both only read.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use election_core::backend::{LeaderFeed, Observe, Observers};
+use election_core::backend::LeaderFeed;
 use election_core::clock::Instant;
-use election_core::{Backoff, CandidateStatus, ElectionName, FencingToken, Leader, Operation, Result};
-use tokio::time::sleep;
+use election_core::{CandidateStatus, ElectionName, FencingToken, Leader, Result};
 
 use crate::api::retry;
+use crate::backend::Kubernetes;
 use crate::clock::sleep_until;
 use crate::election::{Election, View};
-use crate::error::BACKEND;
 use crate::lease::Holder;
 use crate::names::lease_name;
 use crate::session_leases;
-use crate::shared::Shared;
+use crate::watch::LINGER;
 
 /// Returns the holder as a leader, unless it has only been named.
 fn leader(view: &View) -> Option<Leader> {
     match view.lease.holder.as_ref()? {
         Holder::Ours(record) => {
-            let value = record.value.clone().unwrap_or_default().0.into();
-            Some(Leader { id: record.id.clone(), value, token: record.token? })
+            let value = record.value.clone().unwrap_or_default().0;
+            Some(Leader::new(record.id.clone(), Bytes::from(value), record.token?))
         }
         // A foreign holder has no token, so report `holder_since - 1`. Each earlier token is below the version that its
         // grant wrote, which is below `holder_since`. The next token is at least `holder_since`.
         Holder::Foreign(identity) => {
             let token = FencingToken::new(view.holder_since.saturating_sub(1));
-            Some(Leader { id: identity.clone(), value: Bytes::new(), token })
+            Some(Leader::new(identity.clone(), Bytes::new(), token))
         }
     }
 }
 
-async fn read(shared: &Shared, election: &Arc<Election>) -> Result<()> {
-    retry(shared.api.timeout, || async {
-        let permit = shared.limiter.acquire(shared.api.timeout).await?;
-        election.read().await.inspect(|()| permit.answered())
-    })
-    .await
+async fn read(backend: &Kubernetes, election: &Arc<Election>) -> Result<()> {
+    retry(backend.api.timeout).run(|| backend.limited(election.read())).await
 }
 
-pub(crate) async fn candidates(shared: &Shared, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
-    shared.sessions.check_open(Operation::Observe)?;
-    // Not from `shared.elections`, which would start a watch.
-    let election = Election::new(lease_name(name.as_str()), shared.api.clone(), shared.timing);
-    read(shared, &election).await?;
-    let (view, mut listed) = (election.view(), Vec::new());
-    if let (Some(Holder::Foreign(_)), Some(Leader { id, value, token })) = (&view.lease.holder, leader(&view))
-    {
-        listed.push(CandidateStatus { id, value, token: Some(token) });
+pub(crate) async fn list(backend: &Kubernetes, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
+    let api = &backend.api;
+    // Not from `backend.elections`, which would start a watch.
+    let election = Election::new(lease_name(name.as_str()), api.clone(), backend.timing);
+    read(backend, &election).await?;
+    let view = election.view();
+    let mut listed = Vec::new();
+    if let (Some(Holder::Foreign(_)), Some(leader)) = (&view.lease.holder, leader(&view)) {
+        listed.push(CandidateStatus::new(leader.id, leader.value, Some(leader.token)));
     }
     for record in view.lease.records() {
-        if let Some(value) = retry(shared.api.timeout, || session_leases::value(&shared.api, record)).await? {
-            listed.push(CandidateStatus { id: record.id.clone(), value: value.into(), token: record.token });
+        if let Some(value) = retry(api.timeout).run(|| session_leases::value(api, record)).await? {
+            listed.push(CandidateStatus::new(record.id.clone(), Bytes::from(value), record.token));
         }
     }
     Ok(listed)
 }
 
-impl Observe for Shared {
-    const BACKEND: &'static str = BACKEND;
+pub(crate) async fn follow(backend: &Kubernetes, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
+    let election = backend.elections.get(name.as_str());
+    let failed = publish(backend, &election, feed).await;
+    // Keep the view for the next call. A new one would show a dead leader for another TTL.
+    election.keep_until(Instant::now() + LINGER);
+    failed
+}
 
-    fn observers(&self) -> &Observers {
-        &self.observers
-    }
-
-    async fn closed(&self) {
-        self.sessions.closed().await;
-    }
-
-    async fn follow(&self, name: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let election = self.elections.get(name.as_str());
-        let (mut views, mut failures, mut backoff) =
-            (election.views(), self.elections.failures(), Backoff::default());
+/// Publishes each change of the leader, until a read or the watch fails.
+async fn publish(backend: &Kubernetes, election: &Arc<Election>, feed: &mut LeaderFeed) -> Result<()> {
+    let mut views = election.views();
+    let mut failures = backend.elections.failures();
+    loop {
+        let ticket = feed.begin_read();
+        let sent = Instant::now();
+        read(backend, election).await?;
+        // Ignore watch failures from before this read.
+        failures.mark_unchanged();
         loop {
-            let (ticket, sent) = (feed.begin_read(), Instant::now());
-            let mut failure = read(self, &election).await.err();
-            if failure.is_none() {
-                backoff.reset();
-                // Ignore watch failures from before this read.
-                failures.mark_unchanged();
-            }
-            while failure.is_none() {
-                // A crashed leader without a successor is never removed. It counts as gone once a read, sent after its
-                // TTL, has shown no renewal: silence alone could be the watch's fault.
-                let view = views.borrow_and_update().clone();
-                let leader = leader(&view).filter(|_| sent < view.expires);
-                let has_leader = leader.is_some();
-                feed.publish_read(ticket, leader)?;
-                tokio::select! {
-                    _ = views.changed() => {}
-                    _ = failures.changed() => failure = failures.borrow().clone(),
-                    () = feed.read_requested() => break,
-                    () = sleep_until(view.expires), if has_leader => break,
-                }
-            }
-            match failure {
-                Some(error) if !error.is_retryable() => return Err(error),
-                Some(_) => {
-                    feed.disconnected(Instant::now());
-                    sleep(backoff.next_delay()).await;
-                }
-                None => {}
+            // A crashed leader without a successor is never removed. It counts as gone once a read, sent after its
+            // TTL, has shown no renewal: silence alone could be the watch's fault.
+            let view = views.borrow_and_update().clone();
+            let leader = leader(&view).filter(|_| sent < view.expires);
+            let has_leader = leader.is_some();
+            feed.publish_read(ticket, leader)?;
+            tokio::select! {
+                _ = views.changed() => {}
+                _ = failures.changed() => failures.borrow().clone().map_or(Ok(()), Err)?,
+                () = feed.read_requested() => break,
+                () = sleep_until(view.expires), if has_leader => break,
             }
         }
     }

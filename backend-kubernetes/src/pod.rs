@@ -24,7 +24,8 @@ impl Pod {
         let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
         let claims = &serde_json::from_slice::<Value>(&claims).ok()?["kubernetes.io"];
         let text = |claim: &Value| claim.as_str().map(str::to_owned);
-        let (name, uid) = (text(&claims["pod"]["name"])?, text(&claims["pod"]["uid"])?);
+        let name = text(&claims["pod"]["name"])?;
+        let uid = text(&claims["pod"]["uid"])?;
         Some(Self { namespace: text(&claims["namespace"])?, name, uid })
     }
 

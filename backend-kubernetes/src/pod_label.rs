@@ -13,7 +13,9 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::api::{Api, retry};
+use crate::config::Config;
 use crate::error::{error, invalid};
+use crate::pod::Pod;
 
 pub(crate) struct LeaderLabel {
     api: Api,
@@ -28,8 +30,16 @@ pub(crate) struct LeaderLabel {
 }
 
 impl LeaderLabel {
-    pub(crate) fn new(api: Api, namespace: String, pod: String, period: Duration) -> Arc<Self> {
-        Arc::new(Self { api, namespace, pod, period, leaderships: Mutex::default() })
+    pub(crate) fn new(api: &Api, config: &Config, current: Option<&Pod>) -> Result<Arc<Self>> {
+        let named = config.pod.clone().map(|name| (api.namespace.to_string(), name));
+        let Some((namespace, pod)) = named.or(current.map(|pod| (pod.namespace.clone(), pod.name.clone())))
+        else {
+            return Err(invalid(
+                "label=yes needs a pod, and no service account's token names one: give pod=NAME",
+            ));
+        };
+        let period = config.session.ttl;
+        Ok(Arc::new(Self { api: api.clone(), namespace, pod, period, leaderships: Mutex::default() }))
     }
 
     /// Checks that the name of a Lease fits into the key of a label.
@@ -66,7 +76,7 @@ impl LeaderLabel {
 
     async fn update(&self, lease: &str, election: &ElectionName) {
         let key = format!("leader.election/{lease}");
-        if let Err(error) = retry(self.period, || self.correct(&key, election)).await
+        if let Err(error) = retry(self.period).run(|| self.correct(&key, election)).await
             && log_due(&error.reason())
         {
             tracing::warn!(%error, label = key, "cannot update the label of the leader's pod");

@@ -65,7 +65,7 @@ impl Rights {
             }
             Ok(missing)
         };
-        let missing = retry(api.timeout, review_all).await?;
+        let missing = retry(api.timeout).run(review_all).await?;
         self.complete.fetch_or(refuse(&missing).is_ok(), Ordering::Relaxed);
         Ok(missing)
     }

@@ -9,12 +9,12 @@
 //! session holds. `Session::prove` and `Session::hold` keep it so, under one lock.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use election_core::backend::{SessionService, SessionState, depose, malformed_handle};
 use election_core::clock::{BootClock, Instant};
-use election_core::session_file::SessionFile;
 use election_core::{Candidate, LeadershipHandle, Operation, Result, Timing};
 use futures::future::join;
 use futures::{StreamExt, stream};
@@ -24,6 +24,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt;
 
 use crate::api::{Api, Selector, retry};
+use crate::backend::Kubernetes;
 use crate::election::Election;
 use crate::error::BACKEND;
 use crate::lease::{ElectionLease, Record};
@@ -32,20 +33,13 @@ use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES, NOT_OF_A_SESSION};
 /// How many Leases are renewed or released at a time. Each request in flight takes a connection.
 const IN_FLIGHT: usize = 16;
 
-/// Opens, renews and closes sessions.
-#[derive(Clone)]
-pub(crate) struct KubernetesSessions {
-    pub(crate) api: Api,
-    pub(crate) timing: Timing,
-    /// The pod that owns the sessions' own Leases, so that Kubernetes deletes them with it.
-    pub(crate) owner: Option<OwnerReference>,
-    pub(crate) file: Option<SessionFile>,
-}
-
-pub(crate) struct Session {
-    pub(crate) id: String,
+/// A session, which exists only as an id in its records.
+pub struct Session {
+    id: String,
     pub(crate) state: Arc<SessionState>,
-    service: KubernetesSessions,
+    api: Api,
+    /// The pod that owns the session's Leases.
+    owner: Option<OwnerReference>,
     serials: AtomicU64,
     /// The records that are, or may be, in a Lease, by serial.
     records: Mutex<HashMap<u64, Entry>>,
@@ -63,14 +57,13 @@ struct Entry {
 }
 
 impl Session {
-    /// Creates the record of a new candidacy. From now on, closing the session removes it.
-    pub(crate) fn add(&self, election: &Arc<Election>, candidate: &Candidate) -> Record {
-        let (serial, value) = (self.serials.fetch_add(1, Ordering::Relaxed) + 1, candidate.value());
-        self.records().insert(serial, Entry { election: election.clone(), renewed: None, leadership: None });
+    /// Creates the record of a new candidacy.
+    pub(crate) fn record(&self, candidate: &Candidate) -> Record {
+        let value = candidate.value();
         Record {
             id: candidate.id().to_string(),
             session: self.id.clone(),
-            serial,
+            serial: self.serials.fetch_add(1, Ordering::Relaxed) + 1,
             // Rounded up, because rivals must wait for at least our TTL.
             ttl_ms: self.state.timing().ttl.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u32::MAX),
             value: (value.len() <= MAX_QUEUED_VALUE_BYTES).then(|| ByteString(value.to_vec())),
@@ -79,10 +72,18 @@ impl Session {
         }
     }
 
+    /// Registers a record before it is written, so that closing the session removes it.
+    pub(crate) fn add(&self, serial: u64, election: &Arc<Election>) -> Result<()> {
+        let entry = Entry { election: election.clone(), renewed: None, leadership: None };
+        self.records().entry(serial).or_insert(entry);
+        // If the session has ended, closing it may already have missed this record.
+        self.state.valid().map(drop).map_err(|loss| loss.during(Operation::Campaign))
+    }
+
     /// Stores a value that is too large for the queue.
     pub(crate) async fn store_value(&self, record: &Record, value: &[u8]) -> Result<()> {
         self.has_leases.store(true, Ordering::SeqCst);
-        session_leases::store_value(&self.service.api, record, value, self.service.owner.as_ref()).await
+        session_leases::store_value(&self.api, record, value, self.owner.as_ref()).await
     }
 
     /// Lets a record lead, after a write that was sent at `sent` has granted or renewed its Lease.
@@ -157,10 +158,11 @@ impl Session {
             return Ok(());
         }
         self.has_leases.store(true, Ordering::SeqCst);
-        let KubernetesSessions { api, timing, owner, .. } = &self.service;
+        let timing = self.state.timing();
+        let api = self.api.with_timeout(timing.attempt_timeout);
         let own = || self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        let (api, last) = (api.with_timeout(timing.attempt_timeout), own().clone());
-        let stored = session_leases::renew(&api, (&self.id, timing.ttl), owner.as_ref(), last).await?;
+        let last = own().clone();
+        let stored = session_leases::renew(&api, (&self.id, timing.ttl), self.owner.as_ref(), last).await?;
         *own() = Some(stored);
         Ok(())
     }
@@ -184,39 +186,13 @@ impl AsRef<Arc<SessionState>> for Session {
     }
 }
 
-impl KubernetesSessions {
-    /// Closes another process's session, as that process would.
-    pub(crate) async fn end(&self, session: &str) -> Result<()> {
-        if session.len() != 16 || !session.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(malformed_handle(BACKEND));
-        }
-        let (leases, revision) =
-            retry(self.api.timeout, || self.api.list(Selector::Labels(NOT_OF_A_SESSION))).await?;
-        let mut elections = Vec::new();
-        for lease in leases {
-            let election = Election::new(lease.name_any(), self.api.clone(), self.timing);
-            election.learn(Some(lease), revision, None)?;
-            elections.push(election);
-        }
-        self.remove_records(session, elections).await?;
-        retry(self.api.timeout, || session_leases::delete(&self.api, session)).await
-    }
-
-    /// Removes all records of a session from these elections, each in one write that also names the next holder.
-    async fn remove_records(&self, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
-        // All elections share one retry period, so the time to fail does not grow with their number.
-        retry(self.api.timeout, || {
-            all(elections.clone(), |election| async move {
-                let removed =
-                    election.update(|lease, _| Ok(lease.remove(|one| one.session == session).then_some(())));
-                removed.await.map(drop)
-            })
-        })
-        .await
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Session").field(&self.id).finish()
     }
 }
 
-impl SessionService for KubernetesSessions {
+impl SessionService for Kubernetes {
     const BACKEND: &'static str = BACKEND;
     const ENDS_UNUSED: bool = true;
 
@@ -227,7 +203,8 @@ impl SessionService for KubernetesSessions {
         Ok(Session {
             id: format!("{:016x}", rand::random::<u64>()),
             state: SessionState::new(Arc::new(BootClock), self.timing, Instant::now()),
-            service: self.clone(),
+            api: self.api.clone(),
+            owner: self.owner.clone(),
             serials: 0.into(),
             records: Mutex::default(),
             own: Mutex::default(),
@@ -245,20 +222,51 @@ impl SessionService for KubernetesSessions {
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {
         let elections = session.records().drain().map(|(_, entry)| entry.election).collect();
-        self.remove_records(&session.id, elections).await?;
+        remove_records(&self.api, &session.id, elections).await?;
         if session.has_leases.load(Ordering::SeqCst) {
-            retry(self.api.timeout, || session_leases::delete(&self.api, &session.id)).await?;
+            retry(self.api.timeout).run(|| session_leases::delete(&self.api, &session.id)).await?;
         }
         Ok(())
     }
 
-    fn session_file(&self) -> Option<&SessionFile> {
-        self.file.as_ref()
+    async fn stop(&self) {
+        self.watch.abort();
+    }
+
+    fn id(session: &Session) -> String {
+        session.id.clone()
     }
 
     fn handle(session: &Session) -> String {
         session.id.clone()
     }
+}
+
+/// Closes another process's session, as that process would.
+pub(crate) async fn end(api: &Api, timing: Timing, session: &str) -> Result<()> {
+    if session.len() != 16 || !session.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(malformed_handle(BACKEND));
+    }
+    let (leases, revision) = retry(api.timeout).run(|| api.list(Selector::Labels(NOT_OF_A_SESSION))).await?;
+    let mut elections = Vec::new();
+    for lease in leases {
+        let election = Election::new(lease.name_any(), api.clone(), timing);
+        election.learn(Some(lease), revision, None)?;
+        elections.push(election);
+    }
+    remove_records(api, session, elections).await?;
+    retry(api.timeout).run(|| session_leases::delete(api, session)).await
+}
+
+/// Removes all records of a session from these elections, each in one write that also names the next holder.
+async fn remove_records(api: &Api, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
+    let remove = |election: Arc<Election>| async move {
+        let removed =
+            election.update(|lease, _| Ok(lease.remove(|one| one.session == session).then_some(())));
+        removed.await.map(drop)
+    };
+    // All elections share one retry period, so the time to fail does not grow with their number.
+    retry(api.timeout).run(|| all(elections.clone(), remove)).await
 }
 
 /// Runs a request for each item, a few at a time, until one fails.

@@ -90,7 +90,8 @@ pub(crate) async fn delete(api: &Api, session: &str) -> Result<()> {
 /// Deletes the Leases of a session in the background, unless it renews its own within `wait`: a session that has lost
 /// one record may still wait in other elections. If this fails, the Leases go with their pod.
 pub(crate) fn delete_if_dead(api: &Api, session: &str, wait: Duration) {
-    let (api, session) = (api.clone(), session.to_owned());
+    let api = api.clone();
+    let session = session.to_owned();
     tokio::spawn(async move {
         if let Err(error) = delete_unless_renewed(&api, &session, wait).await
             && log_due(&error.reason())

@@ -13,20 +13,20 @@ use election_core::backend::log_due;
 use election_core::clock::Instant;
 use tokio::time::sleep;
 
+use crate::backend::Kubernetes;
 use crate::election::Election;
 use crate::lease::{ElectionLease, Position, Record};
 use crate::session_leases;
-use crate::shared::Shared;
 
 /// The version of each checked session's Lease, and when we first saw it.
 type Seen = HashMap<String, (Option<String>, Instant)>;
 
 /// Checks the candidates that `own` is responsible for, twice in each TTL.
-pub(crate) async fn remove_dead(shared: &Shared, election: &Arc<Election>, own: &Record) -> Infallible {
+pub(crate) async fn remove_dead(backend: &Kubernetes, election: &Arc<Election>, own: &Record) -> Infallible {
     let mut seen = Seen::new();
     loop {
         sleep(own.ttl() / 2).await;
-        if let Err(error) = check(shared, election, own, &mut seen).await
+        if let Err(error) = check(backend, election, own, &mut seen).await
             && log_due(&error.reason())
         {
             tracing::warn!(%error, "cannot check the waiting candidates");
@@ -34,7 +34,7 @@ pub(crate) async fn remove_dead(shared: &Shared, election: &Arc<Election>, own: 
     }
 }
 
-async fn check(shared: &Shared, election: &Arc<Election>, own: &Record, seen: &mut Seen) -> Result<()> {
+async fn check(backend: &Kubernetes, election: &Arc<Election>, own: &Record, seen: &mut Seen) -> Result<()> {
     let lease = election.view().lease;
     let mut checked = Seen::new();
     // Normally one read. Once a session has missed a renewal, check all: processes often die together.
@@ -46,10 +46,9 @@ async fn check(shared: &Shared, election: &Arc<Election>, own: &Record, seen: &m
         if record.session == own.session || checked.contains_key(&record.identity()) {
             continue;
         }
-        let permit = shared.limiter.acquire(shared.api.timeout).await?;
-        let sent = Instant::now();
-        let version = session_leases::version(&shared.api, &record.session).await?;
-        permit.answered();
+        let read =
+            async { Ok((Instant::now(), session_leases::version(&backend.api, &record.session).await?)) };
+        let (sent, version) = backend.limited(read).await?;
         // Keyed by record, not by session: a session renews its Lease only while it waits, so time observed for an
         // earlier record must not count against a new one.
         let unchanged = seen.get(&record.identity()).filter(|(before, _)| *before == version);
@@ -65,7 +64,7 @@ async fn check(shared: &Shared, election: &Arc<Election>, own: &Record, seen: &m
                     "removed a candidate that stopped renewing"
                 );
                 // Its session has already been silent for a TTL.
-                session_leases::delete_if_dead(&shared.api, &record.session, Duration::ZERO);
+                session_leases::delete_if_dead(&backend.api, &record.session, Duration::ZERO);
             }
         }
         checked.insert(record.identity(), (version, since));

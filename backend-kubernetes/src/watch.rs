@@ -22,7 +22,7 @@ use crate::names::lease_name;
 use crate::session_leases::NOT_OF_A_SESSION;
 
 /// How long a watch may outlive its last user, so that the next campaign need not open another.
-const LINGER: Duration = Duration::from_secs(2);
+pub(crate) const LINGER: Duration = Duration::from_secs(2);
 
 pub(crate) struct Elections {
     api: Api,
@@ -41,7 +41,8 @@ impl Elections {
 
     /// Returns an election, which is watched until its last user drops it.
     pub(crate) fn get(&self, election: &str) -> Arc<Election> {
-        let (name, mut used) = (lease_name(election), self.used());
+        let name = lease_name(election);
+        let mut used = self.used();
         used.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
             let election = Election::new(name.clone(), self.api.clone(), self.timing);
             // Prune only before the map grows, to amortise the cost over thousands of elections.
@@ -72,7 +73,7 @@ impl Elections {
 
     /// Keeps a watch open while any election is used: on its Lease if there is only one, otherwise on the namespace.
     /// A watch for each would cost a connection each, and the API server matches every event against every watch.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let used = self.in_use();
             let selector = match used.as_slice() {
@@ -126,7 +127,7 @@ impl Elections {
             let (_, revision) = self.list(selector).await?;
             Ok((self.api.watch(selector, revision).await?, revision))
         };
-        let (mut events, mut delivered) = retry(self.api.timeout, open).await?;
+        let (mut events, mut delivered) = retry(self.api.timeout).run(open).await?;
         self.failure.send_if_modified(|failure| failure.take().is_some());
         loop {
             // A holder's renewals arrive more often than this. Silence may mean that the connection or the server hangs.

@@ -45,7 +45,8 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handover_is_two_writes_and_no_read() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (first, second) = (Tap::connect(&admin, LONG).await?, Tap::connect(&admin, LONG).await?);
+    let first = Tap::connect(&admin, LONG).await?;
+    let second = Tap::connect(&admin, LONG).await?;
     let leader = lead(&first.coordinator).await?;
     let next = Campaign::queued(&second.coordinator, 2).await?;
     for tap in [&first, &second] {

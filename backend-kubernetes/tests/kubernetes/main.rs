@@ -5,6 +5,7 @@
 mod cost;
 mod pods;
 mod races;
+mod rotation;
 mod server_faults;
 mod setup;
 mod support;

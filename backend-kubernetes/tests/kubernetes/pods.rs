@@ -15,7 +15,9 @@ use testkit::process::Process;
 use testkit::until;
 use tokio::time::sleep;
 
-use crate::support::{Campaign, HANG, LEASES, LONG, connect, lead, link, namespace, session_leases, ttl};
+use crate::support::{
+    Campaign, HANG, LEASES, LONG, connect, connect_url, lead, link, namespace, session_leases, ttl,
+};
 
 const PODS: Rule = ("", "pods", &["list", "patch"]);
 
@@ -41,7 +43,7 @@ async fn labelled(admin: &Access, expected: &[&str]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
     if let Ok(url) = std::env::var("URL_IN_THE_POD") {
-        let _leader = lead(&*election_kubernetes::connect(&url).await?).await?;
+        let _leader = lead(&*connect_url(&url).await?).await?;
         return std::future::pending().await;
     }
     if !need::has(Tool::Namespaces) {
@@ -70,7 +72,8 @@ async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (account, link) = (admin.service_account("billing", &[LEASES, PODS]).await?, link().await?);
+    let account = admin.service_account("billing", &[LEASES, PODS]).await?;
+    let link = link().await?;
     let _ = (create_pod(&admin, "a").await?, create_pod(&admin, "b").await?);
     let first = connect(&account.at(&link.endpoint()), "label=yes&pod=a").await?;
     let second = connect(&account, "label=yes&pod=b").await?;

@@ -18,7 +18,8 @@ use crate::tap::{Hold, Tap};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_named_candidate_leads_only_when_its_own_write_has_committed() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (first, second) = (connect(&admin, LONG).await?, Tap::connect(&admin, LONG).await?);
+    let first = connect(&admin, LONG).await?;
+    let second = Tap::connect(&admin, LONG).await?;
     let leader = lead(&first).await?;
     let next = Campaign::queued(&second.coordinator, 2).await?;
     let gate = second.hold(Hold::Requests).await;
@@ -26,7 +27,7 @@ async fn a_named_candidate_leads_only_when_its_own_write_has_committed() -> Resu
     second.holds().await?;
 
     let holder = leases(&admin)?.get(ELECTION).await?.spec.and_then(|spec| spec.holder_identity);
-    let session = second.coordinator.session().context("no session")?;
+    let session = second.coordinator.session_id().context("no session")?;
     assert_eq!(holder, Some(format!("candidate_{session}-1")));
     assert_eq!(sees(&mut observe(&first)?, |_| true).await?, LeaderEvent::Vacant);
     next.check_waiting()?;
@@ -53,7 +54,8 @@ async fn a_slow_claim_does_not_lead_on_later_renewals_of_its_session() -> Result
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_can_write_all_but_its_lease_stops_before_its_successor_starts() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (first, second) = (Tap::connect(&admin, "").await?, connect(&admin, "").await?);
+    let first = Tap::connect(&admin, "").await?;
+    let second = connect(&admin, "").await?;
     let leader = lead(&first.coordinator).await?;
     let next = Campaign::queued(&second, 2).await?;
     // With it, the session has a Lease of its own, whose renewals go on.
@@ -105,7 +107,8 @@ async fn a_write_in_flight_does_not_bring_a_deleted_lease_back() -> Result<()> {
 async fn after_a_deletion_a_candidate_waits_out_the_leader_that_it_knew() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let link = link().await?;
-    let (first, second) = (connect(&admin.at(&link.endpoint()), "").await?, connect(&admin, "").await?);
+    let first = connect(&admin.at(&link.endpoint()), "").await?;
+    let second = connect(&admin, "").await?;
     lead(&second).await?.resign().await?;
     let leader = lead(&first).await?;
     let next = Campaign::queued(&second, 2).await?;
@@ -118,8 +121,10 @@ async fn after_a_deletion_a_candidate_waits_out_the_leader_that_it_knew() -> Res
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_waits_for_the_leaders_ttl_and_not_its_own() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (link, longer) = (link().await?, format!("ttl={}ms", ttl().as_millis() * 3));
-    let (first, second) = (connect(&admin.at(&link.endpoint()), &longer).await?, connect(&admin, "").await?);
+    let link = link().await?;
+    let longer = format!("ttl={}ms", ttl().as_millis() * 3);
+    let first = connect(&admin.at(&link.endpoint()), &longer).await?;
+    let second = connect(&admin, "").await?;
     let leader = lead(&first).await?;
     let next = Campaign::queued(&second, 2).await?;
     link.sever();
@@ -131,7 +136,8 @@ async fn candidates_that_come_and_go_do_not_keep_a_dead_leader_in_place() -> Res
     let Some(admin) = namespace().await? else { return Ok(()) };
     let link = link().await?;
     let first = connect(&admin.at(&link.endpoint()), "").await?;
-    let (second, third) = (connect(&admin, "").await?, connect(&admin, "").await?);
+    let second = connect(&admin, "").await?;
+    let third = connect(&admin, "").await?;
     let leader = lead(&first).await?;
     let next = Campaign::queued(&second, 2).await?;
     link.sever();
@@ -150,7 +156,8 @@ async fn candidates_that_come_and_go_do_not_keep_a_dead_leader_in_place() -> Res
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (link, first) = (link().await?, connect(&admin, "").await?);
+    let link = link().await?;
+    let first = connect(&admin, "").await?;
     let leader = lead(&first).await?;
     let mut dying = Vec::new();
     for place in 2..=4 {
@@ -169,7 +176,8 @@ async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_live_session_whose_holder_expires_keeps_its_value_in_another_election() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (first, third) = (connect(&admin, LONG).await?, connect(&admin, "").await?);
+    let first = connect(&admin, LONG).await?;
+    let third = connect(&admin, "").await?;
     let second = Tap::connect(&admin, "timeout=60s").await?;
     let _other_leader = Campaign::in_election(&first, "other", Vec::new()).wins().await?;
     let _waiting = Campaign::in_election(&second.coordinator, "other", vec![7; 1000]);
@@ -194,18 +202,19 @@ async fn a_live_session_whose_holder_expires_keeps_its_value_in_another_election
 async fn the_successor_deletes_the_leases_of_a_dead_leaders_session() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let link = link().await?;
-    let (first, second) = (connect(&admin.at(&link.endpoint()), "").await?, connect(&admin, "").await?);
+    let first = connect(&admin.at(&link.endpoint()), "").await?;
+    let second = connect(&admin, "").await?;
     let leader = lead(&first).await?;
     // It waits behind itself, so no other process checks it as a waiting candidate.
     let _other_leader = Campaign::in_election(&first, "other", Vec::new()).wins().await?;
     let _waiting = Campaign::in_election(&first, "other", vec![7; 1000]);
     candidates_in(&second, "other", 2).await?;
     let next = Campaign::queued(&second, 2).await?;
-    let session = first.session().context("no session")?;
+    let session = first.session_id().context("no session")?;
     link.sever();
     let _successor = next.succeeds(&leader).await?;
-    let (leases, of_session) =
-        (leases(&admin)?, ListParams::default().labels(&format!("election/session={session}")));
+    let leases = leases(&admin)?;
+    let of_session = ListParams::default().labels(&format!("election/session={session}"));
     until("the deletion of the session's Leases", HANG, || async {
         sleep(Duration::from_millis(50)).await;
         Ok(leases.list(&of_session).await?.items.is_empty().then_some(()))
@@ -232,9 +241,11 @@ async fn a_closed_coordinator_leaves_only_the_elections_lease() -> Result<()> {
 async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let coordinator = connect(&admin, "").await?;
-    let (leader, mut events) = (lead(&coordinator).await?, observe(&coordinator)?);
+    let leader = lead(&coordinator).await?;
+    let mut events = observe(&coordinator)?;
     sees_leader(&mut events, &leader).await?;
-    let (seconds, began) = (ttl().as_secs() + 2, tokio::time::Instant::now());
+    let seconds = ttl().as_secs() + 2;
+    let began = tokio::time::Instant::now();
     let spec = json!({ "holderIdentity": "go", "leaseDurationSeconds": seconds, "renewTime": "2001-01-01T00:00:00.000000Z" });
     patch(&admin, json!({ "spec": spec })).await?;
     let seen = sees(&mut events, |event| event.leader().is_some_and(|leader| leader.id == "go")).await?;
@@ -247,9 +258,26 @@ async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn joins_that_keep_failing_do_not_block_other_elections() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, "ttl=30m&timeout=30m").await?;
+    let leader = lead(&coordinator).await?;
+    let full = json!([{ "id": "a".repeat(160 * 1024), "session": "s", "serial": 1, "ttlMs": 1000 }]);
+    patch(&admin, json!({ "metadata": { "annotations": { "election/queue": full.to_string() } } })).await?;
+    // This brings the view up to date.
+    leader.set_value("address").await?;
+    // As many as there are permits.
+    let failing: Vec<_> = (0..16).map(|_| Campaign::start(&coordinator)).collect();
+    sleep(Duration::from_secs(1)).await;
+    let _other = Campaign::in_election(&coordinator, "other", Vec::new()).wins().await?;
+    failing.iter().try_for_each(Campaign::check_waiting)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_queue_is_rebuilt_and_the_leader_goes_on() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (first, second) = (connect(&admin, LONG).await?, connect(&admin, LONG).await?);
+    let first = connect(&admin, LONG).await?;
+    let second = connect(&admin, LONG).await?;
     let leader = lead(&first).await?;
     let next = Campaign::queued(&second, 2).await?;
     patch(&admin, json!({ "metadata": { "annotations": { "election/queue": "[{" } } })).await?;

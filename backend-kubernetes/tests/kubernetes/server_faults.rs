@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use election_core::{Coordinator, Kind, LeaderEvent};
-use election_kubernetes::{Config, KubernetesCoordinator};
+use election_kubernetes::KubernetesCoordinator;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use kube::ResourceExt;
@@ -37,7 +37,8 @@ async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resourc
     let account = admin.service_account("candidate", &[LEASES]).await?;
     let link = Proxy::to(&kubernetes.endpoints()[0]).await?;
     let parameters = format!("ttl=30m&timeout={}ms", ttl().as_millis());
-    let (first, second) = (connect(&account, &parameters).await?, connect(&account, &parameters).await?);
+    let first = connect(&account, &parameters).await?;
+    let second = connect(&account, &parameters).await?;
     let watching = connect(&account.at(&link.endpoint()), &parameters).await?;
     let leader = lead(&first).await?;
     let next = Campaign::queued(&second, 2).await?;
@@ -85,9 +86,12 @@ async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Resul
     }
     let kubernetes = Kubernetes::start(KubernetesOptions::new().nodes(2).previous()).await?;
     let admin = kubernetes.namespace().await?;
-    let config = Config { servers: kubernetes.endpoints(), ttl: ttl() * 3, ..config(&admin, "")? };
+    let mut config = config(&admin, "")?;
+    config.servers = kubernetes.endpoints();
+    config.session.ttl = ttl() * 3;
     let connect = || KubernetesCoordinator::connect(config.clone());
-    let (first, second) = (connect().await?, connect().await?);
+    let first = connect().await?;
+    let second = connect().await?;
     let leader = lead(&first).await?;
     let next = Campaign::queued(&second, 2).await?;
 
@@ -106,7 +110,8 @@ async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (account, name) = (admin.service_account("limited", &[LEASES]).await?, admin.namespace());
+    let account = admin.service_account("limited", &[LEASES]).await?;
+    let name = admin.namespace();
     let tap = Tap::connect(&account, "ttl=30m&timeout=3s").await?;
     let leading = Tap::connect(&account, &format!("ttl={}ms", (ttl() * 10).as_millis())).await?;
     let leader = lead(&leading.coordinator).await?;
@@ -132,15 +137,18 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
         admin.apply(&object.to_string()).await?;
     }
     // Uploads that take most of a minute occupy it.
-    let (slow_link, mut uploads) = (link().await?, JoinSet::new());
+    let slow_link = link().await?;
+    let mut uploads = JoinSet::new();
     slow_link.throttle(Direction::ToServer, 10_000);
     let large = json!({ "metadata": { "name": "large", "annotations": { "a": "x".repeat(500_000) } } });
-    let (probe, slow) = (leases(&account)?, leases(&account.at(&slow_link.endpoint()))?);
+    let probe = leases(&account)?;
+    let slow = leases(&account.at(&slow_link.endpoint()))?;
     let began = tokio::time::Instant::now();
     while !matches!(probe.list(&Default::default()).await, Err(kube::Error::Api(status)) if status.code == 429)
     {
         ensure!(began.elapsed() < HANG, "not exercised: the server was never overloaded");
-        let (slow, large) = (slow.clone(), serde_json::from_value(large.clone())?);
+        let slow = slow.clone();
+        let large = serde_json::from_value(large.clone())?;
         uploads.spawn(async move { slow.create(&PostParams::default(), &large).await });
         sleep(Duration::from_secs(1)).await;
     }
@@ -164,7 +172,8 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_that_the_server_ends_go_unnoticed() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (first, second) = (connect(&admin, LONG).await?, Tap::connect(&admin, LONG).await?);
+    let first = connect(&admin, LONG).await?;
+    let second = Tap::connect(&admin, LONG).await?;
     second.shorten_watches();
     let leader = lead(&first).await?;
     let next = Campaign::queued(&second.coordinator, 2).await?;
@@ -182,7 +191,8 @@ async fn watches_that_the_server_ends_go_unnoticed() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_and_its_watch_recover_from_connections_that_hang() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let (link, longer) = (link().await?, format!("ttl={}ms", ttl().as_millis() * 2));
+    let link = link().await?;
+    let longer = format!("ttl={}ms", ttl().as_millis() * 2);
     let first = connect(&admin.at(&link.endpoint()), &longer).await?;
     let leader = lead(&first).await?;
     // Fills the pool with connections.
@@ -195,10 +205,28 @@ async fn a_leader_and_its_watch_recover_from_connections_that_hang() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_observer_does_not_show_a_dead_leader_again_after_an_outage() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let leaders_link = link().await?;
+    let link = link().await?;
+    let leader = lead(&*connect(&admin.at(&leaders_link.endpoint()), "").await?).await?;
+    let mut events = observe(&*connect(&admin.at(&link.endpoint()), "").await?)?;
+    sees_leader(&mut events, &leader).await?;
+    leaders_link.sever();
+    sees(&mut events, |event| *event == LeaderEvent::Vacant).await?;
+    link.cut().await?;
+    sees(&mut events, is_disconnected).await?;
+    link.heal().await?;
+    assert_eq!(sees(&mut events, |_| true).await?, LeaderEvent::Vacant);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_observer_whose_watch_hangs_still_sees_the_next_leader() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let link = link().await?;
-    let (first, watching) = (connect(&admin, LONG).await?, connect(&admin.at(&link.endpoint()), "").await?);
+    let first = connect(&admin, LONG).await?;
+    let watching = connect(&admin.at(&link.endpoint()), "").await?;
     let mut events = observe(&watching)?;
     sees(&mut events, |event| *event == LeaderEvent::Vacant).await?;
     let kubernetes = Kubernetes::shared().await?;

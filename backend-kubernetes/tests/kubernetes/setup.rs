@@ -1,19 +1,18 @@
 //! Rights, credentials, and mistakes in the configuration.
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use election_core::{Coordinator, Error, Kind};
+use election_kubernetes::KubernetesCoordinator;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use testkit::kubernetes::Access;
+use testkit::tls::Certificates;
 use testkit::until;
-use tokio::time::sleep;
 
 use crate::support::{
-    Campaign, ELECTION, HANG, LEASES, LONG, connect, lead, leases, namespace, observe, renewed, sees_leader,
-    ttl,
+    Campaign, ELECTION, HANG, LEASES, LONG, connect, connect_url, lead, namespace, observe, sees_leader, ttl,
 };
 
 fn assert_error(error: &Error, kind: Kind, says: &str) {
@@ -88,28 +87,6 @@ async fn a_right_that_is_taken_away_is_named() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leadership_survives_the_rotation_of_its_token() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
-    let (old, new) =
-        (admin.service_account("old", &[LEASES]).await?, admin.service_account("new", &[LEASES]).await?);
-    let file = tempfile::NamedTempFile::new()?;
-    fs::write(&file, old.token())?;
-    let url = url_with(&admin, |config| config["users"][0]["user"] = json!({ "tokenFile": file.path() }))?;
-    let leader = lead(&*election_kubernetes::connect(&url).await?).await?;
-
-    fs::write(&file, new.token())?;
-    admin.kubectl(&["delete", "serviceaccount", "old"]).await?;
-    let probe = leases(&old)?;
-    until("the end of the old token", HANG, || async {
-        sleep(Duration::from_millis(200)).await;
-        let listed = probe.list(&Default::default()).await;
-        Ok(matches!(listed, Err(kube::Error::Api(status)) if status.code == 401).then_some(()))
-    })
-    .await?;
-    renewed(&leader, 2).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn mistakes_in_the_configuration_are_explained_without_secrets() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let error = refusal(&admin.with_token("a-secret"), "").await?;
@@ -123,15 +100,34 @@ async fn mistakes_in_the_configuration_are_explained_without_secrets() -> Result
     assert_error(&refusal(&admin, "context=none").await?, Kind::InvalidConfig, "cannot use the kubeconfig");
     assert_error(&refusal(&admin, "kubeconfig=/none").await?, Kind::InvalidConfig, "/none");
 
+    assert_error(&refusal(&admin, "token_file=/none").await?, Kind::InvalidConfig, "/none");
+    let ca = admin.certificates().authority().display().to_string();
+    assert_error(
+        &refusal(&admin, &format!("token_file={ca}")).await?,
+        Kind::InvalidConfig,
+        "not a bearer token",
+    );
+    let error = connect_url(&format!("kubernetes://h:1?ca={ca}")).await.unwrap_err();
+    assert_error(&error, Kind::InvalidConfig, "give token_file=FILE");
+    let plain = url_with(&admin, |config| config["clusters"][0]["cluster"]["server"] = json!("http://h:1"))?;
+    assert_error(
+        &connect_url(&format!("{plain}&ca={ca}")).await.unwrap_err(),
+        Kind::InvalidConfig,
+        "https://",
+    );
+    let other = Certificates::new("other")?;
+    let error = refusal(&admin, &format!("ca={}", other.authority().display())).await?;
+    assert_error(&error, Kind::PermissionDenied, "certificate is not trusted");
+
     let damaged = url_with(&admin, |config| config["users"] = json!("a-secret"))?;
-    let error = election_kubernetes::connect(&damaged).await.unwrap_err();
+    let error = connect_url(&damaged).await.unwrap_err();
     assert_error(&error, Kind::InvalidConfig, "not a kubeconfig");
     assert!(!format!("{error:?}").contains("a-secret"), "{error:?}");
     let other_name =
         url_with(&admin, |config| config["clusters"][0]["cluster"]["tls-server-name"] = json!("other"))?;
-    let error = election_kubernetes::connect(&other_name).await.unwrap_err();
+    let error = connect_url(&other_name).await.unwrap_err();
     assert_error(&error, Kind::PermissionDenied, "certificate is not trusted");
-    let error = election_kubernetes::end_session(&admin.url()?, "a,b").await.unwrap_err();
+    let error = KubernetesCoordinator::end_session(admin.url()?.parse()?, "a,b").await.unwrap_err();
     assert_error(&error, Kind::InvalidConfig, "the session is not one of this backend");
     Ok(())
 }

@@ -50,11 +50,15 @@ pub(crate) async fn link() -> Result<Proxy> {
 /// `parameters` override the defaults.
 pub(crate) fn config(access: &Access, parameters: &str) -> Result<Config> {
     let ttl = ttl().as_millis();
-    Ok(Config::parse(&format!("{}&ttl={ttl}ms&timeout={ttl}ms&{parameters}", access.url()?))?)
+    Ok(format!("{}&ttl={ttl}ms&timeout={ttl}ms&{parameters}", access.url()?).parse()?)
 }
 
 pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Arc<KubernetesCoordinator>> {
     Ok(KubernetesCoordinator::connect(config(access, parameters)?).await?)
+}
+
+pub(crate) async fn connect_url(url: &str) -> election_core::Result<Arc<KubernetesCoordinator>> {
+    KubernetesCoordinator::connect(url.parse()?).await
 }
 
 pub(crate) fn leases(access: &Access) -> Result<Api<Lease>> {
@@ -68,7 +72,8 @@ pub(crate) async fn patch(admin: &Access, change: Value) -> Result<()> {
 
 /// Waits until this many Leases belong to sessions, and returns them.
 pub(crate) async fn session_leases(admin: &Access, count: usize) -> Result<Vec<Lease>> {
-    let (leases, of_sessions) = (leases(admin)?, ListParams::default().labels("election/session"));
+    let leases = leases(admin)?;
+    let of_sessions = ListParams::default().labels("election/session");
     until(format!("{count} Leases of sessions"), HANG, || async {
         sleep(Duration::from_millis(50)).await;
         Ok(Some(leases.list(&of_sessions).await?.items).filter(|found| found.len() == count))

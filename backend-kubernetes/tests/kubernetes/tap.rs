@@ -47,7 +47,8 @@ pub(crate) struct Tap {
 
 impl Tap {
     pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Self> {
-        let (server, state) = (access.client()?, Arc::<Mutex<State>>::default());
+        let server = access.client()?;
+        let state = Arc::<Mutex<State>>::default();
         let tapped = state.clone();
         let service = tower::service_fn(move |request| {
             // On a task, because a request that is on its way still arrives when its sender gives up.
@@ -55,8 +56,9 @@ impl Tap {
             async { anyhow::Ok(forwarded.await??) }
         });
         let client = Client::new(service, access.namespace());
-        let config = election_kubernetes::Config { namespace: None, ..config(access, parameters)? };
-        Ok(Self { coordinator: KubernetesCoordinator::with_client(client, config).await?, state })
+        let mut config = config(access, parameters)?.with_client(client);
+        config.namespace = None;
+        Ok(Self { coordinator: KubernetesCoordinator::connect(config).await?, state })
     }
 
     /// Holds back until the returned value is dropped.

@@ -74,7 +74,7 @@ mod tests {
     fn a_short_grace_time_does_not_shorten_the_default_ttl() -> Result<()> {
         for (url, default) in [
             ("etcd://h", election::etcd::Config::default().ttl),
-            ("kubernetes://", election::kubernetes::Config::default().ttl),
+            ("kubernetes://", election::kubernetes::Config::default().session.ttl),
             ("postgres://h", election::postgres::Config::default().ttl),
             ("zk://h", election::zookeeper::Config::default().ttl),
         ] {

@@ -51,6 +51,12 @@ impl Access {
         &self.token
     }
 
+    /// The certificates of the servers.
+    #[must_use]
+    pub fn certificates(&self) -> &Certificates {
+        &self.certificates
+    }
+
     /// The same at another `<ip>:<port>`: of another server, a proxy or a balancer.
     #[must_use]
     pub fn at(&self, endpoint: &str) -> Self {
