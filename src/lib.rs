@@ -63,7 +63,7 @@ pub use election_postgres as postgres;
 #[cfg(feature = "raft")]
 pub use election_raft as raft;
 #[cfg(feature = "zk")]
-pub use election_zookeeper as zookeeper;
+pub use election_zk as zk;
 
 /// Connects to the coordination service at `url`.
 ///
@@ -76,7 +76,7 @@ pub use election_zookeeper as zookeeper;
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 ///
-/// The URL parameters are described in `postgres::Config`, `kubernetes::Config`, `etcd::connect`, `zookeeper::Config`,
+/// The URL parameters are described in `postgres::Config`, `kubernetes::Config`, `etcd::connect`, `zk::Config`,
 /// `raft::RaftConfig::from_url` and `paxos::PaxosConfig::from_url`.
 /// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
 /// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`. They also accept
@@ -102,7 +102,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         #[cfg(feature = "etcd")]
         "etcd" | "etcds" => Ok(election_etcd::connect(url).await?),
         #[cfg(feature = "zk")]
-        "zk" => Ok(election_zookeeper::connect(url).await?),
+        "zk" => Ok(election_zk::connect(url).await?),
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => Ok(postgres::PostgresCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "kubernetes-any-version")]
@@ -144,7 +144,7 @@ pub async fn end_session(url: &str, handle: &str) -> Result<()> {
         #[cfg(feature = "etcd")]
         "etcd" | "etcds" => election_etcd::end_session(url, handle).await,
         #[cfg(feature = "zk")]
-        "zk" => election_zookeeper::end_session(url, handle).await,
+        "zk" => election_zk::end_session(url, handle).await,
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => postgres::PostgresCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "kubernetes-any-version")]

@@ -83,7 +83,7 @@ impl ZkCoordinator {
     ///
     /// ```no_run
     /// use std::{sync::Arc, time::Duration};
-    /// use election_zookeeper::{Clients, Config, ZkCoordinator, zookeeper_client::Client};
+    /// use election_zk::{Clients, Config, ZkCoordinator, zookeeper_client::Client};
     ///
     /// # async fn connect() -> election_core::Result<()> {
     /// // For TLS depend on `zookeeper-client` with the feature `tls`: it adds `with_tls`, and `secure_connect` in place of `connect`.

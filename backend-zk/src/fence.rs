@@ -20,7 +20,7 @@ const UNKNOWN: &str = "no answer: the write may or may not have been committed";
 /// them for data in ZooKeeper itself.
 ///
 /// ```no_run
-/// # async fn demo(coordinator: &election_zookeeper::ZkCoordinator, leadership: &election_core::Leadership) -> election_core::Result<()> {
+/// # async fn demo(coordinator: &election_zk::ZkCoordinator, leadership: &election_core::Leadership) -> election_core::Result<()> {
 /// let record = coordinator.fence(leadership).await?;
 /// record.commit(|write| write.add_set_data("/app/cursor", b"42", None)).await?;
 /// # Ok(())

@@ -23,7 +23,7 @@
 //! # async fn demo() -> election_core::Result<()> {
 //! use election_core::{Candidate, Coordinator};
 //!
-//! let coordinator = election_zookeeper::connect("zk://h1:2181,h2:2181,h3:2181?ttl=6s").await?;
+//! let coordinator = election_zk::connect("zk://h1:2181,h2:2181,h3:2181?ttl=6s").await?;
 //! let elector = coordinator.elector("billing")?;
 //! let leadership = elector.campaign(Candidate::new("worker-1")?).await?;
 //! leadership.check()?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::{Candidate, Coordinator, Elector, LeaderEvent, LeaderEvents, Leadership, Result};
-use election_zookeeper::ZkCoordinator;
+use election_zk::ZkCoordinator;
 use futures::StreamExt;
 use testkit::zk::{Zk, ZkAdmin};
 use tokio::task::JoinHandle;
@@ -29,7 +29,7 @@ pub async fn connect(hosts: &str, timeout_ms: u64) -> Arc<ZkCoordinator> {
 pub async fn open(url: &str) -> Arc<ZkCoordinator> {
     within("connecting", async {
         loop {
-            match election_zookeeper::connect(url).await {
+            match election_zk::connect(url).await {
                 Err(error) if error.is_retryable() => println!("again: {error}"),
                 outcome => return outcome.unwrap(),
             }

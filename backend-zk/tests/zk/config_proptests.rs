@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use election_core::Kind;
-use election_zookeeper::Config;
+use election_zk::Config;
 use proptest::prelude::*;
 use testkit::config_strategies::{duration, url};
 

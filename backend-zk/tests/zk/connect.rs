@@ -117,7 +117,7 @@ async fn connect_fails_without_permission_to_renew() {
     // Creates the root.
     let _owner = open(&url("bob:secret@")).await;
     for userinfo in ["", "bob:wrong@"] {
-        let error = within("the refusal", election_zookeeper::connect(&url(userinfo))).await.unwrap_err();
+        let error = within("the refusal", election_zk::connect(&url(userinfo))).await.unwrap_err();
         assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
         assert!(error.to_string().contains("the root belongs to other credentials"), "{error}");
     }
@@ -130,7 +130,7 @@ async fn connect_fails_without_credentials_if_the_servers_require_them() {
     }
     let zk = Zk::start(ZkOptions::new().enforce_digest()).await.unwrap();
     let url = format!("zk://{}?ttl=4s&timeout=20s", zk.authority());
-    let error = within("the refusal", election_zookeeper::connect(&url)).await.unwrap_err();
+    let error = within("the refusal", election_zk::connect(&url)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     let url = format!("zk://bob:secret@{}?ttl=4s", zk.authority());
     let coordinator = open(&url).await;
@@ -144,7 +144,7 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() {
     let silent = tokio::net::TcpListener::bind(one.address()).await.unwrap();
     let url = format!("zk://{},{}?ttl=20s&timeout=800ms", one.address(), other.address());
     let began = Instant::now();
-    let coordinator = election_zookeeper::connect(&url).await.unwrap();
+    let coordinator = election_zk::connect(&url).await.unwrap();
     let error = elector(&coordinator, "e").campaign(candidate("a")).await.unwrap_err();
     assert!(began.elapsed() < Duration::from_secs(8), "TIMING: {:?}", began.elapsed());
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
@@ -168,7 +168,7 @@ async fn connect_succeeds_when_one_server_is_silent() {
     let url = format!("zk://{},{}?ttl=10s&timeout=4s", port.address(), zk.authority());
     // Each client picks its first server at random. One that picks the silent server waits 2.5 s, and then needs 3 s
     // to prove its session.
-    let connects = (0..8).map(|_| election_zookeeper::connect(&url));
+    let connects = (0..8).map(|_| election_zk::connect(&url));
     for connected in futures::future::join_all(connects).await {
         connected.unwrap();
     }
@@ -244,8 +244,7 @@ async fn the_session_of_a_provided_client_is_proven_before_use() {
     let admin = zk.admin().await.unwrap();
     let connector = zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(8));
     let client = connector.connect(&zk.authority()).await.unwrap();
-    let coordinator =
-        election_zookeeper::from_client(client, election_zookeeper::Config::default()).await.unwrap();
+    let coordinator = election_zk::from_client(client, election_zk::Config::default()).await.unwrap();
     assert_eq!(coordinator.granted_timeout(), Some(Duration::from_secs(8)));
     let elector = elector(&coordinator, "handed");
     let leader = campaign(&elector, "a").await;
@@ -273,8 +272,7 @@ async fn a_missing_chroot_is_reported() {
     let zk = single().await;
     let servers = format!("{}/nowhere", zk.authority());
     let client = zookeeper_client::Client::connector().connect(&servers).await.unwrap();
-    let error =
-        election_zookeeper::from_client(client, election_zookeeper::Config::default()).await.unwrap_err();
+    let error = election_zk::from_client(client, election_zk::Config::default()).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("chroot"), "{error}");
 }
@@ -286,19 +284,19 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
     }
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
-    let clients: election_zookeeper::Clients = std::sync::Arc::new(|servers| {
+    let clients: election_zk::Clients = std::sync::Arc::new(|servers| {
         Box::pin(async move {
             let connector =
                 zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(4));
             connector.with_fail_eagerly().connect(&servers).await
         })
     });
-    let config = election_zookeeper::Config {
+    let config = election_zk::Config {
         endpoints: zk.endpoints(),
         timeout: Duration::from_secs(4),
         ..Default::default()
     };
-    let coordinator = election_zookeeper::ZkCoordinator::with_clients(clients, config).await.unwrap();
+    let coordinator = election_zk::ZkCoordinator::with_clients(clients, config).await.unwrap();
     let elector = elector(&coordinator, "opened");
     let first = campaign(&elector, "a").await;
     let record = records(&admin, "opened", 1).await.remove(0);
@@ -323,7 +321,7 @@ async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
     }
     let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
     let url = format!("zk://{}?ttl=12s&margin=400ms", zk.authority());
-    let error = within("the refusal", election_zookeeper::connect(&url)).await.unwrap_err();
+    let error = within("the refusal", election_zk::connect(&url)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("granted a timeout of 2s instead of 12s"), "{error}");
 }

@@ -17,7 +17,7 @@ async fn a_service_that_starts_before_zookeeper_leads_once_it_is_up() {
     let zk = single().await;
     zk.kill(0).unwrap();
     let url = format!("zk://{}?ttl=8s&timeout=300ms", zk.authority());
-    let coordinator = election_zookeeper::connect(&url).await.unwrap();
+    let coordinator = election_zk::connect(&url).await.unwrap();
     assert_eq!(coordinator.granted_timeout(), None);
     let elector = elector(&coordinator, "early");
     let error = elector.campaign(candidate("a")).await.unwrap_err();

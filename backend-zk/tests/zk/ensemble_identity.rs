@@ -25,7 +25,7 @@ async fn assert_rejected(a: &str, b: &str) {
         let url = format!("zk://{servers}?ttl=40s");
         let error = within("the refusal", async {
             loop {
-                match election_zookeeper::connect(&url).await {
+                match election_zk::connect(&url).await {
                     Err(error) => return error,
                     // On a busy machine a server may respond too late for the first check.
                     Ok(_) => println!("again"),

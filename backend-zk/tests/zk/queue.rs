@@ -7,7 +7,7 @@ use crate::common::{
     ROOT, campaign, connect, elector, next_leader, records, single, spawn_campaign, successor, within,
 };
 use election_core::{Kind, Leadership, Loss};
-use election_zookeeper::ZkCoordinator;
+use election_zk::ZkCoordinator;
 use testkit::need::{self, Tool};
 use testkit::proxy::{Direction, Proxy};
 use testkit::zk::{Zk, ZkAdmin};

@@ -8,7 +8,7 @@ use crate::common::{campaign, elector, within};
 use crate::ensemble_identity::assert_names_both;
 use crate::observer_errors::end;
 use election_core::{Kind, Result};
-use election_zookeeper::{Clients, Config, ZkCoordinator};
+use election_zk::{Clients, Config, ZkCoordinator};
 use testkit::need::{self, Tool};
 use testkit::tls::Certificates;
 use testkit::zk::{Zk, ZkOptions};

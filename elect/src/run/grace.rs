@@ -76,7 +76,7 @@ mod tests {
             ("etcd://h", election::etcd::Config::default().ttl),
             ("kubernetes://", election::kubernetes::Config::default().session.ttl),
             ("postgres://h", election::postgres::Config::default().ttl),
-            ("zk://h", election::zookeeper::Config::default().ttl),
+            ("zk://h", election::zk::Config::default().ttl),
         ] {
             let chosen = ttl_parameter(Some(Duration::from_millis(100)), url, None)?;
             assert_eq!(chosen, Some(format!("ttl={}ms", default.as_millis())), "{url}");

@@ -11,7 +11,7 @@ use crate::{
 const ARROWS: &[(&str, &[&str])] = &[
     ("election-core", &[]),
     ("election-etcd", &["election-core"]),
-    ("election-zookeeper", &["election-core"]),
+    ("election-zk", &["election-core"]),
     ("election-postgres", &["election-core"]),
     ("election-kubernetes", &["election-core"]),
     ("election-embedded", &["election-core"]),
@@ -23,7 +23,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "election-core",
             "election-paxos",
             "election-etcd",
-            "election-zookeeper",
+            "election-zk",
             "election-raft",
             "election-postgres",
             "election-kubernetes",
@@ -31,23 +31,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("elect", &["election", "election-core"]),
     ("history", &["election-core"]),
-    (
-        "testkit",
-        &["election", "election-core", "election-etcd", "election-zookeeper", "election-raft", "history"],
-    ),
+    ("testkit", &["election", "election-core", "election-etcd", "election-zk", "election-raft", "history"]),
     ("models", &[]),
     ("sim", &["election-core", "election-embedded", "election-paxos", "election-raft", "history"]),
     (
         "bench",
-        &[
-            "elect",
-            "election",
-            "election-core",
-            "election-etcd",
-            "election-zookeeper",
-            "election-raft",
-            "testkit",
-        ],
+        &["elect", "election", "election-core", "election-etcd", "election-zk", "election-raft", "testkit"],
     ),
     ("examples", &["election", "election-core"]),
     ("xtask", &[]),
@@ -57,7 +46,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 /// the benches measure raw limits, and an example is a Kubernetes controller; none of them is published.
 const OWNERS: &[(&str, &[&str])] = &[
     ("etcd-client", &["election-etcd", "testkit", "bench"]),
-    ("zookeeper-client", &["election-zookeeper", "testkit", "bench"]),
+    ("zookeeper-client", &["election-zk", "testkit", "bench"]),
     ("kube", &["election-kubernetes", "testkit", "bench", "examples"]),
     ("openraft", &["election-raft"]),
     ("openraft-rt", &["election-raft"]),
@@ -140,7 +129,7 @@ mod tests {
             forbidden_arrows(&package("election-etcd", &["election-core", "etcd-client", "tokio"]))
                 .is_empty()
         );
-        assert_eq!(forbidden_arrows(&package("election-etcd", &["election-zookeeper"])).len(), 1);
+        assert_eq!(forbidden_arrows(&package("election-etcd", &["election-zk"])).len(), 1);
         assert_eq!(forbidden_arrows(&package("election-core", &["openraft", "election"])).len(), 2);
         assert_eq!(forbidden_arrows(&package("newcomer", &[])).len(), 1);
     }

@@ -22,7 +22,7 @@ const ONLY_WITH_ALL: &[(&str, &str)] = &[
     ("election-raft", "many_elections"),
     ("election-raft", "flood"),
     ("election-raft", "many_sessions"),
-    ("election-zookeeper", "load"),
+    ("election-zk", "load"),
     ("election-postgres", "postgres"),
     ("election-kubernetes", EVERY),
     ("bench", EVERY),
@@ -55,7 +55,7 @@ const ALONE: &[(&str, &str)] = &[
     ("election-raft", "many_elections"),
     ("election-raft", "flood"),
     ("election-raft", "many_sessions"),
-    ("election-zookeeper", "load"),
+    ("election-zk", "load"),
     ("models", "lib"),
 ];
 
@@ -167,8 +167,8 @@ mod tests {
 
     #[test]
     fn long_tests_are_built_only_with_all() -> Result<()> {
-        assert_eq!(selection(false, "election-zookeeper", &[])?.programs, ["--lib", "--test=zk"]);
-        assert_eq!(selection(true, "election-zookeeper", &[])?.programs, [""; 0]);
+        assert_eq!(selection(false, "election-zk", &[])?.programs, ["--lib", "--test=zk"]);
+        assert_eq!(selection(true, "election-zk", &[])?.programs, [""; 0]);
         let features = selection(false, "election", &[])?.features.concat();
         assert!(features.contains("election/etcd") && !features.contains("kubernetes"), "{features}");
         let error = |package| selection(false, package, &[]).unwrap_err().to_string();
