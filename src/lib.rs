@@ -72,7 +72,7 @@ pub use election_zk as zk;
 /// | `postgres://`, `postgresql://` | `postgres` | a PostgreSQL primary and its standbys |
 /// | `kubernetes://` | `kubernetes` | the Leases of a Kubernetes cluster, from a pod or through a kubeconfig |
 /// | `etcds://`, `etcd://` | `etcd` | an etcd cluster, over TLS or plain |
-/// | `zk://` | `zk` | a ZooKeeper ensemble |
+/// | `zks://`, `zk://` | `zk-tls`, `zk` | a ZooKeeper ensemble, over TLS or plain |
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 ///
@@ -102,7 +102,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         #[cfg(feature = "etcd")]
         "etcd" | "etcds" => Ok(election_etcd::connect(url).await?),
         #[cfg(feature = "zk")]
-        "zk" => Ok(election_zk::connect(url).await?),
+        "zk" | "zks" => Ok(zk::ZkCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => Ok(postgres::PostgresCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "kubernetes-any-version")]
@@ -119,8 +119,10 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         "etcd" | "etcds" => Err(feature_off(scheme, "etcd")),
         #[cfg(not(feature = "zk"))]
         "zk" => Err(feature_off(scheme, "zk")),
+        #[cfg(not(feature = "zk"))]
+        "zks" => Err(feature_off(scheme, "zk-tls")),
         _ => Err(Error::invalid_config(format!(
-            "unknown scheme {scheme:?} in the URL: expected paxos+tls://, paxos://, kubernetes://, postgres://, rafts://, raft://, etcd://, etcds:// or zk://"
+            "unknown scheme {scheme:?} in the URL: expected paxos+tls://, paxos://, kubernetes://, postgres://, rafts://, raft://, etcd://, etcds://, zk:// or zks://"
         ))),
     }
 }
@@ -144,7 +146,7 @@ pub async fn end_session(url: &str, handle: &str) -> Result<()> {
         #[cfg(feature = "etcd")]
         "etcd" | "etcds" => election_etcd::end_session(url, handle).await,
         #[cfg(feature = "zk")]
-        "zk" => election_zk::end_session(url, handle).await,
+        "zk" | "zks" => zk::ZkCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => postgres::PostgresCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "kubernetes-any-version")]

@@ -6,7 +6,10 @@ async fn an_unknown_scheme_is_rejected_with_the_known_ones() {
         let error = connect(url).await.unwrap_err();
         assert_eq!(error.kind(), Kind::InvalidConfig);
         let text = error.to_string();
-        assert!(text.contains("postgres://, rafts://, raft://, etcd://, etcds:// or zk://"), "{text}");
+        assert!(
+            text.contains("postgres://, rafts://, raft://, etcd://, etcds://, zk:// or zks://"),
+            "{text}"
+        );
         assert!(!text.contains("secret"), "{text}");
     }
 }
@@ -36,4 +39,11 @@ async fn paxos_requires_tls_or_an_explicit_opt_out() {
 async fn a_scheme_whose_feature_is_off_names_the_feature() {
     let error = connect("etcd://h:2379").await.unwrap_err();
     assert!(error.to_string().contains("--features etcd"), "{error}");
+}
+
+#[cfg(not(feature = "zk-tls"))]
+#[tokio::test]
+async fn zks_without_its_feature_names_the_feature() {
+    let error = connect("zks://h:2281?ca=ca.pem").await.unwrap_err();
+    assert!(error.to_string().contains("--features zk-tls"), "{error}");
 }

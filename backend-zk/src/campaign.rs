@@ -1,30 +1,24 @@
 //! A campaign: join the queue, wait for the predecessor, and lead, while watching our own record.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use election_core::backend::{
-    Candidacy, CandidateRecord, RequestLimiter, depose, log_waiting, observe, run_on_task, runtime,
-};
+use election_core::backend::{CandidateRecord, Joined, RequestLimiter, depose, log_waiting};
 use election_core::{
-    Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, Leadership, LeadershipHandle,
-    Loss, Operation, Result,
+    Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
 use futures::FutureExt;
-use futures::future::{BoxFuture, OptionFuture, join};
-use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use futures::future::{OptionFuture, join};
+use tokio::time::{Instant, sleep, timeout_at};
 use zookeeper_client as zk;
 
-use crate::coordinator::Shared;
-use crate::error::{BACKEND, ClientError, is_transient, kind};
+use crate::config::Config;
+use crate::error::{ClientError, is_transient, kind, unanswered};
 use crate::own_records::Registration;
-use crate::session::{Session, request_backoff};
+use crate::session::{Session, request_retry};
 use crate::watch_budget::Watch;
 use crate::znode_name::{self, Position};
 
@@ -32,183 +26,103 @@ use crate::znode_name::{self, Position};
 /// two requests. A deletion during the delay is noticed at its end, by the read that sets the watch.
 const WATCH_DELAY: Duration = Duration::from_millis(5);
 
-/// The [`Elector`] of one election.
-pub(crate) struct ZkElector {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) election: ElectionName,
-}
-
-#[async_trait]
-impl Elector for ZkElector {
-    fn election(&self) -> &ElectionName {
-        &self.election
-    }
-
-    async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
-        let (shared, election) = (self.shared.clone(), self.election.clone());
-        // If the caller is gone when the campaign wins, the leadership is dropped, which resigns it.
-        let won = async move { campaign(&shared, &election, candidate).await };
-        let won = run_on_task(Operation::Campaign, won).await;
-        won.map_err(|error| error.with_backend(BACKEND).with_election(&self.election))
-    }
-
-    fn observe(&self) -> LeaderEvents {
-        observe(self.shared.clone(), self.election.clone())
-    }
-}
-
-impl fmt::Debug for ZkElector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ZkElector").field("election", &self.election).finish_non_exhaustive()
-    }
-}
-
-async fn campaign(shared: &Arc<Shared>, election: &ElectionName, candidate: Candidate) -> Result<Leadership> {
-    let session = shared.sessions.current(Operation::Campaign).await?;
-    let record = Record::new(shared, &session, election, &candidate)?;
-    // Created before the first request, so that every exit path deletes the record.
-    let candidacy = Candidacy::new(session.state.clone(), session.timing.ttl, record);
-    let (node, watch) = session.state.campaign(elect(shared, &session, candidacy.record())).await?;
-    let leadership = candidacy.win(election.clone(), candidate, node.token)?;
-    runtime().spawn(watch_leader(leadership.handle(), Arc::downgrade(&session), node, watch));
-    Ok(leadership)
-}
-
-/// Joins the queue and waits until our record is first. Also returns the watch on our record, if one was set.
-async fn elect(shared: &Shared, session: &Arc<Session>, record: &Record) -> Result<(OwnNode, Option<Watch>)> {
-    let patience = shared.config.timeout;
-    let permit = session.joining.acquire(patience).await;
-    let permit = permit.map_err(|_| shared.unavailable(Operation::Campaign))?;
-    let joined = timeout(patience, session.yield_to_renewal().then(|()| record.join(session))).await;
-    let joined = joined.map_err(|_| shared.unavailable(Operation::Campaign))?;
-    permit.answered();
-    let (own, children) = joined?;
-    if znode_name::has_overflowed(own.name()) {
-        return Err(sequence_exhausted(&record.election));
-    }
-    let watch = wait(session, &own, children).await?;
-    Ok((own, watch))
-}
-
 /// A candidate's record, from the create request to the delete.
-struct Record {
+pub struct Record {
     /// Weak, because a strong reference would keep the session open on the servers after it has ended for us. While it
-    /// is the coordinator's current session, `_shared` keeps it alive.
-    session: Weak<Session>,
-    _shared: Arc<Shared>,
+    /// is the coordinator's current session, the coordinator keeps it alive.
+    pub(crate) session: Weak<Session>,
+    pub(crate) config: Arc<Config>,
     /// The path of the election's znode.
-    election: Arc<str>,
+    election: String,
     /// The path without its sequence.
     prefix: Arc<str>,
     value: Bytes,
     node: Mutex<Node>,
-    limiter: Arc<RequestLimiter>,
+    /// When all attempts to join must be over. Set by the first.
+    join_by: OnceLock<Instant>,
+    /// The watch on the znode, from the end of the wait until the leadership begins.
+    watch: Mutex<Option<Watch>>,
+    joining: Arc<RequestLimiter>,
+    leaving: Arc<RequestLimiter>,
     _registration: Registration,
 }
 
 /// What we know about the record's znode.
 enum Node {
     Absent,
-    /// The create is in flight. It is never cancelled: its response tells us what to delete.
-    Creating(BoxFuture<'static, Result<OwnNode, zk::Error>>),
-    /// The create response was lost, so the znode may exist.
+    /// The create has had no response, so the znode may exist.
     Unknown,
     Created(OwnNode),
 }
 
-impl Node {
-    /// Waits for the create response, if the request is in flight.
-    async fn await_create(&mut self) -> Result<(), zk::Error> {
-        let Self::Creating(create) = self else { return Ok(()) };
-        let created = create.await;
-        *self = match &created {
-            Ok(node) => Self::Created(node.clone()),
-            Err(error) => {
-                let absent = had_no_effect(error);
-                if absent { Self::Absent } else { Self::Unknown }
-            }
-        };
-        created.map(drop)
-    }
-}
-
 impl Record {
-    fn new(
-        shared: &Arc<Shared>,
+    pub(crate) fn new(
+        config: &Arc<Config>,
         session: &Arc<Session>,
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Self> {
-        let election = shared.path(election);
+        let election = config.path(election);
         let prefix: Arc<str> = format!("{election}/{}", znode_name::new_prefix(candidate.id())).into();
         Ok(Self {
             session: Arc::downgrade(session),
-            _shared: shared.clone(),
-            election: election.into(),
+            config: config.clone(),
+            election,
             _registration: session.own_records.register(prefix.clone())?,
             prefix,
             value: candidate.value().clone(),
             node: Mutex::new(Node::Absent),
-            limiter: session.leaving.clone(),
+            join_by: OnceLock::new(),
+            watch: Mutex::default(),
+            joining: session.joining.clone(),
+            leaving: session.leaving.clone(),
         })
     }
 
-    /// Creates the record, and lists the queue if there are other children. Retries after a connection loss.
-    async fn join(&self, session: &Arc<Session>) -> Result<(OwnNode, Vec<String>)> {
-        let mut node = self.node.lock().await;
-        let mut backoff = request_backoff();
-        loop {
-            let error = match self.try_join(session, &mut node).await {
-                Ok(joined) => return Ok(joined),
-                Err(zk::Error::NoNode) => match session.create_election(&self.election).await {
-                    Ok(()) => continue,
-                    Err(error) => error,
-                },
-                Err(error) => error,
-            };
-            if !is_transient(&error) && error != zk::Error::NoNode {
-                return Err(ClientError(Operation::Campaign, error).into());
-            }
-            sleep(backoff.next_delay()).await;
+    /// The znode, if it is known to have been created.
+    pub(crate) fn own(&self) -> Option<OwnNode> {
+        match &*lock(&self.node) {
+            Node::Created(own) => Some(own.clone()),
+            Node::Absent | Node::Unknown => None,
         }
     }
 
-    async fn try_join(
-        &self,
-        session: &Arc<Session>,
-        node: &mut Node,
-    ) -> Result<(OwnNode, Vec<String>), zk::Error> {
-        self.find_if_unknown(session, node).await?;
-        if let Node::Absent = node {
-            let (session, election) = (session.clone(), self.election.clone());
-            let (prefix, value) = (self.prefix.clone(), self.value.clone());
-            let create = async move { OwnNode::create(&session, &election, &prefix, &value).await };
-            *node = Node::Creating(create.boxed());
-        }
-        node.await_create().await?;
-        let Node::Created(own) = node else { unreachable!("the create succeeded") };
-        let queue = if own.alone {
-            vec![own.name().to_owned()]
-        } else {
-            session.client.list_children(&self.election).await?
-        };
-        Ok((own.clone(), queue))
-    }
-
-    async fn find_if_unknown(&self, session: &Session, node: &mut Node) -> Result<(), zk::Error> {
-        if let Node::Unknown = node {
+    /// Like [`own`](Self::own), but first asks the servers if a create has had no response.
+    async fn find(&self, session: &Session) -> Result<Option<OwnNode>, zk::Error> {
+        if matches!(*lock(&self.node), Node::Unknown) {
             let found = OwnNode::find(session, &self.election, &self.prefix).await?;
-            *node = found.map_or(Node::Absent, Node::Created);
+            *lock(&self.node) = found.map_or(Node::Absent, Node::Created);
         }
-        Ok(())
+        Ok(self.own())
+    }
+
+    async fn create(&self, session: &Session) -> Result<OwnNode, zk::Error> {
+        // It stays so if the attempt times out.
+        *lock(&self.node) = Node::Unknown;
+        let created = OwnNode::create(session, &self.election, &self.prefix, &self.value).await;
+        *lock(&self.node) = match &created {
+            Ok(own) => Node::Created(own.clone()),
+            Err(error) => {
+                let absent = had_no_effect(error);
+                if absent { Node::Absent } else { Node::Unknown }
+            }
+        };
+        created
+    }
+
+    /// Creates the record unless it exists, and lists the queue if there are other children.
+    async fn try_join(&self, session: &Session) -> Result<(OwnNode, Vec<String>), zk::Error> {
+        let own = match self.find(session).await? {
+            Some(own) => own,
+            None => self.create(session).await?,
+        };
+        let children =
+            if own.alone { Vec::new() } else { session.client.list_children(&self.election).await? };
+        Ok((own, children))
     }
 
     async fn try_remove(&self, session: &Session) -> Result<(), zk::Error> {
-        let mut node = self.node.lock().await;
-        // Ignore the error: `await_create` has already stored in `node` whether the znode may exist.
-        let _ = node.await_create().await;
-        self.find_if_unknown(session, &mut node).await?;
-        let Node::Created(own) = &*node else { return Ok(()) };
+        let Some(own) = self.find(session).await? else { return Ok(()) };
         // No version check is needed: the path has 122 random bits and a sequence, so it never names another record.
         match session.client.delete(&own.path, None).await {
             Err(zk::Error::NoNode) => Ok(()),
@@ -218,24 +132,63 @@ impl Record {
 }
 
 impl CandidateRecord for Record {
-    type Position = ();
+    /// Our znode, and the children of the election's.
+    type Position = (OwnNode, Vec<String>);
+
+    async fn join(&self) -> ControlFlow<Result<Joined<Self::Position>>, Error> {
+        let Some(session) = self.session.upgrade() else { return ControlFlow::Break(Err(session_ended())) };
+        let attempt = async {
+            session.yield_to_renewal().await;
+            loop {
+                match self.try_join(&session).await {
+                    Err(zk::Error::NoNode) => session.create_election(&self.election).await?,
+                    joined => return joined,
+                }
+            }
+        };
+        // While it is disconnected, the client queues requests instead of failing them.
+        let deadline = *self.join_by.get_or_init(|| Instant::now() + self.config.session.timeout);
+        ControlFlow::Break(match timeout_at(deadline, attempt).await {
+            Ok(Ok((own, _))) if znode_name::has_overflowed(own.name()) => {
+                Err(sequence_exhausted(&self.election))
+            }
+            Ok(Ok((own, _))) if own.alone => Ok(Joined::First(own.token)),
+            Ok(Ok(position)) => Ok(Joined::Behind(position)),
+            Ok(Err(error)) if is_transient(&error) || error == zk::Error::NoNode => {
+                return ControlFlow::Continue(ClientError(Operation::Campaign, error).into());
+            }
+            Ok(Err(error)) => {
+                if kind(&error) == Kind::SessionLost {
+                    session.state.end(Loss::SessionExpired);
+                }
+                Err(ClientError(Operation::Campaign, error).into())
+            }
+            Err(_) => Err(unanswered(&self.config, Operation::Campaign)),
+        })
+    }
+
+    async fn wait(&self, (own, children): Self::Position) -> Result<FencingToken> {
+        let session = self.session.upgrade().ok_or_else(session_ended)?;
+        let watch = wait(&session, &own, children).await?;
+        *lock(&self.watch) = watch;
+        Ok(own.token)
+    }
+
+    fn elected(&self, leadership: LeadershipHandle) {
+        let own = self.own().expect("a record that has won was created");
+        tokio::spawn(watch_leader(leadership, self.session.clone(), own, lock(&self.watch).take()));
+    }
 
     /// No version check is needed: no other record ever has this path, and a session's requests are applied in order.
     async fn set_value(&self, value: Bytes) -> Result<()> {
-        let path = match &*self.node.lock().await {
-            Node::Created(own) => Some(own.path.clone()),
-            Node::Absent | Node::Creating(_) | Node::Unknown => None,
-        };
-        let written = match (self.session.upgrade(), path) {
-            (Some(session), Some(path)) => session.client.set_data(&path, &value, None).await,
+        let written = match (self.session.upgrade(), self.own()) {
+            (Some(session), Some(own)) => session.client.set_data(&own.path, &value, None).await,
             // The session is closed, so the record is gone.
             _ => Err(zk::Error::NoNode),
         };
         match written {
             Ok(_) => Ok(()),
-            Err(zk::Error::NoNode) => {
-                Err(Error::new(Kind::NotLeader, Operation::SetValue).with_backend(BACKEND))
-            }
+            Err(zk::Error::NoNode) => Err(Error::new(Kind::NotLeader, Operation::SetValue)),
             Err(error) => Err(ClientError(Operation::SetValue, error).into()),
         }
     }
@@ -265,8 +218,16 @@ impl CandidateRecord for Record {
     }
 
     fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
-        (operation == Operation::Resign).then_some(&self.limiter)
+        match operation {
+            Operation::Campaign => Some(&self.joining),
+            Operation::Resign => Some(&self.leaving),
+            _ => None,
+        }
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether this error guarantees that the create had no effect.
@@ -282,8 +243,8 @@ fn had_no_effect(error: &zk::Error) -> bool {
 
 /// The znode of a record that was just created, or found after a lost response.
 #[derive(Clone)]
-struct OwnNode {
-    path: Arc<str>,
+pub struct OwnNode {
+    pub(crate) path: Arc<str>,
     token: FencingToken,
     /// It was the only child when it was created, so it has been first ever since.
     alone: bool,
@@ -320,10 +281,11 @@ impl OwnNode {
         Ok(Self::new(path, stat.mzxid, alone))
     }
 
-    /// Looks for the record after a lost create response.
+    /// Looks for the record after a create that has had no response.
     ///
-    /// The result is definite: the ensemble's leader has either processed every request of the old connection before
-    /// the `sync`, or rejects it now because the session has moved.
+    /// The result is definite. The client keeps requests in one queue, whether or not their futures were dropped, and
+    /// never resends one, so the create is sent before the `sync` or not at all. If it was sent on an earlier connection,
+    /// the ensemble's leader has either processed it before the `sync`, or rejects it now because the session has moved.
     async fn find(session: &Session, election: &str, prefix: &str) -> Result<Option<Self>, zk::Error> {
         let (synced, listed) =
             join(session.client.sync(election), session.client.list_children(election)).await;
@@ -377,21 +339,16 @@ async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Re
                 }
             }
         }
-        let listed = session.candidates(election).await;
-        children = listed.map_err(|error| ClientError(Operation::Campaign, error))?;
+        children = session.candidates(election).await?;
     }
 }
 
 /// Whether a znode is ephemeral. Also true if it no longer exists.
 async fn is_ephemeral(session: &Session, path: &str) -> Result<bool> {
-    let mut backoff = request_backoff();
-    loop {
-        match session.client.check_stat(path).await {
-            Ok(stat) => return Ok(stat.is_none_or(|stat| stat.ephemeral_owner != 0)),
-            Err(error) if is_transient(&error) => sleep(backoff.next_delay()).await,
-            Err(error) => return Err(ClientError(Operation::Campaign, error).into()),
-        }
-    }
+    let read = || async {
+        Ok(session.client.check_stat(path).await.map_err(|error| ClientError(Operation::Campaign, error))?)
+    };
+    Ok(request_retry().run(read).await?.is_none_or(|stat| stat.ephemeral_owner != 0))
 }
 
 /// Waits until the record `ahead` is deleted, and fails if ours is deleted first. If the watch budget is exhausted,
@@ -402,7 +359,7 @@ async fn wait_for_deletion(
     ahead: &str,
     watch: &mut Option<Watch>,
 ) -> Result<()> {
-    let mut backoff = request_backoff();
+    let mut retry = request_retry();
     let ahead_permit = session.watch_budget.for_waiter(ahead);
     loop {
         let client = &session.client;
@@ -438,7 +395,7 @@ async fn wait_for_deletion(
         };
         let (Some(mine), Some((token, watcher))) = (watch.as_mut(), watcher) else {
             // The connection was lost. The client queues the next request until it has reconnected.
-            sleep(backoff.next_delay()).await;
+            retry.after(Error::new(Kind::Unavailable, Operation::Campaign)).await?;
             continue;
         };
         let changed = async {
@@ -456,7 +413,7 @@ async fn wait_for_deletion(
         match event.event_type {
             zk::EventType::NodeDeleted if is_own => return Err(record_lost()),
             zk::EventType::NodeDeleted => return Ok(()),
-            zk::EventType::Session => return Err(Loss::SessionExpired.during(Operation::Campaign)),
+            zk::EventType::Session => return Err(session_ended()),
             // The data changed. Set the watch again.
             _ => {}
         }
@@ -467,6 +424,10 @@ async fn wait_for_deletion(
 fn has_not_fired(watch: &mut Option<Watch>) -> bool {
     watch.take_if(|own| (&mut own.changed).now_or_never().is_some());
     watch.is_some()
+}
+
+fn session_ended() -> Error {
+    Loss::SessionExpired.during(Operation::Campaign)
 }
 
 fn record_lost() -> Error {
@@ -546,7 +507,7 @@ async fn watch_own(
 mod tests {
     use anyhow::Context;
     use election_core::Coordinator;
-    use election_core::backend::RequestLimiter;
+    use election_core::backend::leader_record;
     use testkit::need::{self, Tool};
     use testkit::zk::Zk;
 
@@ -559,9 +520,10 @@ mod tests {
             return Ok(());
         }
         let server = Zk::single().await?;
-        let coordinator = crate::connect(&format!("zk://{}?ttl=40s", server.authority())).await?;
+        let coordinator =
+            crate::ZkCoordinator::connect(format!("zk://{}?ttl=40s", server.authority()).parse()?).await?;
         let leadership = coordinator.elector("e")?.campaign(Candidate::new("a")?).await?;
-        let session = coordinator.shared().sessions.get().context("no session")?;
+        let session = leader_record::<crate::Zk>(&leadership)?.session.upgrade().context("no session")?;
         let mut permits = Vec::new();
         for _ in 0..RequestLimiter::DEFAULT {
             permits.push(session.leaving.acquire(Duration::ZERO).await?);

@@ -1,38 +1,31 @@
 //! [`SessionFactory`]: connects to a server and opens a session.
 
-use std::sync::Arc;
+use std::future::pending;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::log_due;
-use election_core::clock::Clock;
+use election_core::backend::{Credentials, log_due};
+use election_core::clock::{BootClock, Clock};
 use election_core::{Backoff, Error, Kind, Operation, Result};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zookeeper_client as zk;
 
-use crate::config::Config;
+use crate::config::{Clients, Config, SYNTAX};
+use crate::connector::Connector;
 use crate::diagnosis::connect_timeout_error;
-use crate::ensemble_check::{Clients, EnsembleCheck, connector};
-use crate::error::{ClientError, invalid};
+use crate::ensemble_check::EnsembleCheck;
+use crate::error::{ClientError, invalid, unanswered};
 use crate::session::{Committed, Session};
 
 /// Opens sessions, and checks that their servers are one ensemble.
 pub(crate) struct SessionFactory {
     pub(crate) config: Arc<Config>,
-    clock: Arc<dyn Clock>,
-    source: ClientSource,
-    pub(crate) ensemble: EnsembleCheck,
-}
-
-pub(crate) enum ClientSource {
-    /// We connect to the configured endpoints.
-    Servers {
-        /// The last granted session timeout, if it differs from the requested one.
-        granted: Option<Duration>,
-    },
-    /// The application's callback creates each client.
-    Clients(Clients),
-    /// The application has provided a single client, so there is only one session.
-    Provided(Option<zk::Client>),
+    credentials: Credentials<Connector>,
+    /// The application's single client, until its session is adopted.
+    pub(crate) provided: Option<zk::Client>,
+    /// The session timeout to request: the configured one, or the last that the servers granted instead.
+    ttl: Duration,
+    ensemble: EnsembleCheck,
 }
 
 /// A connected client. Its session was requested and created during `opening`.
@@ -42,48 +35,59 @@ struct Connected {
 }
 
 impl SessionFactory {
-    pub(crate) fn new(config: Arc<Config>, clock: Arc<dyn Clock>, source: ClientSource) -> Self {
-        let (clients, servers) = match &source {
-            ClientSource::Servers { .. } => (None, config.endpoints.clone()),
-            ClientSource::Clients(clients) => (Some(clients.clone()), config.endpoints.clone()),
-            ClientSource::Provided(_) => (None, Vec::new()),
-        };
-        let ensemble = EnsembleCheck::new(config.clone(), clients, servers);
-        Self { config, clock, source, ensemble }
+    pub(crate) async fn new(mut config: Config) -> Result<Self> {
+        config.validate()?;
+        let mut provided = None;
+        if let Some(Clients::One(client)) = &config.clients {
+            let why = "the provided client is already in use: give each coordinator its own";
+            let client = client.lock().unwrap_or_else(PoisonError::into_inner).take();
+            provided = Some(client.ok_or_else(|| invalid(why))?);
+            config.servers.clear();
+        } else {
+            config.servers = SYNTAX.addresses(&config.servers)?.iter().map(ToString::to_string).collect();
+        }
+        let config = Arc::new(config);
+        let credentials = Connector::credentials(&config);
+        credentials.check().await?;
+        Ok(Self {
+            ttl: config.session.ttl,
+            config,
+            credentials,
+            provided,
+            ensemble: EnsembleCheck::default(),
+        })
+    }
+
+    /// Reads the credentials.
+    pub(crate) async fn connector(&self) -> Result<Arc<Connector>> {
+        let limit = self.config.session.timeout;
+        timeout(limit, self.credentials.load()).await.map_err(|_| {
+            Error::new(Kind::Unavailable, Operation::Connect)
+                .with_message(format!("the credentials were not read within {limit:?}: check their source"))
+        })?
     }
 
     /// Opens a session. Fails if no server is reached within the connect timeout. If connecting was slow, the session
     /// is then proven by renewals, which may take up to one session timeout.
     pub(crate) async fn open(&mut self) -> Result<Session> {
         let config = self.config.clone();
-        if let ClientSource::Provided(client) = &mut self.source {
-            let client = client.take().ok_or_else(|| {
-                Error::new(Kind::Closed, Operation::Connect)
-                    .with_message("the session of the provided client has ended: connect a new coordinator")
-            })?;
-            // Adopting takes two renewals, which may exceed the connect timeout, so allow a session timeout on top.
-            let bound = config.timeout + client.session_timeout();
-            let Ok(adopted) = timeout(bound, Session::adopt(client, self.clock.clone(), &config)).await
-            else {
-                return Err(connect_timeout_error(&config, None).await);
-            };
-            let mut session = adopted.map_err(|error| Error::from(ClientError(Operation::Connect, error)))?;
-            session.may_be_shared();
-            return check_timeout(session, &config);
+        if let Some(Clients::One(_)) = config.clients {
+            return self.adopt().await;
         }
-        let deadline = Instant::now() + config.timeout;
+        let deadline = Instant::now() + config.session.timeout;
+        let connector = self.connector().await?;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         // The client waits a quarter of the session timeout for a silent server. If that leaves no time to try another
         // within the connect timeout, start a new client early: each picks a random server. A healthy server may be
         // slow too, so the four attempts get 1, 2, 4 and 8 fifteenths of the connect timeout.
-        let retried = config.endpoints.len() > 1 && config.ttl > config.timeout * 3;
-        let mut attempt = config.timeout / if retried { 15 } else { 1 };
+        let retried = config.servers.len() > 1 && config.session.ttl > config.session.timeout * 3;
+        let mut attempt = config.session.timeout / if retried { 15 } else { 1 };
         // One server may be configured differently and reject us. Each attempt picks a random server, so conclude
         // that all reject us only after several attempts per server.
-        let mut refusals = if config.endpoints.len() > 1 { config.endpoints.len() * 4 } else { 1 };
+        let mut refusals = if config.servers.len() > 1 { config.servers.len() * 4 } else { 1 };
         loop {
             let until = deadline.min(Instant::now() + attempt);
-            let opened = match timeout_at(until, self.connect()).await {
+            let opened = match timeout_at(until, self.connect(&connector)).await {
                 Ok(Ok(connected)) => {
                     self.prove(connected).await.and_then(|session| check_timeout(session, &config))
                 }
@@ -92,11 +96,11 @@ impl SessionFactory {
                     attempt *= 2;
                     continue;
                 }
-                Err(_) => return Err(connect_timeout_error(&config, None).await),
+                Err(_) => return Err(connect_timeout_error(&connector, None).await),
             };
             let error = match opened {
                 Ok(session) => {
-                    self.ensemble.verify(&session).await?;
+                    self.ensemble.verify(connector, &session).await?;
                     return Ok(session);
                 }
                 Err(error) => error,
@@ -112,56 +116,82 @@ impl SessionFactory {
             }
             let delay = backoff.next_delay();
             if Instant::now() + delay >= deadline {
-                return Err(connect_timeout_error(&config, Some(error)).await);
+                return Err(connect_timeout_error(&connector, Some(error)).await);
             }
             sleep(delay).await;
         }
     }
 
-    async fn connect(&mut self) -> Result<Connected, zk::Error> {
-        let Self { config, clock, source, .. } = self;
-        let mut sent = clock.now();
-        let servers = config.endpoints.join(",");
-        let client = match source {
-            ClientSource::Clients(clients) => clients(servers).await?,
-            // Unreachable: `open` handles this case.
-            ClientSource::Provided(_) => return Err(zk::Error::ClientClosed),
-            ClientSource::Servers { granted } => {
-                let asked = granted.unwrap_or(config.ttl);
-                let client = connector(config, asked).connect(&servers).await?;
-                if client.session_timeout() == asked {
-                    client
-                } else {
-                    // The servers granted another session timeout. Connect again and request exactly that, because the
-                    // client derives its internal timeouts from the requested value.
-                    let fitting = *granted.insert(client.session_timeout());
-                    drop(client);
-                    sent = clock.now();
-                    connector(config, fitting).connect(&servers).await?
+    /// Proves the session of the application's single client.
+    async fn adopt(&mut self) -> Result<Session> {
+        let config = &self.config;
+        let client = self.provided.clone().filter(|client| !client.state().is_terminated());
+        let client = client.ok_or_else(|| Error::new(Kind::Closed, Operation::Connect))?;
+        // Adopting takes two renewals, which may exceed the connect timeout, so allow a session timeout on top.
+        let bound = config.session.timeout + client.session_timeout();
+        let adopted = timeout(bound, Session::adopt(client, config)).await;
+        let adopted = adopted.map_err(|_| unanswered(config, Operation::Connect))?;
+        let mut session = adopted.map_err(|error| ClientError(Operation::Connect, error))?;
+        self.provided = None;
+        session.may_be_shared();
+        check_timeout(session, config)
+    }
+
+    /// Keeps the certificates of the session's client current, and repeats the ensemble check. Returns only if a server
+    /// belongs to another ensemble.
+    pub(crate) async fn watch(&mut self, session: &Session) -> Error {
+        // The client has no hook that runs before it reconnects, so reload ahead of time, and on each disconnect.
+        let reload = async {
+            let mut states = session.client.state_watcher();
+            while self.config.tls.is_some() {
+                let _ = timeout(session.timing.renew_every, states.changed()).await;
+                if let Err(error) = self.credentials.load().await
+                    && log_due(&error.reason())
+                {
+                    tracing::warn!(%error, "cannot read the certificates: the previous ones stay in use");
                 }
             }
+            pending().await
         };
-        if client.session_timeout() != config.ttl && log_due("another session timeout") {
+        tokio::select! {
+            error = self.ensemble.find_foreign_server(session) => error,
+            never = reload => never,
+        }
+    }
+
+    async fn connect(&mut self, connector: &Connector) -> Result<Connected, zk::Error> {
+        let config = &self.config;
+        let mut sent = BootClock.now();
+        let mut client = connector.connect(&config.servers, self.ttl).await?;
+        if client.session_timeout() != self.ttl && config.clients.is_none() {
+            // The servers granted another session timeout. Connect again and request exactly that, because the client
+            // derives its internal timeouts from the requested value.
+            self.ttl = client.session_timeout();
+            drop(client);
+            sent = BootClock.now();
+            client = connector.connect(&config.servers, self.ttl).await?;
+        }
+        if client.session_timeout() != config.session.ttl && log_due("another session timeout") {
             tracing::warn!(
-                asked = ?config.ttl, granted = ?client.session_timeout(),
+                asked = ?config.session.ttl, granted = ?client.session_timeout(),
                 "using the session timeout that the servers granted: they allow 2 to 20 ticks"
             );
         }
-        Ok(Connected { client, opening: Committed { sent, answered: clock.now() } })
+        Ok(Connected { client, opening: Committed { sent, answered: BootClock.now() } })
     }
 
     async fn prove(&self, Connected { client, opening }: Connected) -> Result<Session> {
         let failed = |error| Error::from(ClientError(Operation::Connect, error));
-        let Self { config, clock, .. } = self;
+        let config = &self.config;
         let ttl = client.session_timeout();
         if opening.answered.saturating_duration_since(opening.sent) > ttl / 5 {
             // Connecting was slow, perhaps because of silent servers. The first deadline would count from the start of
             // connecting, and only the second renewal extends it (the proof is one renewal behind), which would be too
             // late. So treat the session as one of unknown age, and prove it by two renewals now.
-            let proven = timeout(ttl, Session::adopt(client, clock.clone(), config)).await;
+            let proven = timeout(ttl, Session::adopt(client, config)).await;
             return proven.unwrap_or(Err(zk::Error::ConnectionLoss)).map_err(failed);
         }
-        let session = Session::fresh(client, opening, clock.clone(), config);
+        let session = Session::fresh(client, opening, config);
         // Check now that we may write the heartbeat znode, or one session after another would be lost without a clear
         // error. Waiting for this write costs nothing, because the first renewal is not due any earlier.
         match timeout(session.renewal_gap(), session.write_heartbeat()).await {
@@ -188,10 +218,10 @@ async fn root_denied(session: &Session, config: &Config) -> Error {
 /// Rejects a session whose granted timeout is too short for the settings: it could never be proven.
 fn check_timeout(session: Session, config: &Config) -> Result<Session> {
     let granted = session.client.session_timeout();
-    if granted != config.ttl
+    if granted != config.session.ttl
         && let Err(error) = config.timing(granted).validate(Config::PROOF_LAG)
     {
-        let asked = config.ttl;
+        let asked = config.session.ttl;
         return Err(invalid(format!(
             "the servers granted a timeout of {granted:?} instead of {asked:?}: {error}"
         )));

@@ -6,12 +6,11 @@ use std::time::Duration;
 use election_core::clock::rounded;
 use election_core::{Error, Kind, Operation};
 use futures::future::join_all;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use crate::config::Config;
-use crate::error::BACKEND;
+use crate::connector::Connector;
 
 /// The timeout for diagnosing one server.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,44 +18,58 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A server at its connection limit closes a new connection within this time, before any request.
 const IMMEDIATE_CLOSE: Duration = Duration::from_millis(100);
 
-const TLS_HINT: &str = "if this is its TLS port, it needs clients from ZkCoordinator::with_clients, certificates that \
-                           have not expired, and a quorum";
+const TLS_HINT: &str =
+    "if this is its TLS port, it needs zks://, certificates that have not expired, and a quorum";
 
-/// Whether a server appears to require TLS, and so may reject our clients until a setting is changed. The client
-/// library does not report why it got no session.
+const HANDSHAKE_FAILED: &str = "fails the TLS handshake";
+
+const ALL_REFUSE: &str = "TLS fails with every server, so check ca, cert and key";
+
+/// Whether a server appears to reject our clients because of TLS, and so may do so until a setting is changed. The
+/// client library does not report why it got no session.
 pub(crate) fn requires_tls(error: &Error) -> bool {
-    error.reason().contains(TLS_HINT)
+    [TLS_HINT, ALL_REFUSE].iter().any(|sign| error.reason().contains(sign))
 }
 
 /// The error for a connect timeout, with a diagnosis of each server.
-pub(crate) async fn connect_timeout_error(config: &Config, error: Option<Error>) -> Error {
-    let found = join_all(config.endpoints.iter().map(async |server| {
-        let found = timeout(DIAGNOSIS_TIMEOUT, diagnose(server)).await.unwrap_or("does not answer".into());
-        format!("{server} {found}")
+pub(crate) async fn connect_timeout_error(connector: &Connector, error: Option<Error>) -> Error {
+    let config = &connector.config;
+    let found = join_all(config.servers.iter().map(async |server| {
+        let found = timeout(DIAGNOSIS_TIMEOUT, diagnose(connector, server)).await;
+        format!("{server} {}", found.unwrap_or("does not answer".into()))
     }));
-    let mut message =
-        format!("no server of {} opened a session within {:?}", config.servers(), rounded(config.timeout));
     let found = found.await;
-    if found.is_empty() {
-        message
-            .push_str(": does ZooKeeper run there, with a quorum, and do client and port agree about TLS?");
-    } else {
-        message = format!("{message}: {}", found.join("; "));
+    if found.iter().all(|found| found.contains(HANDSHAKE_FAILED)) {
+        return Error::new(Kind::PermissionDenied, Operation::Connect)
+            .with_message(format!("{ALL_REFUSE}: {}", found.join("; ")));
     }
-    let unavailable =
-        Error::new(Kind::Unavailable, Operation::Connect).with_backend(BACKEND).with_message(message);
+    let unavailable = Error::new(Kind::Unavailable, Operation::Connect).with_message(format!(
+        "no server of {} opened a session within {:?}: {}",
+        config.server_list(),
+        rounded(config.session.timeout),
+        found.join("; ")
+    ));
     match error {
         Some(error) if !error.is_retryable() => unavailable.with_source(error),
         _ => unavailable,
     }
 }
 
-async fn diagnose(server: &str) -> String {
+async fn diagnose(connector: &Connector, server: &str) -> String {
     let addresses = lookup_host(server).await.map(Iterator::count);
     if !matches!(addresses, Ok(1..)) {
         return "has a name that cannot be resolved".into();
     }
     let answer = match TcpStream::connect(server).await {
+        #[cfg(feature = "tls")]
+        Ok(stream) if connector.config.tls.is_some() => match connector.handshake(server, stream).await {
+            Ok(stream) => status(stream).await,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error),
+            Err(_) => {
+                return "closes the connection before the TLS handshake: is this its secureClientPort?"
+                    .into();
+            }
+        },
         Ok(stream) => status(stream).await,
         Err(error) => return format!("cannot be reached ({error})"),
     };
@@ -66,6 +79,10 @@ async fn diagnose(server: &str) -> String {
             return "closes every connection at once: has this host reached its maxClientCnxns (60 by default)?"
                 .into();
         }
+        // How rustls reports an invalid certificate, and the server's alert about ours.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return format!("{HANDSHAKE_FAILED} ({error})");
+        }
         Err(_) => b"",
     };
     let says = |text: &str| answer.windows(text.len()).any(|part| part == text.as_bytes());
@@ -73,7 +90,9 @@ async fn diagnose(server: &str) -> String {
         "has no quorum".into()
     } else if says("Zookeeper version") || says("whitelist") {
         "answers, but opened no session in time".into()
-    } else if answer.first() == Some(&TLS_ALERT) || answer.is_empty() && speaks_tls(server).await {
+    } else if connector.config.tls.is_none()
+        && (answer.first() == Some(&TLS_ALERT) || answer.is_empty() && speaks_tls(server).await)
+    {
         format!("does not answer in plain text: {TLS_HINT}")
     } else if answer.is_empty() {
         "closes the connection without an answer".into()
@@ -97,12 +116,12 @@ async fn speaks_tls(server: &str) -> bool {
 }
 
 /// Sends the `srvr` command and returns the response. `None` if the server closes the connection before that.
-async fn status(mut stream: TcpStream) -> io::Result<Option<Vec<u8>>> {
+async fn status(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Option<Vec<u8>>> {
     let mut answer = vec![0; 1024];
-    if let Ok(closed) = timeout(IMMEDIATE_CLOSE, stream.read(&mut answer)).await
-        && !matches!(closed, Ok(1..))
-    {
-        return Ok(None);
+    match timeout(IMMEDIATE_CLOSE, stream.read(&mut answer)).await {
+        Ok(Err(alert)) if alert.kind() == io::ErrorKind::InvalidData => return Err(alert),
+        Ok(Ok(0) | Err(_)) => return Ok(None),
+        Ok(Ok(_)) | Err(_) => {}
     }
     // The newline is for TLS ports, which stay silent until they have five bytes.
     stream.write_all(b"srvr\n").await?;

@@ -7,40 +7,45 @@ use election_core::backend::malformed_handle;
 use election_core::{Operation, Result};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::timeout;
 use zookeeper_client as zk;
 
-use crate::config::Config;
+use crate::connect::SessionFactory;
+use crate::connector::Connector;
 use crate::diagnosis::connect_timeout_error;
-use crate::ensemble_check::connector;
-use crate::error::{BACKEND, ClientError, is_transient};
-use crate::session::request_backoff;
+use crate::error::{BACKEND, ClientError, unanswered};
+use crate::session::request_retry;
 use crate::znode_name;
 
 /// How many elections are searched at once.
 const CONCURRENT_ELECTIONS: usize = 64;
 
 /// Deletes the records of the session `handle` in all elections under the root, retrying until the timeout.
-pub(crate) async fn delete_records(config: &Config, handle: &str) -> Result<()> {
+pub(crate) async fn delete_records(factory: &SessionFactory, handle: &str) -> Result<()> {
     let session = handle.parse().map_err(|_| malformed_handle(BACKEND))?;
-    let (deadline, mut backoff) = (Instant::now() + config.timeout, request_backoff());
-    let retried = async {
-        loop {
-            match attempt(config, session).await {
-                Err(error) if is_transient(&error) => sleep(backoff.next_delay()).await,
-                done => return done,
-            }
-        }
-    };
-    match timeout_at(deadline, retried).await {
-        Ok(done) => done.map_err(|error| ClientError(Operation::Close, error).into()),
-        Err(_) => Err(connect_timeout_error(config, None).await.during(Operation::Close)),
+    let connector = factory.connector().await?;
+    let retried = request_retry().run(|| async {
+        let done = attempt(&connector, factory.provided.as_ref(), session).await;
+        done.map_err(|error| ClientError(Operation::Close, error).into())
+    });
+    match timeout(factory.config.session.timeout, retried).await {
+        Ok(done) => done,
+        Err(_) if factory.provided.is_some() => Err(unanswered(&factory.config, Operation::Close)),
+        Err(_) => Err(connect_timeout_error(&connector, None).await.during(Operation::Close)),
     }
 }
 
-async fn attempt(config: &Config, session: i64) -> Result<(), zk::Error> {
-    // Opening a session is a committed write, so this server already has all records that were created before.
-    let client = connector(config, config.ttl).connect(&config.endpoints.join(",")).await?;
+async fn attempt(
+    connector: &Connector,
+    provided: Option<&zk::Client>,
+    session: i64,
+) -> Result<(), zk::Error> {
+    let config = &connector.config;
+    let client = match provided {
+        Some(client) => client.sync(&config.root).await.map(|()| client.clone())?,
+        // Opening a session is a committed write, so this server already has all records that were created before.
+        None => connector.connect(&config.servers, config.session.ttl).await?,
+    };
     let elections = or_nothing(client.list_children(&config.root).await)?;
     let paths: Vec<String> = elections
         .iter()

@@ -6,31 +6,27 @@
 //! after each reconnect, because a server that has left its ensemble still knows the older sessions.
 
 use std::collections::BTreeSet;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::{Backoff, Error, Result};
-use futures::future::{BoxFuture, join, join_all};
-use secrecy::ExposeSecret;
+use futures::future::{join, join_all};
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 use zookeeper_client as zk;
 
 use crate::config::Config;
+use crate::connector::Connector;
 use crate::error::invalid;
 use crate::session::Session;
 
-/// Opens a client with a new session on the given servers (a comma-separated list of `host:port`): see
-/// [`ZkCoordinator::with_clients`](crate::ZkCoordinator::with_clients).
-pub type Clients = Arc<dyn Fn(String) -> BoxFuture<'static, Result<zk::Client, zk::Error>> + Send + Sync>;
-
 /// Tracks which servers have confirmed that they know the current session.
+#[derive(Default)]
 pub(crate) struct EnsembleCheck {
-    config: Arc<Config>,
-    /// The application's callback, if it creates the clients.
-    clients: Option<Clients>,
-    /// Empty for a provided client, whose servers are unknown.
-    servers: Vec<String>,
+    /// What opened the session: another password could not read its heartbeat znode. `None` for a provided client, whose
+    /// servers are unknown.
+    connector: Option<Arc<Connector>>,
     /// The servers that have not responded yet.
     unverified: Vec<String>,
     /// A server that knows the session.
@@ -40,19 +36,16 @@ pub(crate) struct EnsembleCheck {
 }
 
 impl EnsembleCheck {
-    pub(crate) fn new(config: Arc<Config>, clients: Option<Clients>, servers: Vec<String>) -> Self {
-        Self { config, clients, servers, unverified: Vec::new(), member: None, conflict: None }
-    }
-
     /// Checks a new session against the servers that respond quickly. After a conflict, all servers must confirm it.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if a server does not know the session.
-    pub(crate) async fn verify(&mut self, session: &Session) -> Result<()> {
+    pub(crate) async fn verify(&mut self, connector: Arc<Connector>, session: &Session) -> Result<()> {
+        self.connector = Some(connector.clone());
         self.member = None;
-        self.unverified.clone_from(&self.servers);
+        self.unverified.clone_from(&connector.config.servers);
         // Keep it short, so that the first renewal is not delayed.
-        self.probe(session, session.timing.renew_every / 4).await?;
+        self.probe(&connector, session, session.timing.renew_every / 4).await?;
         if self.unverified.is_empty() {
             self.conflict = None;
         }
@@ -62,39 +55,41 @@ impl EnsembleCheck {
     /// Retries until all servers have responded, and starts over after each reconnect. Returns only if a server
     /// belongs to another ensemble.
     pub(crate) async fn find_foreign_server(&mut self, session: &Session) -> Error {
+        let Some(connector) = self.connector.clone() else { return pending().await };
         let mut states = session.client.state_watcher();
         loop {
             let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
             while !self.unverified.is_empty() {
-                if let Err(error) = self.probe(session, session.timing.ttl).await {
+                if let Err(error) = self.probe(&connector, session, session.timing.ttl).await {
                     return error;
                 }
                 sleep(backoff.next_delay()).await;
             }
             while states.changed().await != zk::SessionState::SyncConnected {}
-            self.unverified.clone_from(&self.servers);
+            self.unverified.clone_from(&connector.config.servers);
         }
     }
 
     /// Probes all unverified servers concurrently, with a timeout of `patience` for each.
-    async fn probe(&mut self, session: &Session, patience: Duration) -> Result<()> {
-        let addresses = self.unverified.iter().map(|server| self.addresses(server, patience));
+    async fn probe(&mut self, connector: &Connector, session: &Session, patience: Duration) -> Result<()> {
+        let config = &connector.config;
+        let addresses = self.unverified.iter().map(|server| Self::addresses(config, server, patience));
         let addresses: Vec<BTreeSet<String>> = join_all(addresses).await;
         let all: BTreeSet<&String> = addresses.iter().flatten().collect();
-        if self.servers.len() == 1 && all.len() == 1 {
+        if config.servers.len() == 1 && all.len() == 1 {
             // The only server is the one that opened the session.
             self.unverified.clear();
             return Ok(());
         }
         let answers = join_all(all.into_iter().map(async |address| {
-            let known = timeout(patience, self.knows_session(address, session)).await;
+            let known = timeout(patience, Self::knows_session(connector, address, session)).await;
             Some((address, known.ok()?.ok()?))
         }));
         let answers: Vec<(&String, bool)> = answers.await.into_iter().flatten().collect();
         let first = |known| answers.iter().find(|answer| answer.1 == known).map(|answer| answer.0.clone());
         self.member = first(true).or(self.member.take());
         if let Some(foreign) = first(false) {
-            let conflict = self.not_one_ensemble(&foreign);
+            let conflict = self.not_one_ensemble(config, &foreign);
             return Err(invalid(self.conflict.insert(conflict).as_str()));
         }
         let mut addresses = addresses.iter();
@@ -105,10 +100,10 @@ impl EnsembleCheck {
         Ok(())
     }
 
-    /// Resolves a name, which may stand for several servers. For the application's clients the name is kept, because
-    /// a TLS certificate may not cover the addresses.
-    async fn addresses(&self, server: &str, patience: Duration) -> BTreeSet<String> {
-        if self.clients.is_some() {
+    /// Resolves a name, which may stand for several servers. With TLS, which the application's clients may use,
+    /// the name is kept, because a certificate may not cover the addresses.
+    async fn addresses(config: &Config, server: &str, patience: Duration) -> BTreeSet<String> {
+        if config.tls.is_some() || config.clients.is_some() {
             return BTreeSet::from([server.to_owned()]);
         }
         let found = timeout(patience, lookup_host(server)).await;
@@ -116,14 +111,15 @@ impl EnsembleCheck {
     }
 
     /// Whether this server knows the session.
-    async fn knows_session(&self, address: &str, session: &Session) -> Result<bool, zk::Error> {
+    async fn knows_session(
+        connector: &Connector,
+        address: &str,
+        session: &Session,
+    ) -> Result<bool, zk::Error> {
         // Try twice: an administrator may delete the znode between the write and the read.
         for _ in 0..2 {
             let written = session.write_heartbeat().await?;
-            let client = match &self.clients {
-                Some(clients) => clients(address.to_owned()).await?,
-                None => connector(&self.config, session.timing.ttl).connect(address).await?,
-            };
+            let client = connector.connect(&[address.to_owned()], session.timing.ttl).await?;
             // `sync` first, or a lagging server could miss the write: with local sessions enabled, opening a session is
             // no quorum write, so it does not make the server catch up.
             let (synced, found) =
@@ -138,30 +134,12 @@ impl EnsembleCheck {
         session.write_heartbeat().await.map(|_| false)
     }
 
-    fn not_one_ensemble(&self, foreign: &str) -> String {
+    fn not_one_ensemble(&self, config: &Config, foreign: &str) -> String {
         let member = self.member.as_deref().unwrap_or("the server that opened it");
         format!(
             "the servers {} are not one ensemble: {member} knows our session, and {foreign} does not. Each ensemble would \
              elect its own leader: give the servers of one ensemble",
-            self.config.servers()
+            config.server_list()
         )
-    }
-}
-
-/// A connector that tries each server once.
-pub(crate) fn connector(config: &Config, timeout: Duration) -> zk::Connector {
-    let connector = zk::Client::connector()
-        .with_session_timeout(timeout)
-        // Give up on a silent server after a quarter of the session timeout, not the default two fifths. That leaves
-        // time to renew through another server before the deadline, although the proof is one renewal behind.
-        .with_connection_timeout(timeout / 4)
-        // Otherwise the client retries for a whole session timeout before it reports that no server responds.
-        .with_fail_eagerly();
-    match &config.credentials {
-        Some(credentials) => {
-            let identity = format!("{}:{}", credentials.user, credentials.password.expose_secret());
-            connector.with_auth("digest", identity.as_bytes())
-        }
-        None => connector,
     }
 }

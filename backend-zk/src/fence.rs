@@ -1,15 +1,16 @@
 //! Fenced writes to ZooKeeper: transactions that succeed only while a leadership's record exists.
 
-use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use election_core::{Error, Kind, LeadershipHandle, Operation, Result};
+use election_core::backend::leader_record;
+use election_core::{ElectionName, Error, Kind, LeadershipHandle, Operation, Result};
 use tokio::time::timeout;
 use zookeeper_client as zk;
 
-use crate::coordinator::{Shared, ZkCoordinator};
+use crate::backend::Zk;
 use crate::error::{BACKEND, ClientError, is_transient};
-use crate::znode_name;
+use crate::session::Session;
 
 const UNKNOWN: &str = "no answer: the write may or may not have been committed";
 
@@ -20,65 +21,43 @@ const UNKNOWN: &str = "no answer: the write may or may not have been committed";
 /// them for data in ZooKeeper itself.
 ///
 /// ```no_run
-/// # async fn demo(coordinator: &election_zk::ZkCoordinator, leadership: &election_core::Leadership) -> election_core::Result<()> {
-/// let record = coordinator.fence(leadership).await?;
-/// record.commit(|write| write.add_set_data("/app/cursor", b"42", None)).await?;
+/// # async fn demo(leadership: &election_core::Leadership) -> election_core::Result<()> {
+/// let fence = election_zk::RecordFence::new(leadership)?;
+/// fence.commit(|write| write.add_set_data("/app/cursor", b"42", None)).await?;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone)]
-pub struct FencedRecord {
-    shared: Arc<Shared>,
-    leadership: LeadershipHandle,
+///
+/// Only the servers decide. A write still succeeds after [`check`](LeadershipHandle::check) has begun to fail, until the
+/// record is deleted or its session has ended.
+#[derive(Debug, Clone)]
+pub struct RecordFence {
+    session: Weak<Session>,
+    election: ElectionName,
     path: Arc<str>,
+    timeout: Duration,
 }
 
-impl ZkCoordinator {
-    /// Finds the record of a leadership that was won through this coordinator. This takes two round trips, or a few
-    /// more while the queue changes.
+impl RecordFence {
+    /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`NotLeader`](Kind::NotLeader) if the leadership has ended; `Unavailable` or `Timeout` if no server answers.
-    ///
-    /// # Cancel safety
-    /// Cancel safe.
-    pub async fn fence(&self, leadership: &LeadershipHandle) -> Result<FencedRecord> {
-        let shared = self.shared().clone();
-        leadership.check().map_err(|loss| not_leader(leadership).with_source(loss))?;
-        let session = shared.sessions.current(Operation::Fence).await?;
-        let parent = shared.path(leadership.election());
-        // Identify it by its token, not by its position: a lagging server may still list earlier leaders.
-        let find = async {
-            let children = match session.client.list_children(&parent).await {
-                Err(zk::Error::NoNode) => return Ok(None),
-                children => children?,
-            };
-            let id = leadership.candidate().id().as_str();
-            // It is almost always the first.
-            let names = znode_name::first(&children).into_iter().chain(children.iter().map(String::as_str));
-            for name in names.filter(|name| znode_name::candidate_id(name) == id) {
-                let path = format!("{parent}/{name}");
-                let stat = session.client.check_stat(&path).await?;
-                if stat.is_some_and(|stat| stat.czxid.unsigned_abs() == leadership.token().get()) {
-                    return Ok(Some(path));
-                }
-            }
-            Ok(None)
-        };
-        let found = timeout(shared.config.timeout, find).await;
-        let found = found.map_err(|_| shared.unavailable(Operation::Fence))?;
-        match found.map_err(|error| Error::from(ClientError(Operation::Fence, error)))? {
-            Some(path) => Ok(FencedRecord { leadership: leadership.clone(), path: path.into(), shared }),
-            None => Err(not_leader(leadership)),
-        }
+    /// [`NotLeader`](Kind::NotLeader) if the leadership has ended; a graceful shutdown does not count.
+    /// [`InvalidConfig`](Kind::InvalidConfig) if it was not won on ZooKeeper.
+    pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
+        let record = leader_record::<Zk>(leadership)?;
+        Ok(Self {
+            session: record.session.clone(),
+            election: leadership.election().clone(),
+            path: record.own().expect("a record that has won was created").path,
+            timeout: record.config.session.timeout,
+        })
     }
-}
 
-impl FencedRecord {
     /// Atomically commits the operations that `add` adds, if the record still exists.
     ///
     /// # Errors
-    /// [`NotLeader`](Kind::NotLeader) if the leadership has ended or its record is gone: nothing was written.
+    /// [`NotLeader`](Kind::NotLeader) if the record is gone or its session has ended: nothing was written.
     /// [`Timeout`](Kind::Timeout) or [`Unavailable`](Kind::Unavailable): the outcome is unknown. Any other kind: an
     /// operation was rejected, and nothing was written.
     ///
@@ -88,16 +67,17 @@ impl FencedRecord {
     where
         F: FnOnce(&mut zk::CheckWriter<'_>) -> Result<(), zk::Error>,
     {
-        let failed = |error| {
-            Error::from(ClientError(Operation::Fence, error)).with_election(self.leadership.election())
-        };
-        self.leadership.check().map_err(|loss| not_leader(&self.leadership).with_source(loss))?;
-        let session = self.shared.sessions.current(Operation::Fence).await?;
+        let error =
+            |kind| Error::new(kind, Operation::Fence).with_backend(BACKEND).with_election(&self.election);
+        let failed = |error| Error::from(ClientError(Operation::Fence, error)).with_election(&self.election);
+        // Writes on an ended session would keep it open, and its records with it.
+        let session = self.session.upgrade().filter(|session| session.state.valid().is_ok());
+        let session = session.ok_or_else(|| error(Kind::NotLeader))?;
         let mut writer = session.client.new_check_writer(&self.path, None).map_err(failed)?;
         add(&mut writer).map_err(failed)?;
-        match timeout(self.shared.config.timeout, writer.commit()).await {
+        match timeout(self.timeout, writer.commit()).await {
             Ok(Ok(results)) => Ok(results),
-            Ok(Err(zk::CheckWriteError::CheckFailed { .. })) => Err(not_leader(&self.leadership)),
+            Ok(Err(zk::CheckWriteError::CheckFailed { .. })) => Err(error(Kind::NotLeader)),
             Ok(Err(zk::CheckWriteError::OperationFailed { index, source })) => {
                 let why = format!("operation {index} was refused, and nothing was written");
                 Err(failed(source).with_message(why))
@@ -107,10 +87,7 @@ impl FencedRecord {
                 let error = failed(source);
                 Err(if is_unknown { error.with_message(UNKNOWN) } else { error })
             }
-            Err(_) => Err(Error::new(Kind::Timeout, Operation::Fence)
-                .with_backend(BACKEND)
-                .with_election(self.leadership.election())
-                .with_message(UNKNOWN)),
+            Err(_) => Err(error(Kind::Timeout).with_message(UNKNOWN)),
         }
     }
 
@@ -118,15 +95,5 @@ impl FencedRecord {
     #[must_use]
     pub fn path(&self) -> &str {
         &self.path
-    }
-}
-
-fn not_leader(leadership: &LeadershipHandle) -> Error {
-    Error::new(Kind::NotLeader, Operation::Fence).with_backend(BACKEND).with_election(leadership.election())
-}
-
-impl fmt::Debug for FencedRecord {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FencedRecord").field("path", &self.path).finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! Leader election on ZooKeeper: the backend of `election` for `zk://`.
+//! Leader election on ZooKeeper: the backend of `election` for `zk://` and `zks://`.
 //!
 //! | our word | ZooKeeper's word |
 //! | --- | --- |
@@ -22,8 +22,9 @@
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
 //! use election_core::{Candidate, Coordinator};
+//! use election_zk::ZkCoordinator;
 //!
-//! let coordinator = election_zk::connect("zk://h1:2181,h2:2181,h3:2181?ttl=6s").await?;
+//! let coordinator = ZkCoordinator::connect("zk://h1:2181,h2:2181,h3:2181?ttl=6s".parse()?).await?;
 //! let elector = coordinator.elector("billing")?;
 //! let leadership = elector.campaign(Candidate::new("worker-1")?).await?;
 //! leadership.check()?;
@@ -37,9 +38,9 @@
 //! All servers of a URL must belong to one ensemble, or each ensemble elects its own leader. ZooKeeper's responses do
 //! not identify the ensemble. So after a session is opened and after each reconnect, we ask each server of the URL,
 //! over a short extra session, whether it knows our session. A server that does not respond is asked again later. If
-//! one does not know the session, [`connect`] fails; a running coordinator closes its session, and leads again only
+//! one does not know the session, connecting fails; a running coordinator closes its session, and leads again only
 //! after all servers have been confirmed as one ensemble. Servers behind one address, such as a load balancer, cannot
-//! be told apart.
+//! be told apart. With TLS, neither can servers behind one name.
 //!
 //! # How many elections
 //!
@@ -72,10 +73,11 @@
 //!
 #![doc = include_str!("proof.md")]
 
+mod backend;
 mod campaign;
 mod config;
 mod connect;
-mod coordinator;
+mod connector;
 mod diagnosis;
 mod end_session;
 mod ensemble_check;
@@ -84,83 +86,10 @@ mod fence;
 mod observe;
 mod own_records;
 mod session;
-mod session_service;
 mod watch_budget;
 mod znode_name;
 
-use std::sync::Arc;
-
-use async_trait::async_trait;
-use election_core::backend::run_on_task;
-use election_core::{CandidateStatus, Coordinator, ElectionName, Elector, Operation, Result};
-
-use crate::error::BACKEND;
-
-pub use config::{Config, Credentials};
-pub use coordinator::ZkCoordinator;
-pub use ensemble_check::Clients;
-pub use fence::FencedRecord;
+pub use backend::{Zk, ZkCoordinator};
+pub use config::Config;
+pub use fence::RecordFence;
 pub use zookeeper_client;
-
-/// Connects to the servers that a URL names. See [`Config`] for the syntax.
-///
-/// # Errors
-/// As [`Config::parse`] and [`ZkCoordinator::connect`].
-///
-/// # Cancel safety
-/// Cancel safe: a session that was being opened expires with its timeout.
-pub async fn connect(url: &str) -> Result<Arc<ZkCoordinator>> {
-    ZkCoordinator::connect(Config::parse(url)?).await
-}
-
-/// Ends the session that a [session file](election_core::session_file) names, unless it has already ended.
-///
-/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
-///
-/// Only its own client can close a ZooKeeper session, so this deletes the session's records instead. Finding them takes
-/// one read for each election and each candidate under the root.
-///
-/// # Errors
-/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
-/// then expires with its TTL.
-///
-/// # Cancel safety
-/// Cancel safe: the session ends now or with its TTL.
-pub async fn end_session(url: &str, handle: &str) -> Result<()> {
-    Box::pin(end_session::delete_records(&Config::parse(url)?, handle)).await
-}
-
-/// Creates a coordinator on a client that you have configured: see [`ZkCoordinator::from_client`].
-///
-/// # Errors
-/// As [`ZkCoordinator::from_client`].
-///
-/// # Cancel safety
-/// Cancel safe.
-pub async fn from_client(client: zookeeper_client::Client, config: Config) -> Result<Arc<ZkCoordinator>> {
-    ZkCoordinator::from_client(client, config).await
-}
-
-#[async_trait]
-impl Coordinator for ZkCoordinator {
-    fn backend_name(&self) -> &'static str {
-        BACKEND
-    }
-
-    fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
-        let election = ElectionName::new(name).map_err(|error| error.with_backend(BACKEND))?;
-        Ok(Arc::new(campaign::ZkElector { shared: self.shared().clone(), election }))
-    }
-
-    async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name).map_err(|error| error.with_backend(BACKEND))?;
-        let (shared, listed) = (self.shared().clone(), election.clone());
-        let listed =
-            run_on_task(Operation::Observe, async move { observe::candidates(&shared, &listed).await }).await;
-        listed.map_err(|error| error.with_backend(BACKEND).with_election(&election))
-    }
-
-    async fn close(&self) -> Result<()> {
-        self.shared().sessions.close().await
-    }
-}

@@ -9,61 +9,53 @@ use std::collections::HashSet;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
-use election_core::backend::{LeaderFeed, Observe, Observers, ReadTicket, RequestLimiter, runtime};
-use election_core::{
-    Backoff, CandidateStatus, ElectionName, Error, FencingToken, Leader, Loss, Operation, Result,
-};
+use election_core::backend::{LeaderFeed, ReadTicket, RequestLimiter, Sessions, runtime};
+use election_core::clock::{BootClock, Clock};
+use election_core::{Backoff, CandidateStatus, Error, FencingToken, Kind, Leader, Loss, Operation, Result};
 use futures::future::{BoxFuture, join};
 use futures::{FutureExt, StreamExt, stream};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{interval, sleep, timeout};
 use zookeeper_client as zk;
 
-use crate::coordinator::Shared;
-use crate::error::{BACKEND, ClientError, kind};
-use crate::session::{Session, request_backoff};
+use crate::backend::Zk;
+use crate::config::Config;
+use crate::error::{ClientError, kind, unanswered};
+use crate::session::{Session, request_retry};
 use crate::znode_name;
 
-impl Observe for Shared {
-    const BACKEND: &'static str = BACKEND;
-
-    fn observers(&self) -> &Observers {
-        &self.observers
+/// Follows the election whose znode is `election`, for as long as one session lasts.
+pub(crate) async fn follow(
+    backend: &Zk,
+    sessions: &Sessions<Zk>,
+    election: &str,
+    feed: &mut LeaderFeed,
+) -> Result<()> {
+    if sessions.get().is_none() {
+        feed.disconnected(BootClock.now());
     }
-
-    async fn closed(&self) {
-        self.sessions.closed().await;
-    }
-
-    /// Follows the election across sessions.
-    async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let election = self.path(election);
-        loop {
-            if let Some(session) = self.sessions.get() {
-                let mut watcher =
-                    ElectionWatcher { shared: self, session: &session, election: &election, newest: None };
-                match watcher.follow(feed).await {
-                    Err(Stop::Disconnected) => {}
-                    Err(Stop::Failed(error)) => return Err(error),
-                }
-            }
-            feed.disconnected(self.clock.now());
-            tokio::select! {
-                found = self.sessions.current(Operation::Observe) => if let Err(error) = found
-                    && (!error.is_retryable() || self.outage_is_permanent.load(Ordering::SeqCst))
-                {
-                    return Err(error);
-                },
-                // A new observer gets `Disconnected` at once instead of waiting.
-                () = feed.read_requested() => {}
-            }
+    let found = tokio::select! {
+        biased;
+        found = sessions.current(Operation::Observe) => found,
+        // A new observer gets `Disconnected` at once instead of waiting.
+        () = feed.read_requested() => {
+            return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message("no session is open"));
         }
+    };
+    let is_permanent = backend.outage_is_permanent.load(Ordering::SeqCst);
+    let session = found.map_err(|error| if is_permanent { feed.fail(error) } else { error })?;
+    let mut watcher = ElectionWatcher { config: &backend.config, session: &session, election, newest: None };
+    tokio::select! {
+        biased;
+        // Our reference to the session would delay closing it.
+        loss = session.state.ended() => Err(loss.during(Operation::Observe)),
+        failed = watcher.follow(feed) => failed.map(|never| match never {}),
     }
 }
 
 /// Why following an election has stopped.
 enum Stop {
-    /// The connection or the session was lost. Continue on the next one.
+    /// The connection was lost. Continue on the next one.
     Disconnected,
     Failed(Error),
 }
@@ -85,7 +77,7 @@ impl From<zk::Error> for Stop {
 
 /// Follows one election on one session.
 struct ElectionWatcher<'a> {
-    shared: &'a Shared,
+    config: &'a Config,
     session: &'a Session,
     /// The path of the election's znode.
     election: &'a str,
@@ -138,8 +130,8 @@ impl Drop for ElectionWatch {
 }
 
 impl ElectionWatcher<'_> {
-    /// Follows the election across reconnects.
-    async fn follow(&mut self, feed: &mut LeaderFeed) -> Result<Infallible, Stop> {
+    /// Follows the election across reconnects, which the watch permit and `newest` must outlast.
+    async fn follow(&mut self, feed: &mut LeaderFeed) -> Result<Infallible> {
         let Self { session, .. } = *self;
         let mut states = session.client.state_watcher();
         // Held for the whole session, because the client keeps the watch while it is disconnected.
@@ -154,23 +146,19 @@ impl ElectionWatcher<'_> {
             };
             let stopped = tokio::select! {
                 biased;
-                _ = session.state.ended() => return Err(Stop::Disconnected),
                 () = disconnected => Err(Stop::Disconnected),
                 stopped = self.follow_connection(feed, &mut backoff) => stopped,
             };
-            let Err(Stop::Disconnected) = stopped else { return stopped };
-            feed.disconnected(self.shared.clock.now());
-            tokio::select! {
-                // We hold a reference to the session, which would delay closing it.
-                _ = session.state.ended() => return Err(Stop::Disconnected),
-                () = sleep(backoff.next_delay()) => {}
+            if let Err(Stop::Failed(error)) = stopped {
+                return Err(error);
             }
+            feed.disconnected(BootClock.now());
+            sleep(backoff.next_delay()).await;
             // Until the client has reconnected, tell new observers that it is disconnected.
             while states.state() != zk::SessionState::SyncConnected {
                 tokio::select! {
-                    _ = session.state.ended() => return Err(Stop::Disconnected),
                     _ = states.changed() => {}
-                    () = feed.read_requested() => feed.disconnected(self.shared.clock.now()),
+                    () = feed.read_requested() => feed.disconnected(BootClock.now()),
                 }
             }
         }
@@ -184,14 +172,15 @@ impl ElectionWatcher<'_> {
         let Self { session, election, .. } = *self;
         let client = &session.client;
         let path_lock = Some(session.watch_budget.lock_path(election).await);
-        let permit = session.observing.acquire(self.shared.config.timeout).await;
+        let permit = session.observing.acquire(self.config.session.timeout).await;
         let permit = permit.map_err(|_| Stop::Disconnected)?;
         session.yield_to_renewal().await;
         let ticket = feed.begin_read();
         // Set the watch first, so that no change falls between it and the list. The heartbeat write makes our server
         // catch up, so the list includes every leadership won before now. A `sync` would not guarantee that: a deposed
         // ensemble leader answers it too.
-        let (watching, path) = (client.clone(), election.to_owned());
+        let watching = client.clone();
+        let path = election.to_owned();
         let set = async move { watching.watch(&path, zk::AddWatchMode::PersistentRecursive).await };
         let mut watch = ElectionWatch { setting: Some(set.boxed()), watcher: None, path_lock };
         let (set, written) = join(watch.set(), session.write_heartbeat()).await;
@@ -277,7 +266,7 @@ impl ElectionWatcher<'_> {
                     }
                     self.newest = Some(token);
                     let id = znode_name::candidate_id(&name).to_owned();
-                    queue.leader = Some((name, Leader { id, value: value.into(), token }));
+                    queue.leader = Some((name, Leader::new(id, value, token)));
                 }
                 // It has just been deleted, and the event will follow.
                 Err(zk::Error::NoNode) => {
@@ -313,47 +302,45 @@ impl Queue {
 }
 
 /// Lists the queue: see [`Coordinator::candidates`](election_core::Coordinator::candidates).
-pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-    let session = shared.sessions.current(Operation::Observe).await?;
-    let path = shared.path(election);
-    let listed = async {
-        let mut backoff = request_backoff();
-        loop {
-            match list(&session, &path).await {
-                Ok(Some(candidates)) => return Ok(candidates),
-                Ok(None) => {}
-                Err(error) if kind(&error).is_retryable() => sleep(backoff.next_delay()).await,
-                Err(error) => return Err(ClientError(Operation::Observe, error).into()),
-            }
-        }
-    };
+pub(crate) async fn candidates(
+    config: &Config,
+    sessions: &Sessions<Zk>,
+    path: &str,
+) -> Result<Vec<CandidateStatus>> {
+    let session = sessions.current(Operation::Observe).await?;
+    let listed = request_retry().retry_if(Error::is_retryable).run(|| list(&session, path));
     tokio::select! {
         loss @ Loss::Closed = session.state.ended() => Err(loss.during(Operation::Observe)),
-        listed = timeout(shared.config.timeout, listed) => {
-            listed.unwrap_or_else(|_| Err(shared.unavailable(Operation::Observe)))
+        listed = timeout(config.session.timeout, listed) => {
+            listed.unwrap_or_else(|_| Err(unanswered(config, Operation::Observe)))
         }
     }
 }
 
-/// Lists the queue, then reads each record. `None` if all of them were deleted in between.
-async fn list(session: &Session, path: &str) -> Result<Option<Vec<CandidateStatus>>, zk::Error> {
+/// Lists the queue, then reads each record. Fails with a retryable error if all of them were deleted in between.
+async fn list(session: &Session, path: &str) -> Result<Vec<CandidateStatus>> {
     // Make our server catch up: after this write it has applied every transaction that was committed earlier.
-    session.write_heartbeat().await?;
+    session.write_heartbeat().await.map_err(|error| ClientError(Operation::Observe, error))?;
     let queue = znode_name::queue(session.candidates(path).await?);
     let reads = queue.into_iter().map(|name| read(session, path, name));
     let mut reads = stream::iter(reads).buffered(RequestLimiter::DEFAULT);
-    let (mut candidates, mut gone) = (Vec::new(), false);
+    let mut candidates = Vec::new();
+    let mut gone = false;
     while let Some(read) = reads.next().await {
         match read {
             // The first record that still exists is the leader's.
             Ok(Some(candidate)) if candidates.is_empty() => candidates.push(candidate),
-            Ok(Some(candidate)) => candidates.push(CandidateStatus { token: None, ..candidate }),
+            Ok(Some(candidate)) => candidates.push(CandidateStatus::new(candidate.id, candidate.value, None)),
             Ok(None) => {}
             Err(zk::Error::NoNode) => gone = true,
-            Err(error) => return Err(error),
+            Err(error) => return Err(ClientError(Operation::Observe, error).into()),
         }
     }
-    Ok(Some(candidates).filter(|candidates| !(gone && candidates.is_empty())))
+    if gone && candidates.is_empty() {
+        Err(Error::new(Kind::Unavailable, Operation::Observe))
+    } else {
+        Ok(candidates)
+    }
 }
 
 /// Reads a record. `None` if the znode is not a candidate.
@@ -364,9 +351,6 @@ async fn read(session: &Session, path: &str, name: String) -> Result<Option<Cand
     let (value, stat) = read?;
     // A persistent sequential znode is not a candidate: see `record`.
     let is_candidate = !znode_name::is_foreign(&name) || stat.ephemeral_owner != 0;
-    Ok(is_candidate.then(|| CandidateStatus {
-        id: znode_name::candidate_id(&name).to_owned(),
-        value: value.into(),
-        token: Some(FencingToken::new(stat.czxid.unsigned_abs())),
-    }))
+    let token = FencingToken::new(stat.czxid.unsigned_abs());
+    Ok(is_candidate.then(|| CandidateStatus::new(znode_name::candidate_id(&name), value, Some(token))))
 }

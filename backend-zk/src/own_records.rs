@@ -16,7 +16,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use election_core::{Error, Kind, Operation, Result};
 use rand::seq::IteratorRandom;
 
-use crate::error::BACKEND;
 use crate::znode_name;
 
 /// The limit on the total length of a session's record paths, in bytes. It is below the default `jute.maxbuffer` of
@@ -88,7 +87,7 @@ impl Drop for Registration {
 }
 
 fn limit_exceeded() -> Error {
-    Error::new(Kind::InvalidConfig, Operation::Campaign).with_backend(BACKEND).with_message(format!(
+    Error::new(Kind::InvalidConfig, Operation::Campaign).with_message(format!(
         "this coordinator's record paths exceed {MAX_PATH_BYTES} bytes, so closing its session could crash the \
          servers: use another coordinator for some of the elections, or shorter names"
     ))

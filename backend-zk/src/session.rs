@@ -1,27 +1,127 @@
-//! One ZooKeeper session: its client, its deadline, and the write that proves a renewal.
+//! One ZooKeeper session: its client, its deadline, and the write that proves a renewal. `connect.rs` opens it.
 //!
 #![doc = include_str!("proof.md")]
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::{RequestLimiter, RequestPermit, SessionState};
-use election_core::clock::{Clock, Instant};
-use election_core::{Backoff, Timing};
+use election_core::backend::{RequestLimiter, RequestPermit, Retry, SessionService, SessionState};
+use election_core::clock::{BootClock, Clock, Instant};
+use election_core::{Error, Kind, Loss, Operation, Result, Timing};
 use futures::FutureExt;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{interval, sleep};
 use zookeeper_client as zk;
 
+use crate::backend::Zk;
 use crate::config::Config;
-use crate::error::is_transient;
+use crate::diagnosis::requires_tls;
+use crate::error::{BACKEND, ClientError, kind};
 use crate::own_records::OwnRecords;
 use crate::watch_budget::WatchBudget;
 use crate::znode_name;
 
+impl SessionService for Zk {
+    const BACKEND: &'static str = BACKEND;
+
+    type Session = Session;
+
+    async fn open(&self) -> Result<Session> {
+        let opened = self.factory.lock().await.open().await;
+        let again = self.attempted.swap(true, Ordering::SeqCst);
+        let is_permanent = |error: &Error| !error.is_retryable() || requires_tls(error);
+        self.outage_is_permanent.store(opened.as_ref().is_err_and(is_permanent), Ordering::SeqCst);
+        match opened {
+            // The first attempt did not reject our settings, so the servers must have changed since. They may change
+            // back, so make the error retryable.
+            Err(error) if again && (error.kind() == Kind::InvalidConfig || requires_tls(&error)) => {
+                Err(Error::new(Kind::Unavailable, Operation::Connect).with_message(error.reason()))
+            }
+            opened => opened,
+        }
+    }
+
+    async fn renew(&self, session: &Session) -> Result<()> {
+        let last = session.last_renewal();
+        // Give the ensemble's leader time to learn of the previous renewal from our server: see `proof.md`.
+        let earliest = last.answered + session.renewal_gap();
+        while session.state.clock().now() < earliest {
+            sleep(earliest.saturating_duration_since(session.state.clock().now())).await;
+        }
+        let committed = session.renew().await.map_err(|error| {
+            if kind(&error) == Kind::SessionLost {
+                session.state.end(Loss::SessionExpired);
+            }
+            Error::from(ClientError(Operation::Renew, error))
+        })?;
+        session.set_last_renewal(committed);
+        // The proof is one renewal behind: this write shows that the previous renewal has reset the session's timeout
+        // at the ensemble's leader. So the deadline counts from when that one was sent.
+        session.state.prove(last.sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
+    }
+
+    async fn watch(&self, session: &Arc<Session>) {
+        let mut factory = self.factory.lock().await;
+        let mut states = session.client.state_watcher();
+        let foreign = factory.watch(session);
+        tokio::pin!(foreign);
+        let mut renewal = interval(session.timing.renew_every);
+        let mut ttl = interval(session.timing.ttl);
+        loop {
+            tokio::select! {
+                error = &mut foreign => {
+                    tracing::error!(session = %session.client.session_id(), %error, "closing the ZooKeeper session");
+                    return session.state.end(Loss::SessionExpired);
+                }
+                state = states.changed() => match state {
+                    zk::SessionState::SyncConnected => drop(tokio::spawn(session.clone().remove_stale_records())),
+                    state if state.is_terminated() => return session.state.end(Loss::SessionExpired),
+                    _ => {}
+                },
+                _ = renewal.tick() => drop(tokio::spawn(session.clone().check_unwatched_records())),
+                _ = ttl.tick() => drop(tokio::spawn(session.clone().warn_foreign_records())),
+            }
+        }
+    }
+
+    /// Dropping the last reference drops the client, which closes the session and thereby deletes its records.
+    async fn close(&self, session: Arc<Session>) -> Result<()> {
+        let mut states = session.client.state_watcher();
+        // After this long without contact, the client reports `Expired` on its own, which confirms nothing.
+        let given_up = session.last_renewal().answered + session.timing.ttl * 7 / 5;
+        let clock = session.state.clock().clone();
+        drop(session);
+        let mut state = states.state();
+        while !state.is_terminated() {
+            state = states.changed().await;
+        }
+        let confirmed = state == zk::SessionState::Expired && clock.now() < given_up;
+        if confirmed || state == zk::SessionState::Closed {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Unavailable, Operation::Close).with_message(
+            "no server has confirmed the end of the session: its records expire one timeout after the servers are back",
+        ))
+    }
+
+    /// Drops a provided client that was never adopted.
+    async fn stop(&self) {
+        self.factory.lock().await.provided = None;
+    }
+
+    fn id(session: &Session) -> String {
+        format!("{:#x}", session.client.session_id().0)
+    }
+
+    fn handle(session: &Session) -> String {
+        session.client.session_id().0.to_string()
+    }
+}
+
 /// A live session. Only the session task may hold it for longer than a request or a campaign: when the last reference
 /// is dropped, the client closes the session and the servers delete its records.
-pub(crate) struct Session {
+pub struct Session {
     pub(crate) client: zk::Client,
     pub(crate) state: Arc<SessionState>,
     pub(crate) timing: Timing,
@@ -37,7 +137,7 @@ pub(crate) struct Session {
     exclusive: bool,
     /// Limits the requests of joining and waiting candidates. A session's requests are served in order, so a renewal
     /// queues behind all earlier ones; the three limiters bound that queue.
-    pub(crate) joining: RequestLimiter,
+    pub(crate) joining: Arc<RequestLimiter>,
     /// Limits deletes, separately, so that they do not queue behind thousands of joins.
     pub(crate) leaving: Arc<RequestLimiter>,
     /// Limits the reads of observers.
@@ -95,18 +195,13 @@ impl Session {
     ///
     /// Creating a session is itself a committed write, at which the ensemble's leader starts the timeout. So a new
     /// session is proven from the instant before it was requested.
-    pub(crate) fn fresh(
-        client: zk::Client,
-        opening: Committed,
-        clock: Arc<dyn Clock>,
-        config: &Config,
-    ) -> Self {
+    pub(crate) fn fresh(client: zk::Client, opening: Committed, config: &Config) -> Self {
         let timing = config.timing(client.session_timeout());
         let heartbeat = format!("{}/.sessions/{:016x}", config.root, client.session_id().0);
         let chroot = client.path().trim_end_matches('/').len();
         Self {
             client,
-            state: SessionState::new(clock, timing, opening.sent),
+            state: SessionState::new(Arc::new(BootClock), timing, opening.sent),
             timing,
             last_renewal: Mutex::new(opening),
             heartbeat,
@@ -115,7 +210,7 @@ impl Session {
             watch_budget: WatchBudget::new(chroot),
             own_records: Arc::new(OwnRecords::new(chroot)),
             exclusive: true,
-            joining: RequestLimiter::default(),
+            joining: Arc::default(),
             leaving: Arc::default(),
             observing: RequestLimiter::default(),
             renewing: watch::Sender::new(false),
@@ -123,17 +218,13 @@ impl Session {
     }
 
     /// Wraps a client whose session is of unknown age. Two renewals prove it, which takes a third of its timeout.
-    pub(crate) async fn adopt(
-        client: zk::Client,
-        clock: Arc<dyn Clock>,
-        config: &Config,
-    ) -> Result<Self, zk::Error> {
-        let now = clock.now();
-        let mut session = Self::fresh(client, Committed { sent: now, answered: now }, clock.clone(), config);
+    pub(crate) async fn adopt(client: zk::Client, config: &Config) -> Result<Self, zk::Error> {
+        let now = BootClock.now();
+        let mut session = Self::fresh(client, Committed { sent: now, answered: now }, config);
         let first = session.renew().await?;
         sleep(session.renewal_gap()).await;
         session.set_last_renewal(session.renew().await?);
-        session.state = SessionState::new(clock, session.timing, first.sent);
+        session.state = SessionState::new(Arc::new(BootClock), session.timing, first.sent);
         Ok(session)
     }
 
@@ -272,20 +363,17 @@ impl Session {
     }
 
     /// Lists the children of an election, retrying after a connection loss.
-    pub(crate) async fn candidates(&self, election: &str) -> Result<Vec<String>, zk::Error> {
-        let mut backoff = request_backoff();
+    pub(crate) async fn candidates(&self, election: &str) -> Result<Vec<String>> {
         let permit = self.permit(&self.joining).await;
-        let listed = loop {
+        let listed = request_retry().run(|| async {
             match self.client.list_children(election).await {
-                Err(error) if is_transient(&error) => sleep(backoff.next_delay()).await,
-                listed => break listed,
+                Err(zk::Error::NoNode) => Ok(Vec::new()),
+                listed => listed.map_err(|error| ClientError(Operation::Observe, error).into()),
             }
-        };
+        });
+        let listed = listed.await;
         permit.answered();
-        match listed {
-            Err(zk::Error::NoNode) => Ok(Vec::new()),
-            listed => listed,
-        }
+        listed
     }
 
     /// Creates `<root>/.sessions`. In an existing root it is open to all, because processes with other credentials
@@ -307,22 +395,22 @@ impl Session {
 
 /// With credentials, only their user can access the znodes that we create. Without, any client can.
 fn acls(config: &Config) -> zk::Acls<'static> {
-    match config.credentials {
+    match config.user {
         Some(_) => zk::Acls::creator_all(),
         None => zk::Acls::anyone_all(),
     }
 }
 
-/// The backoff between attempts of a request. The client queues requests while it is disconnected, so this matters
-/// only for servers that reject them at once.
-pub(crate) fn request_backoff() -> Backoff {
-    Backoff::new(Duration::from_millis(1), Duration::from_millis(200))
+/// Repeats a request without a time limit. The client queues requests while it is disconnected, so the pauses matter only
+/// for servers that reject them at once.
+pub(crate) fn request_retry() -> Retry {
+    Retry::forever().with_backoff(Duration::from_millis(1), Duration::from_millis(200))
 }
 
 #[cfg(test)]
 mod tests {
     use anyhow::Context;
-    use election_core::clock::BootClock;
+    use election_core::backend::leader_record;
     use election_core::{Candidate, Coordinator};
     use testkit::need::{self, Tool};
     use testkit::proxy::Proxy;
@@ -339,9 +427,9 @@ mod tests {
         let server = Zk::single().await?;
         let client = zk::Client::connect(&server.authority()).await?;
         let now = BootClock.now();
-        let config = Config::parse(&format!("zk://{}", server.authority()))?;
+        let config = Config::default();
         let opening = Committed { sent: now, answered: now };
-        let session = Arc::new(Session::fresh(client, opening, Arc::new(BootClock), &config));
+        let session = Arc::new(Session::fresh(client, opening, &config));
         session.create_election("/election/e").await?;
         let mode = zk::CreateMode::EphemeralSequential.with_acls(session.acls());
         let mut paths = Vec::new();
@@ -371,9 +459,10 @@ mod tests {
         }
         let server = Zk::single().await?;
         let proxy = Proxy::to(&server.endpoints()[0]).await?;
-        let coordinator = crate::connect(&format!("zk://{}?ttl=20s", proxy.endpoint())).await?;
+        let coordinator =
+            crate::ZkCoordinator::connect(format!("zk://{}?ttl=20s", proxy.endpoint()).parse()?).await?;
         let leadership = coordinator.elector("e")?.campaign(Candidate::new("held")?).await?;
-        let session = coordinator.shared().sessions.get().context("no session")?;
+        let session = leader_record::<crate::Zk>(&leadership)?.session.upgrade().context("no session")?;
         let stale = "/election/e/_c_c8f31b9b-9c6d-4d0f-8d55-0e5d1c6f3a11-stray-latch-";
         let mode = zk::CreateMode::EphemeralSequential.with_acls(session.acls());
         session.client.create(stale, b"", &mode).await?;

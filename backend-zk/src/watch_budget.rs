@@ -18,8 +18,6 @@ use futures::future::BoxFuture;
 use tokio::sync::OwnedMutexGuard;
 use zookeeper_client as zk;
 
-use crate::error::BACKEND;
-
 /// A leader gets a watch while all watched paths total at most this many bytes: about 300 watches.
 const LEADER_LIMIT: usize = 32 * 1024;
 
@@ -88,7 +86,7 @@ impl WatchBudget {
     /// `InvalidConfig` if the session has too many watches.
     pub(crate) fn for_observers(&self, path: &str) -> Result<WatchPermit> {
         self.permit_below(path, OBSERVER_LIMIT).ok_or_else(|| {
-            Error::new(Kind::InvalidConfig, Operation::Observe).with_backend(BACKEND).with_message(format!(
+            Error::new(Kind::InvalidConfig, Operation::Observe).with_message(format!(
                 "this coordinator's watched paths exceed {OBSERVER_LIMIT} bytes, which could not be restored after a \
                  reconnect: use another coordinator for some of the elections, or shorter names"
             ))

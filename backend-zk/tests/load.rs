@@ -218,7 +218,8 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
     let zk = single().await;
     let proxy = testkit::proxy::Proxy::to(&zk.endpoints()[0]).await.unwrap();
     // The session timeout is longer than 400 campaigns take on a busy machine.
-    let (first, second) = (connect(&zk.authority(), 20_000).await, connect(&proxy.endpoint(), 20_000).await);
+    let first = connect(&zk.authority(), 20_000).await;
+    let second = connect(&proxy.endpoint(), 20_000).await;
     // Each waiter needs two watches of about 200 bytes, so the budget covers about 200 waiters.
     let names: Vec<String> = (0..400).map(|i| format!("{i:0128}")).collect();
     let leaders: Vec<_> = iter(&names)
@@ -231,7 +232,8 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
         .await;
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     for name in &names {
-        let (elector, sender) = (elector(&second, name), sender.clone());
+        let elector = elector(&second, name);
+        let sender = sender.clone();
         tokio::spawn(async move {
             loop {
                 match elector.campaign(common::candidate("b")).await {
@@ -283,7 +285,9 @@ async fn thousands_of_concurrent_campaigns_all_win() {
     let mut workers = tokio::task::JoinSet::new();
     let began = Instant::now();
     for i in 0..ELECTIONS {
-        let (elector, lead, wins) = (elector(&coordinator, &format!("c-{i}")), lead.clone(), wins.clone());
+        let elector = elector(&coordinator, &format!("c-{i}"));
+        let lead = lead.clone();
+        let wins = wins.clone();
         workers.spawn(async move {
             loop {
                 let work = async |leadership: LeadershipHandle| {

@@ -25,11 +25,15 @@ pub async fn connect(hosts: &str, timeout_ms: u64) -> Arc<ZkCoordinator> {
     open(&format!("zk://{hosts}?ttl={timeout_ms}ms")).await
 }
 
+pub async fn try_open(url: &str) -> Result<Arc<ZkCoordinator>> {
+    ZkCoordinator::connect(url.parse()?).await
+}
+
 /// Connects, retrying because a busy machine may time out.
 pub async fn open(url: &str) -> Arc<ZkCoordinator> {
     within("connecting", async {
         loop {
-            match election_zk::connect(url).await {
+            match try_open(url).await {
                 Err(error) if error.is_retryable() => println!("again: {error}"),
                 outcome => return outcome.unwrap(),
             }

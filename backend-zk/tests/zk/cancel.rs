@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, connect, elector, records, single, spawn_campaign, within};
+use crate::common::{campaign, candidate, connect, elector, open, records, single, spawn_campaign, within};
 use election_core::{Coordinator, Elector, Kind};
 use testkit::need::{self, Tool};
 use testkit::proxy::{Direction, Proxy};
@@ -105,6 +105,29 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
         proxy.heal().await.unwrap();
         records(&admin, "lost", 0).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_create_that_arrives_after_its_campaign_has_timed_out_is_removed() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let admin = zk.admin().await.unwrap();
+    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
+    let coordinator = open(&format!("zk://{}?ttl=40s&timeout=1s", proxy.endpoint())).await;
+    let elector = elector(&coordinator, "late");
+    campaign(&elector, "a").await.resign().await.unwrap();
+    let session = coordinator.session_id();
+
+    proxy.sever_one_way(Direction::ToServer);
+    let error = within("the timeout", elector.campaign(candidate("b"))).await.unwrap_err();
+    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
+    proxy.heal().await.unwrap();
+    // A leaked record would block this campaign.
+    let _leader = campaign(&elector, "c").await;
+    records(&admin, "late", 1).await;
+    assert_eq!(coordinator.session_id(), session);
 }
 
 /// Regression test, found by the chaos fault `cut-leaders-server`. The queue was read before the second create, so

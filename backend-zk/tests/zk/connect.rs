@@ -4,9 +4,11 @@
 use std::time::Duration;
 
 use crate::common::{
-    ROOT, campaign, candidate, connect, elector, expire, next, open, records, single, successor, within,
+    ROOT, campaign, candidate, connect, elector, expire, next, open, records, single, successor, try_open,
+    within,
 };
 use election_core::{Coordinator, Kind, LeaderEvent, Loss};
+use election_zk::{Config, ZkCoordinator};
 use testkit::need::{self, Tool};
 use testkit::zk::{Zk, ZkOptions};
 use tokio::time::Instant;
@@ -77,7 +79,8 @@ async fn an_undeletable_record_ends_its_session() {
     )];
     let mode = CreateMode::Persistent.with_acls(Acls::new(&all_but_delete));
     admin.create(&format!("{ROOT}/kept"), b"", &mode).await.unwrap();
-    let (one, other) = (connect(&zk.authority(), 20_000).await, connect(&zk.authority(), 20_000).await);
+    let one = connect(&zk.authority(), 20_000).await;
+    let other = connect(&zk.authority(), 20_000).await;
     let elector = elector(&one, "kept");
     let leader = campaign(&elector, "a").await;
     let error = within("the refusal", leader.resign()).await.unwrap_err();
@@ -117,7 +120,7 @@ async fn connect_fails_without_permission_to_renew() {
     // Creates the root.
     let _owner = open(&url("bob:secret@")).await;
     for userinfo in ["", "bob:wrong@"] {
-        let error = within("the refusal", election_zk::connect(&url(userinfo))).await.unwrap_err();
+        let error = within("the refusal", try_open(&url(userinfo))).await.unwrap_err();
         assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
         assert!(error.to_string().contains("the root belongs to other credentials"), "{error}");
     }
@@ -130,7 +133,7 @@ async fn connect_fails_without_credentials_if_the_servers_require_them() {
     }
     let zk = Zk::start(ZkOptions::new().enforce_digest()).await.unwrap();
     let url = format!("zk://{}?ttl=4s&timeout=20s", zk.authority());
-    let error = within("the refusal", election_zk::connect(&url)).await.unwrap_err();
+    let error = within("the refusal", try_open(&url)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     let url = format!("zk://bob:secret@{}?ttl=4s", zk.authority());
     let coordinator = open(&url).await;
@@ -139,12 +142,13 @@ async fn connect_fails_without_credentials_if_the_servers_require_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn campaigns_fail_in_time_when_no_server_is_reachable() {
-    let (one, other) = (testkit::ports::Port::lease().unwrap(), testkit::ports::Port::lease().unwrap());
+    let one = testkit::ports::Port::lease().unwrap();
+    let other = testkit::ports::Port::lease().unwrap();
     // One server accepts connections and stays silent. The other refuses them.
     let silent = tokio::net::TcpListener::bind(one.address()).await.unwrap();
     let url = format!("zk://{},{}?ttl=20s&timeout=800ms", one.address(), other.address());
     let began = Instant::now();
-    let coordinator = election_zk::connect(&url).await.unwrap();
+    let coordinator = try_open(&url).await.unwrap();
     let error = elector(&coordinator, "e").campaign(candidate("a")).await.unwrap_err();
     assert!(began.elapsed() < Duration::from_secs(8), "TIMING: {:?}", began.elapsed());
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
@@ -168,7 +172,7 @@ async fn connect_succeeds_when_one_server_is_silent() {
     let url = format!("zk://{},{}?ttl=10s&timeout=4s", port.address(), zk.authority());
     // Each client picks its first server at random. One that picks the silent server waits 2.5 s, and then needs 3 s
     // to prove its session.
-    let connects = (0..8).map(|_| election_zk::connect(&url));
+    let connects = (0..8).map(|_| try_open(&url));
     for connected in futures::future::join_all(connects).await {
         connected.unwrap();
     }
@@ -224,8 +228,8 @@ async fn the_deadline_follows_the_granted_timeout() {
     for (asked, granted) in [(1000, 4000), (6000, 6000), (60_000, 40_000)] {
         let began = Instant::now();
         let coordinator = connect(&zk.authority(), asked).await;
-        assert_eq!(coordinator.granted_timeout(), Some(Duration::from_millis(granted)));
         let leader = campaign(&elector(&coordinator, "granted"), "a").await;
+        assert_eq!(leader.timing().ttl, Duration::from_millis(granted));
         let left = leader.valid_until().unwrap().saturating_duration_since(leader.now());
         assert!(left <= Duration::from_millis(granted * 98 / 100), "{left:?}");
         // A deadline derived from the requested second would be shorter than this.
@@ -244,10 +248,10 @@ async fn the_session_of_a_provided_client_is_proven_before_use() {
     let admin = zk.admin().await.unwrap();
     let connector = zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(8));
     let client = connector.connect(&zk.authority()).await.unwrap();
-    let coordinator = election_zk::from_client(client, election_zk::Config::default()).await.unwrap();
-    assert_eq!(coordinator.granted_timeout(), Some(Duration::from_secs(8)));
+    let coordinator = ZkCoordinator::connect(Config::default().with_client(client)).await.unwrap();
     let elector = elector(&coordinator, "handed");
     let leader = campaign(&elector, "a").await;
+    assert_eq!(leader.timing().ttl, Duration::from_secs(8));
     assert!(tokio::time::timeout(Duration::from_secs(9), leader.lost()).await.is_err());
     let record = records(&admin, "handed", 1).await.remove(0);
     expire(&admin, record.session).await;
@@ -272,7 +276,7 @@ async fn a_missing_chroot_is_reported() {
     let zk = single().await;
     let servers = format!("{}/nowhere", zk.authority());
     let client = zookeeper_client::Client::connector().connect(&servers).await.unwrap();
-    let error = election_zk::from_client(client, election_zk::Config::default()).await.unwrap_err();
+    let error = ZkCoordinator::connect(Config::default().with_client(client)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("chroot"), "{error}");
 }
@@ -284,19 +288,12 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
     }
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
-    let clients: election_zk::Clients = std::sync::Arc::new(|servers| {
-        Box::pin(async move {
-            let connector =
-                zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(4));
-            connector.with_fail_eagerly().connect(&servers).await
-        })
+    let config: Config = format!("zk://{}", zk.authority()).parse().unwrap();
+    let config = config.with_clients(|servers| async move {
+        let connector = zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(4));
+        connector.with_fail_eagerly().connect(&servers).await
     });
-    let config = election_zk::Config {
-        endpoints: zk.endpoints(),
-        timeout: Duration::from_secs(4),
-        ..Default::default()
-    };
-    let coordinator = election_zk::ZkCoordinator::with_clients(clients, config).await.unwrap();
+    let coordinator = ZkCoordinator::connect(config).await.unwrap();
     let elector = elector(&coordinator, "opened");
     let first = campaign(&elector, "a").await;
     let record = records(&admin, "opened", 1).await.remove(0);
@@ -321,7 +318,51 @@ async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
     }
     let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
     let url = format!("zk://{}?ttl=12s&margin=400ms", zk.authority());
-    let error = within("the refusal", election_zk::connect(&url)).await.unwrap_err();
+    let error = within("the refusal", try_open(&url)).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("granted a timeout of 2s instead of 12s"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_of_the_settings_does_not_keep_a_provided_client_alive() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let client = zookeeper_client::Client::connect(&zk.authority()).await.unwrap();
+    let config = Config::default().with_client(client);
+    let coordinator = ZkCoordinator::connect(config.clone()).await.unwrap();
+    let _leader = campaign(&elector(&coordinator, "provided"), "a").await;
+    coordinator.close().await.unwrap();
+    records(&zk.admin().await.unwrap(), "provided", 0).await;
+    let error = ZkCoordinator::connect(config).await.unwrap_err();
+    assert!(error.to_string().contains("already in use"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_session_uses_the_new_password() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let admin = zk.admin().await.unwrap();
+    let file = zk.folder().join("password");
+    std::fs::write(&file, "old\n").unwrap();
+    let coordinator =
+        open(&format!("zk://bob@{}?ttl=20s&password_file={}", zk.authority(), file.display())).await;
+    let leader = campaign(&elector(&coordinator, "before"), "a").await;
+    let old = zk.admin_as("bob", "old").await.unwrap();
+    let session = records(&old, "before", 1).await[0].session;
+    assert_eq!(coordinator.session_id(), Some(format!("{session:#x}")));
+
+    // From now on only the new identity may create znodes.
+    let new = zk.admin_as("bob", "new").await.unwrap();
+    for path in [ROOT, &format!("{ROOT}/.sessions")] {
+        old.client().set_acl(path, &Acls::anyone_all(), None).await.unwrap();
+        new.client().set_acl(path, &Acls::creator_all(), None).await.unwrap();
+    }
+    std::fs::write(&file, "new\n").unwrap();
+    expire(&admin, session).await;
+    within("the loss", leader.lost()).await;
+    campaign(&elector(&coordinator, "after"), "a").await.check().unwrap();
 }

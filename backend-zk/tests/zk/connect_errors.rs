@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, elector, open, single, within};
+use crate::common::{campaign, candidate, elector, open, single, try_open, within};
 use election_core::{Kind, LeaderEvent};
 use futures::StreamExt;
 use testkit::need::{self, Tool};
@@ -16,7 +16,7 @@ use zookeeper_client::{Acl, AuthId, Client, Permission};
 /// Campaigns on this server until an error contains `says`.
 async fn expect_error(server: &str, says: &str) {
     let url = format!("zk://{server}?ttl=8s&timeout=1s");
-    let coordinator = within("connecting", election_zk::connect(&url)).await.unwrap();
+    let coordinator = within("connecting", try_open(&url)).await.unwrap();
     let elector = elector(&coordinator, "e");
     within(says, async {
         loop {
@@ -77,7 +77,7 @@ async fn connect_errors_diagnose_the_server() {
 async fn observers_outlast_a_port_that_closes_without_an_answer() {
     let port = answering(b"").await;
     let url = format!("zk://{}?ttl=8s&timeout=1s", port.address());
-    let coordinator = within("connecting", election_zk::connect(&url)).await.unwrap();
+    let coordinator = within("connecting", try_open(&url)).await.unwrap();
     let mut events = elector(&coordinator, "e").observe();
     let first = within("the first event", events.next()).await;
     assert!(matches!(first, Some(Ok(LeaderEvent::Disconnected { .. }))), "{first:?}");
@@ -96,7 +96,7 @@ async fn a_root_that_cannot_be_created_is_reported() {
     let zk = single().await;
     let admin = Client::connect(&zk.authority()).await.unwrap();
     admin.set_acl("/", &[Acl::new(Permission::READ, AuthId::anyone())], None).await.unwrap();
-    let error = election_zk::connect(&format!("zk://{}?root=/jobs", zk.authority())).await.unwrap_err();
+    let error = try_open(&format!("zk://{}?root=/jobs", zk.authority())).await.unwrap_err();
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     assert!(error.to_string().contains("the root /jobs does not exist"), "{error}");
 }
@@ -112,8 +112,8 @@ async fn misconfigured_servers_are_skipped() {
     let zk = Zk::start(options).await.unwrap();
     let url = format!("zk://{},{}?ttl=10s", answering(HTTP_404).await.address(), zk.authority());
     for _ in 0..10 {
-        let coordinator = within("connecting", election_zk::connect(&url)).await.unwrap();
-        assert!(coordinator.granted_timeout().is_some());
+        let coordinator = within("connecting", try_open(&url)).await.unwrap();
+        assert!(coordinator.session_id().is_some());
     }
     let coordinator = open(&url).await;
     campaign(&elector(&coordinator, "odd"), "a").await.check().unwrap();

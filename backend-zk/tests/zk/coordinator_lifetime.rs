@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::{
-    campaign, candidate, connect, elector, next, next_leader, open, records, single, within,
+    campaign, candidate, connect, elector, next, next_leader, open, records, single, try_open, within,
 };
 use election_core::{Coordinator, Kind, LeaderEvent};
 use testkit::need::{self, Tool};
@@ -17,8 +17,8 @@ async fn a_service_that_starts_before_zookeeper_leads_once_it_is_up() {
     let zk = single().await;
     zk.kill(0).unwrap();
     let url = format!("zk://{}?ttl=8s&timeout=300ms", zk.authority());
-    let coordinator = election_zk::connect(&url).await.unwrap();
-    assert_eq!(coordinator.granted_timeout(), None);
+    let coordinator = try_open(&url).await.unwrap();
+    assert_eq!(coordinator.session_id(), None);
     let elector = elector(&coordinator, "early");
     let error = elector.campaign(candidate("a")).await.unwrap_err();
     assert_eq!(error.kind(), Kind::Unavailable, "{error}");
@@ -37,7 +37,8 @@ async fn close_fails_unless_a_server_confirms_it() {
     }
     let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
     let url = format!("zk://{}?ttl=1s&timeout=10s", zk.authority());
-    let (open_still, lost) = (open(&url).await, open(&url).await);
+    let open_still = open(&url).await;
+    let lost = open(&url).await;
     open_still.close().await.unwrap();
     open_still.close().await.unwrap();
     let leader = campaign(&elector(&lost, "closed"), "a").await;

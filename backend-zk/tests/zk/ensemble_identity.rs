@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, connect, elector, open, records, single, within};
+use crate::common::{campaign, candidate, connect, elector, open, records, single, try_open, within};
 use crate::observer_errors::end;
 use election_core::{Error, Kind};
 use futures::future::join_all;
@@ -25,7 +25,7 @@ async fn assert_rejected(a: &str, b: &str) {
         let url = format!("zk://{servers}?ttl=40s");
         let error = within("the refusal", async {
             loop {
-                match election_zk::connect(&url).await {
+                match try_open(&url).await {
                     Err(error) => return error,
                     // On a busy machine a server may respond too late for the first check.
                     Ok(_) => println!("again"),
@@ -43,7 +43,8 @@ async fn two_ensembles_in_one_url_are_refused_in_either_order() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
-    let (one, other) = (single().await, single().await);
+    let one = single().await;
+    let other = single().await;
     assert_rejected(&one.authority(), &other.authority()).await;
 }
 
@@ -53,7 +54,8 @@ async fn a_server_on_a_restored_volume_is_another_ensemble() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
-    let (one, other) = (single().await, single().await);
+    let one = single().await;
+    let other = single().await;
     let coordinator = connect(&one.authority(), 40_000).await;
     let leader = campaign(&elector(&coordinator, "restored"), "a").await;
     other.kill(0).unwrap();

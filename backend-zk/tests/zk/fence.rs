@@ -1,7 +1,8 @@
 //! Fenced writes, which ZooKeeper rejects for a former leader.
 
 use crate::common::{campaign, connect, elector, records, single, within};
-use election_core::{Kind, Loss};
+use election_core::{Coordinator, Kind, Loss};
+use election_zk::RecordFence;
 use testkit::need::{self, Tool};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -14,7 +15,7 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
     admin.create("/app", b"0").await.unwrap();
     let coordinator = connect(&zk.authority(), 8000).await;
     let leader = campaign(&elector(&coordinator, "fenced"), "a").await;
-    let record = coordinator.fence(&leader).await.unwrap();
+    let record = RecordFence::new(&leader).unwrap();
     assert_eq!(record.path(), records(&admin, "fenced", 1).await[0].key);
     record.commit(|write| write.add_set_data("/app", b"1", None)).await.unwrap();
     let read = || async { admin.client().get_data("/app").await.unwrap().0 };
@@ -34,5 +35,20 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
     assert_eq!(refused.kind(), Kind::NotLeader, "{refused}");
     assert_eq!(read().await, b"1");
     assert_eq!(within("the loss", leader.lost()).await, Loss::Deposed);
-    assert_eq!(coordinator.fence(&leader).await.unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(RecordFence::new(&leader).unwrap_err().kind(), Kind::NotLeader);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fence_does_not_keep_its_session_open() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let coordinator = connect(&zk.authority(), 20_000).await;
+    let leader = campaign(&elector(&coordinator, "closed"), "a").await;
+    let fence = RecordFence::new(&leader).unwrap();
+    coordinator.close().await.unwrap();
+    records(&zk.admin().await.unwrap(), "closed", 0).await;
+    let refused = fence.commit(|write| write.add_delete("/absent", None)).await.unwrap_err();
+    assert_eq!(refused.kind(), Kind::NotLeader, "{refused}");
 }

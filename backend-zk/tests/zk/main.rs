@@ -3,7 +3,6 @@
 mod cancel;
 #[path = "../common/mod.rs"]
 mod common;
-mod config_proptests;
 mod connect;
 mod connect_errors;
 mod coordinator_lifetime;

@@ -55,7 +55,8 @@ async fn short_observations_in_quick_succession_stay_connected() {
     }
     let zk = single().await;
     let [busy, observing] = [connect(&zk.authority(), 60_000).await, connect(&zk.authority(), 60_000).await];
-    let (busy, observing) = (elector(&busy, "looked-at"), elector(&observing, "looked-at"));
+    let busy = elector(&busy, "looked-at");
+    let observing = elector(&observing, "looked-at");
     let turns = tokio::spawn(async move {
         for _ in 0..300 {
             campaign(&busy, "a").await.resign().await.unwrap();

@@ -28,8 +28,10 @@ async fn a_rival_in_a_recreated_election_is_not_overlooked() {
     }
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
-    let (ours, other) = (connect(&zk.authority(), 8000).await, connect(&zk.authority(), 8000).await);
-    let (ours, other) = (elector(&ours, "anew"), elector(&other, "anew"));
+    let ours = connect(&zk.authority(), 8000).await;
+    let other = connect(&zk.authority(), 8000).await;
+    let ours = elector(&ours, "anew");
+    let other = elector(&other, "anew");
     for cycles in 1..4 {
         for _ in 0..cycles {
             campaign(&ours, "a").await.resign().await.unwrap();
@@ -122,7 +124,9 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
         return;
     }
     let TwoSessions { zk, admin, proxy, leading, waiting } = TwoSessions::start().await;
-    let (mut leaders, mut waiters, mut paths) = (Vec::new(), Vec::new(), Vec::new());
+    let mut leaders = Vec::new();
+    let mut waiters = Vec::new();
+    let mut paths = Vec::new();
     for i in 0..ELECTIONS {
         let name = format!("apart-{i}");
         leaders.push(campaign(&elector(&leading, &name), "leader").await);
@@ -163,12 +167,14 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
         return;
     }
     let TwoSessions { zk: _zk, admin, proxy, leading, waiting } = TwoSessions::start().await;
-    let (leading, waiting) = (elector(&leading, "both"), elector(&waiting, "both"));
+    let leading = elector(&leading, "both");
+    let waiting = elector(&waiting, "both");
     for round in 0..24 {
         let leader = campaign(&leading, "leader").await;
         let waiter = spawn_campaign(&waiting, "waiter");
         let queue = records(&admin, "both", 2).await;
-        let (first, second) = (queue[0].key.as_str(), queue[1].key.as_str());
+        let first = queue[0].key.as_str();
+        let second = queue[1].key.as_str();
         // Test both while connected and while disconnected, when the events arrive in any order.
         let away = round % 4 == 3;
         if away {

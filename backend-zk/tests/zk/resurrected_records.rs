@@ -20,7 +20,9 @@ async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
     }
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
-    let (older, newer, newest) = (path("older", 2), path("newer", 1), path("newest", 3));
+    let older = path("older", 2);
+    let newer = path("newer", 1);
+    let newest = path("newest", 3);
     admin.create(&older, b"").await.unwrap();
     admin.create(&newer, b"").await.unwrap();
     let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();

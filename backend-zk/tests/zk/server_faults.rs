@@ -112,7 +112,9 @@ impl ProxiedEnsemble {
     async fn start(tick: Duration, sync_limit: u32) -> Self {
         let folder = WorkDir::new("zk-bridged-").unwrap();
         let lease = || (0..3).map(|_| Port::lease().unwrap()).collect::<Vec<_>>();
-        let (clients, quorum, election) = (lease(), lease(), lease());
+        let clients = lease();
+        let quorum = lease();
+        let election = lease();
         let mut proxies = Vec::new();
         for port in &quorum[1..] {
             proxies.push(Proxy::to(&port.address().to_string()).await.unwrap());

@@ -1,33 +1,30 @@
-//! TLS, through clients that the application opens.
+//! TLS. No test installs a provider for rustls: the backend must.
 
-use std::fs::read_to_string;
+use std::fs;
 use std::sync::Arc;
-use std::time::Duration;
 
-use crate::common::{campaign, elector, within};
+use crate::common::{campaign, elector, open, records, try_open, within};
 use crate::ensemble_identity::assert_names_both;
 use crate::observer_errors::end;
-use election_core::{Kind, Result};
-use election_zk::{Clients, Config, ZkCoordinator};
+use election_core::{Credential, Kind, Result, TlsOptions};
+use election_zk::{Config, ZkCoordinator};
 use testkit::need::{self, Tool};
 use testkit::tls::Certificates;
 use testkit::zk::{Zk, ZkOptions};
-use zookeeper_client::{Client, TlsOptions};
+use zookeeper_client::Client;
+
+fn url(servers: &str, authority: &Certificates, own: &Certificates) -> String {
+    format!(
+        "zks://{servers}?ttl=40s&ca={}&cert={}&key={}",
+        authority.authority().display(),
+        own.client_certificate().display(),
+        own.client_key().display()
+    )
+}
 
 async fn connect(zks: &[&Zk], authority: &Certificates, own: &Certificates) -> Result<Arc<ZkCoordinator>> {
-    // The build may contain several rustls providers, so choose one.
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let [authority, certificate, key] = [authority.authority(), own.client_certificate(), own.client_key()]
-        .map(|file| read_to_string(file).unwrap());
-    let ttl = Duration::from_secs(20);
-    let clients: Clients = Arc::new(move |servers| {
-        let tls = TlsOptions::default().with_pem_ca(&authority).unwrap();
-        let tls = tls.with_pem_identity(&certificate, &key).unwrap();
-        let connector = Client::connector().with_tls(tls).with_session_timeout(ttl).with_fail_eagerly();
-        Box::pin(async move { connector.secure_connect(&servers).await })
-    });
-    let endpoints = zks.iter().flat_map(|zk| zk.secure_endpoints()).collect();
-    ZkCoordinator::with_clients(clients, Config { endpoints, ttl, ..Config::default() }).await
+    let servers: Vec<_> = zks.iter().flat_map(|zk| zk.secure_endpoints()).collect();
+    try_open(&url(&servers.join(","), authority, own)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,7 +34,8 @@ async fn servers_with_tls_must_be_one_ensemble_too() {
     }
     let certificates = Certificates::new("worker").unwrap();
     let start = || Zk::start(ZkOptions::new().tls(&certificates));
-    let (one, other) = (start().await.unwrap(), start().await.unwrap());
+    let one = start().await.unwrap();
+    let other = start().await.unwrap();
     let coordinator = connect(&[&one], &certificates, &certificates).await.unwrap();
     campaign(&elector(&coordinator, "tls"), "a").await.check().unwrap();
     let error = within("the refusal", async {
@@ -58,17 +56,100 @@ async fn servers_with_tls_must_be_one_ensemble_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observation_ends_when_the_certificate_is_rejected() {
+async fn an_observation_ends_when_the_certificate_of_the_applications_client_is_rejected() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
     let certificates = Certificates::new("worker").unwrap();
     let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
     let untrusted = Certificates::new("stranger").unwrap();
-    let coordinator = connect(&[&zk], &certificates, &untrusted).await.unwrap();
+    // This installs the provider, which the callback needs too.
+    connect(&[&zk], &certificates, &certificates).await.unwrap();
+    let [authority, certificate, key] =
+        [certificates.authority(), untrusted.client_certificate(), untrusted.client_key()]
+            .map(|file| fs::read_to_string(file).unwrap());
+    let config: Config = format!("zk://{}?ttl=20s", zk.secure_endpoints()[0]).parse().unwrap();
+    let ttl = config.session.ttl;
+    let config = config.with_clients(move |servers| {
+        let tls = zookeeper_client::TlsOptions::default().with_pem_ca(&authority).unwrap();
+        let tls = tls.with_pem_identity(&certificate, &key).unwrap();
+        let connector = Client::connector().with_tls(tls).with_session_timeout(ttl).with_fail_eagerly();
+        async move { connector.secure_connect(&servers).await }
+    });
+    let coordinator = ZkCoordinator::connect(config).await.unwrap();
     let error = end(&mut elector(&coordinator, "refused").observe()).await;
     assert!(
         error.is_retryable() && error.to_string().contains("certificates that have not expired"),
         "{error}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connect_says_why_the_handshake_fails() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let certificates = Certificates::new("worker").unwrap();
+    let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
+    let other = Certificates::new("stranger").unwrap();
+    for (authority, own, says) in
+        [(&other, &certificates, "invalid peer certificate"), (&certificates, &other, "alert")]
+    {
+        let error = within("the refusal", async {
+            loop {
+                match connect(&[&zk], authority, own).await {
+                    Err(error) => return error,
+                    // On a busy machine the diagnosis may time out.
+                    Ok(coordinator) => assert_eq!(coordinator.session_id(), None),
+                }
+            }
+        })
+        .await;
+        assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+        assert!(error.to_string().contains(says), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reconnect_within_a_session_uses_the_new_certificates() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let old = Certificates::new("worker").unwrap();
+    let new = Certificates::new("worker").unwrap();
+    let zk = Zk::start(ZkOptions::new().tls(&old)).await.unwrap();
+    let mut config: Config = url(&zk.secure_endpoints()[0], &old, &old).parse().unwrap();
+    // One from each kind of source.
+    let key = old.client_key();
+    let key = Credential::callback(move || std::future::ready(fs::read(&key)));
+    let tls = TlsOptions::new(Credential::new(fs::read(old.authority()).unwrap()));
+    config.tls = Some(tls.with_identity(Credential::file(old.client_certificate()), key));
+    let coordinator = ZkCoordinator::connect(config).await.unwrap();
+    let leader = campaign(&elector(&coordinator, "before"), "a").await;
+
+    // From now on the server does not accept the old certificate.
+    fs::copy(new.client_certificate(), old.client_certificate()).unwrap();
+    fs::copy(new.client_key(), old.client_key()).unwrap();
+    fs::copy(new.authority(), old.authority()).unwrap();
+    zk.kill(0).unwrap();
+    zk.restart(0).await.unwrap();
+    campaign(&elector(&coordinator, "after"), "a").await.check().unwrap();
+    leader.check().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn end_session_uses_tls_and_the_password() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let certificates = Certificates::new("worker").unwrap();
+    let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
+    let url = url(&format!("bob:secret@{}", zk.secure_endpoints()[0]), &certificates, &certificates)
+        + "&timeout=20s";
+    let coordinator = open(&url).await;
+    let _leader = campaign(&elector(&coordinator, "ended"), "a").await;
+    let admin = zk.admin_as("bob", "secret").await.unwrap();
+    let session = records(&admin, "ended", 1).await[0].session;
+    ZkCoordinator::end_session(url.parse().unwrap(), &session.to_string()).await.unwrap();
+    records(&admin, "ended", 0).await;
 }

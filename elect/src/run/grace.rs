@@ -21,7 +21,7 @@ const TTL_PER_GRACE: u32 = 5;
 fn lowest_ttl(url: &str) -> Duration {
     Duration::from_secs(match url.split(':').next() {
         Some("kubernetes") => 15,
-        Some("zk") => 6,
+        Some("zk" | "zks") => 6,
         _ => 5,
     })
 }
@@ -76,7 +76,8 @@ mod tests {
             ("etcd://h", election::etcd::Config::default().ttl),
             ("kubernetes://", election::kubernetes::Config::default().session.ttl),
             ("postgres://h", election::postgres::Config::default().ttl),
-            ("zk://h", election::zk::Config::default().ttl),
+            ("zk://h", election::zk::Config::default().session.ttl),
+            ("zks://h", election::zk::Config::default().session.ttl),
         ] {
             let chosen = ttl_parameter(Some(Duration::from_millis(100)), url, None)?;
             assert_eq!(chosen, Some(format!("ttl={}ms", default.as_millis())), "{url}");

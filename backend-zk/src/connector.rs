@@ -1,0 +1,62 @@
+//! [`Connector`]: opens clients, with the password and the certificates.
+
+#[cfg(feature = "tls")]
+mod tls;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use election_core::backend::{Credentials, Secrets};
+use zookeeper_client as zk;
+
+use crate::config::{Clients, Config};
+
+/// Opens clients that all have the same `digest` identity.
+pub(crate) struct Connector {
+    pub(crate) config: Arc<Config>,
+    template: zk::Connector,
+    #[cfg(feature = "tls")]
+    tls: Option<tokio_rustls::TlsConnector>,
+}
+
+impl Connector {
+    /// Returns the source of connectors. Loading it also gives the current certificates to all earlier clients.
+    pub(crate) fn credentials(config: &Arc<Config>) -> Credentials<Self> {
+        let shared = config.clone();
+        #[cfg(feature = "tls")]
+        let certificates = std::sync::OnceLock::new();
+        Credentials::new(config.password.as_ref(), config.tls.as_ref(), move |secrets| {
+            let connector = Self::new(shared.clone(), secrets);
+            #[cfg(feature = "tls")]
+            let connector = connector.with_tls(secrets, &certificates)?;
+            Ok(connector)
+        })
+    }
+
+    fn new(config: Arc<Config>, secrets: &Secrets) -> Self {
+        // Otherwise the client retries for a whole session timeout before it reports that no server responds.
+        let mut template = zk::Client::connector().with_fail_eagerly();
+        if let (Some(user), Some(password)) = (&config.user, &secrets.password) {
+            template = template.with_auth("digest", &[user.as_bytes(), b":", password.bytes()].concat());
+        }
+        Self {
+            config,
+            template,
+            #[cfg(feature = "tls")]
+            tls: None,
+        }
+    }
+
+    /// Opens a client with a new session, trying each server once.
+    pub(crate) async fn connect(&self, servers: &[String], ttl: Duration) -> Result<zk::Client, zk::Error> {
+        if let Some(Clients::Callback(connect)) = &self.config.clients {
+            return connect(servers.join(",")).await;
+        }
+        let scheme = if self.config.tls.is_some() { "tcp+tls" } else { "tcp" };
+        let servers: Vec<_> = servers.iter().map(|server| format!("{scheme}://{server}")).collect();
+        // Give up on a silent server after a quarter of the session timeout, not the default two fifths. That leaves
+        // time to renew through another server before the deadline, although the proof is one renewal behind.
+        let connector = self.template.clone().with_session_timeout(ttl).with_connection_timeout(ttl / 4);
+        connector.connect(&servers.join(",")).await
+    }
+}
