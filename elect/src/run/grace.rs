@@ -75,7 +75,7 @@ mod tests {
         for (url, default) in [
             ("etcd://h", election::etcd::Config::default().ttl),
             ("kubernetes://", election::kubernetes::Config::default().session.ttl),
-            ("postgres://h", election::postgres::Config::default().ttl),
+            ("postgres://h", election::postgres::Config::default().session.ttl),
             ("zk://h", election::zk::Config::default().session.ttl),
             ("zks://h", election::zk::Config::default().session.ttl),
         ] {
