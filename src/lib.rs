@@ -76,7 +76,7 @@ pub use election_zk as zk;
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 ///
-/// The URL parameters are described in `postgres::Config`, `kubernetes::Config`, `etcd::connect`, `zk::Config`,
+/// The URL parameters are described in `postgres::Config`, `kubernetes::Config`, `etcd::Config`, `zk::Config`,
 /// `raft::RaftConfig::from_url` and `paxos::PaxosConfig::from_url`.
 /// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
 /// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`. They also accept
@@ -100,7 +100,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
         #[cfg(feature = "paxos")]
         "paxos" | "paxos+tls" => Ok(election_paxos::connect(url).await?),
         #[cfg(feature = "etcd")]
-        "etcd" | "etcds" => Ok(election_etcd::connect(url).await?),
+        "etcd" | "etcds" => Ok(etcd::EtcdCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "zk")]
         "zk" | "zks" => Ok(zk::ZkCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "postgres")]
@@ -144,7 +144,7 @@ pub async fn end_session(url: &str, handle: &str) -> Result<()> {
         #[cfg(feature = "paxos")]
         "paxos" | "paxos+tls" => election_paxos::end_session(url, handle).await,
         #[cfg(feature = "etcd")]
-        "etcd" | "etcds" => election_etcd::end_session(url, handle).await,
+        "etcd" | "etcds" => etcd::EtcdCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "zk")]
         "zk" | "zks" => zk::ZkCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "postgres")]

@@ -46,11 +46,10 @@ pub(crate) fn has_advice(error: &Error) -> bool {
     cause(error).is_some_and(|cause| advice(&cause.text).is_some())
 }
 
-/// Chooses which of two consecutive failures to report. A retryable error outranks a fatal one, so that the caller
-/// retries. Among retryable errors, one with advice outranks a timeout.
+/// Chooses which of two consecutive failures to report: the later one, unless it is a timeout and the earlier one is
+/// retryable and has advice.
 pub(crate) fn most_relevant(before: Option<Error>, now: Error) -> Error {
     match before {
-        Some(before) if !now.is_retryable() => before,
         Some(before) if now.kind() == Kind::Timeout && before.is_retryable() && has_advice(&before) => before,
         _ => now,
     }
@@ -86,8 +85,8 @@ pub(crate) fn is_response_too_large(error: &Error) -> bool {
 
 /// Whether users or roles changed after the auth token was issued, or while the request was in flight. etcd-client
 /// does not refresh the token in this case, only when the server calls it invalid.
-pub(crate) fn is_stale_token(error: &EtcdError) -> bool {
-    matches!(error, EtcdError::GRpcStatus(status) if is_stale_auth_revision(status.message()))
+pub(crate) fn is_stale_token(error: &Error) -> bool {
+    cause(error).is_some_and(|cause| is_stale_auth_revision(&cause.text))
 }
 
 /// Matches the message of etcd 3.4 and later, and that of older versions, which send no status code (etcd #13300).
@@ -180,10 +179,7 @@ fn tls_advice(text: &str) -> Option<(Kind, &'static str)> {
             "the server's certificate has expired or is not valid yet: renew it, or set this machine's clock";
         Some((Kind::Unavailable, advice))
     } else if says(&["CertificateExpired"]) {
-        Some((
-            Kind::PermissionDenied,
-            "the server says that our certificate has expired: renew cert= and restart",
-        ))
+        Some((Kind::PermissionDenied, "the server says that our certificate has expired: renew cert="))
     } else if says(&["invalid peer certificate", "received fatal alert", "certificate required"]) {
         let advice = "TLS was refused: check ca=, cert=, key= and domain= against the server's certificate";
         Some((Kind::PermissionDenied, advice))

@@ -1,38 +1,65 @@
-//! Fenced writes to etcd: transactions that succeed only while a leadership's record exists.
+//! [`RecordFence`]: transactions that succeed only while a leadership's record exists.
 
-use election_core::{FencingToken, Kind, LeadershipHandle, Operation, Result};
+use std::sync::Arc;
+
+use election_core::backend::leader_record;
+use election_core::{ElectionName, Kind, LeadershipHandle, Operation, Result};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
-use crate::coordinator::EtcdCoordinator;
-use crate::error;
-use crate::requests;
+use crate::backend::Etcd;
+use crate::servers::{Servers, Timeouts};
+use crate::{error, requests};
 
-impl EtcdCoordinator {
-    /// Returns a comparison that holds exactly as long as this leadership's record exists: the record's create
-    /// revision equals the token.
-    ///
-    /// Put it in the `when` clause of your own transaction. Unlike [`check`](LeadershipHandle::check) it has no race:
-    /// etcd evaluates it atomically with the write.
+/// Ties a write in etcd to a leadership: it is applied before the next leader is elected, or not at all.
+///
+/// Unlike [`check`](LeadershipHandle::check) it has no race, because etcd compares the leader's record atomically with
+/// the write. Only etcd decides: the fence still succeeds after `check` has begun to fail, until the record is deleted.
+///
+/// ```no_run
+/// # async fn bill(leadership: &election_core::LeadershipHandle) -> election_core::Result<()> {
+/// use election_etcd::{RecordFence, etcd_client::TxnOp};
+///
+/// RecordFence::new(leadership)?.commit([TxnOp::put("/invoices/7", "paid", None)]).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct RecordFence {
+    servers: Arc<Servers>,
+    timeouts: Timeouts,
+    election: ElectionName,
+    compare: Compare,
+}
+
+impl RecordFence {
+    /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the leadership has ended or belongs to another coordinator.
-    pub fn fence(&self, leadership: &LeadershipHandle) -> Result<Compare> {
-        let token = leadership.check().map_err(|loss| not_leader(leadership).with_source(loss))?;
-        let record = i64::try_from(FencingToken::get(token))
-            .ok()
-            .and_then(|created| self.shared().sessions.get()?.record(created))
-            .filter(|record| record.election == *leadership.election())
-            .ok_or_else(|| {
-                not_leader(leadership).with_message("this coordinator holds no record of that leadership")
-            })?;
-        Ok(Compare::create_revision(record.key.as_slice(), CompareOp::Equal, record.created))
+    /// [`Kind::NotLeader`] if the leadership has ended; a graceful shutdown does not count. [`Kind::InvalidConfig`] if it
+    /// was not won on etcd.
+    pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
+        let own = leader_record::<Etcd>(leadership)?;
+        let record = own.record();
+        Ok(Self {
+            servers: own.etcd.servers.clone(),
+            timeouts: own.etcd.timeouts(),
+            election: record.election.clone(),
+            compare: Compare::create_revision(record.key.as_slice(), CompareOp::Equal, record.created),
+        })
     }
 
-    /// Applies `operations` in one transaction if the record of this leadership exists at that moment.
+    /// Returns a comparison for the `when` clause of your own transaction: the record's create revision equals the token.
+    /// It holds exactly as long as the record exists.
+    #[must_use]
+    pub fn compare(&self) -> Compare {
+        self.compare.clone()
+    }
+
+    /// Applies `operations` in one transaction if the leadership's record exists at that moment.
     ///
     /// The transaction is retried when a response is lost, and an abandoned attempt can still be applied, even after
     /// a later write of the same leadership. So `operations` must be idempotent and safe to reorder. To overwrite a
-    /// value such as a cursor, use [`fence`](Self::fence) in your own transaction that also compares that key's
+    /// value such as a cursor, use [`compare`](Self::compare) in your own transaction that also compares that key's
     /// `mod_revision`.
     ///
     /// # Errors
@@ -41,30 +68,20 @@ impl EtcdCoordinator {
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may or may not be applied.
-    pub async fn fenced(&self, leadership: &LeadershipHandle, operations: Vec<TxnOp>) -> Result<TxnResponse> {
-        let shared = self.shared();
-        let txn = Txn::new().when([self.fence(leadership)?]).and_then(operations);
-        let response = requests::txn_counted(&shared.servers, Operation::Fence, shared.timeouts(), txn).await;
-        let (response, once) = response.map_err(|error| error.with_election(leadership.election()))?;
-        if response.succeeded() {
-            return Ok(response);
-        }
-        Err(comparison_failed(leadership, once))
+    pub async fn commit(&self, operations: impl Into<Vec<TxnOp>>) -> Result<TxnResponse> {
+        let txn = Txn::new().when([self.compare()]).and_then(operations);
+        let gone = |kind, outcome| {
+            let why = format!("the record of that leadership is gone{outcome}");
+            error::new(kind, Operation::Fence).with_message(why)
+        };
+        let error = match requests::txn_counted(&self.servers, Operation::Fence, self.timeouts, txn).await {
+            Ok((response, _)) if response.succeeded() => return Ok(response),
+            Ok((_, true)) => gone(Kind::NotLeader, ": nothing was written"),
+            Ok(_) => {
+                gone(Kind::Timeout, ", and an earlier attempt got no response: it may have been written")
+            }
+            Err(error) => error,
+        };
+        Err(error.with_election(&self.election))
     }
-}
-
-/// The error for a failed fence comparison. Unless the transaction was sent only once, an earlier attempt may have
-/// been applied.
-fn comparison_failed(leadership: &LeadershipHandle, once: bool) -> election_core::Error {
-    if once {
-        return not_leader(leadership)
-            .with_message("the record of that leadership is gone: nothing was written");
-    }
-    error::new(Kind::Timeout, Operation::Fence).with_election(leadership.election()).with_message(
-        "the record of that leadership is gone, and an earlier attempt got no response: it may have been written",
-    )
-}
-
-fn not_leader(leadership: &LeadershipHandle) -> election_core::Error {
-    error::new(Kind::NotLeader, Operation::Fence).with_election(leadership.election())
 }

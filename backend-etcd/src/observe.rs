@@ -8,15 +8,15 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{LeaderFeed, Observe, Observers};
-use election_core::clock::Instant;
+use election_core::backend::{LeaderFeed, Sessions};
+use election_core::clock::{BootClock, Clock, Instant};
 use election_core::{Backoff, CandidateStatus, ElectionName, FencingToken, Kind, Leader, Operation, Result};
 use etcd_client::{GetOptions, KeyValue, SortOrder, SortTarget, Txn, TxnOp};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, sleep_until};
 
-use crate::coordinator::Shared;
-use crate::error::{self, BACKEND};
+use crate::backend::Etcd;
+use crate::error;
 use crate::record;
 use crate::requests::{self, VALUES_PER_READ};
 use crate::servers::{self, Timeouts};
@@ -29,40 +29,37 @@ const DISCONNECT_GRACE: Duration = Duration::from_millis(250);
 /// briefly; a cluster restored from a backup does so until its revision has passed the one we saw.
 const STALE_LIMIT: Duration = Duration::from_secs(10);
 
-impl Observe for Shared {
-    const BACKEND: &'static str = BACKEND;
-
-    fn observers(&self) -> &Observers {
-        &self.observers
-    }
-
-    async fn closed(&self) {
-        self.sessions.closed().await;
-    }
-
-    async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let mut watcher = ElectionWatcher::new(self, election);
-        loop {
-            let (sender, mut watch_events) = mpsc::unbounded_channel();
-            let (key, range) = (watcher.prefix.clone(), KeyRange::Prefix);
-            let mut interrupted = false;
-            // Queue only one `Interrupted` per outage: the channel is not drained while a read is being retried,
-            // which may take days.
-            let sink = move |event| {
-                let before = std::mem::replace(&mut interrupted, matches!(event, WatchEvent::Interrupted));
-                if !(before && interrupted) {
-                    drop(sender.send(event));
-                }
-            };
-            let _watch = self.watches.watch(WatchSpec { key, range, from: 0, deletes_only: false }, sink);
-            watcher.follow_watch(&mut watch_events, feed).await?;
-        }
+/// Follows an election across outages and compactions.
+pub(crate) async fn follow(
+    etcd: &Etcd,
+    sessions: &Sessions<Etcd>,
+    election: &ElectionName,
+    feed: &mut LeaderFeed,
+) -> Result<Infallible> {
+    let newest_own_record = || newest_own_record(sessions);
+    let mut watcher = ElectionWatcher::new(etcd, &newest_own_record, election);
+    loop {
+        let (sender, mut watch_events) = mpsc::unbounded_channel();
+        let mut interrupted = false;
+        // Queue only one `Interrupted` per outage: the channel is not drained while a read is being retried,
+        // which may take days.
+        let sink = move |event| {
+            let before = std::mem::replace(&mut interrupted, matches!(event, WatchEvent::Interrupted));
+            if !(before && interrupted) {
+                drop(sender.send(event));
+            }
+        };
+        let spec =
+            WatchSpec { key: watcher.prefix.clone(), range: KeyRange::Prefix, from: 0, deletes_only: false };
+        let _watch = etcd.watches.watch(spec, sink);
+        watcher.follow_watch(&mut watch_events, feed).await?;
     }
 }
 
 /// Follows one election for all observers of this process.
 struct ElectionWatcher<'a> {
-    shared: &'a Shared,
+    etcd: &'a Etcd,
+    newest_own_record: &'a (dyn Fn() -> i64 + Sync),
     prefix: Vec<u8>,
     /// The revision of the newest published state.
     published: i64,
@@ -79,9 +76,9 @@ struct Snapshot {
 }
 
 impl<'a> ElectionWatcher<'a> {
-    fn new(shared: &'a Shared, election: &ElectionName) -> Self {
-        let prefix = record::prefix(&shared.config.root, election);
-        Self { shared, prefix, published: 0, cluster: 0 }
+    fn new(etcd: &'a Etcd, newest_own_record: &'a (dyn Fn() -> i64 + Sync), election: &ElectionName) -> Self {
+        let prefix = record::prefix(&etcd.config.root, election);
+        Self { etcd, newest_own_record, prefix, published: 0, cluster: 0 }
     }
 
     /// Publishes the changes that one watch reports. Returns `Ok` when compaction has cancelled the watch.
@@ -92,12 +89,12 @@ impl<'a> ElectionWatcher<'a> {
     ) -> Result<()> {
         let mut known = None;
         // When the watch was interrupted, and when to report that to the observers.
-        let (mut interrupted, mut report_at) = (None, None);
+        let mut interrupted = None;
+        let mut report_at = None;
         loop {
-            let (servers, cluster) = (&self.shared.servers, self.cluster);
             let event = tokio::select! {
                 biased;
-                error = servers.cluster.lost(cluster, Operation::Observe) => return Err(error),
+                error = self.etcd.servers.cluster.lost(self.cluster, Operation::Observe) => return Err(error),
                 () = feed.read_requested() => {
                     let ticket = feed.begin_read();
                     let read = self.read(feed, 0, None, false).await?;
@@ -106,7 +103,7 @@ impl<'a> ElectionWatcher<'a> {
                 }
                 () = sleep_until(report_at.unwrap_or_else(tokio::time::Instant::now)), if report_at.is_some() => {
                     report_at = None;
-                    feed.disconnected(interrupted.unwrap_or_else(|| self.shared.clock.now()));
+                    feed.disconnected(interrupted.unwrap_or_else(|| BootClock.now()));
                     continue;
                 }
                 event = watch_events.recv() => event,
@@ -141,7 +138,7 @@ impl<'a> ElectionWatcher<'a> {
                     }
                 }
                 Some(WatchEvent::Interrupted) => {
-                    interrupted.get_or_insert_with(|| self.shared.clock.now());
+                    interrupted.get_or_insert_with(|| BootClock.now());
                     report_at.get_or_insert_with(|| tokio::time::Instant::now() + DISCONNECT_GRACE);
                 }
                 Some(WatchEvent::Refused(error)) => return Err(error),
@@ -174,20 +171,21 @@ impl<'a> ElectionWatcher<'a> {
         interrupted: Option<Instant>,
         whole: bool,
     ) -> Result<Snapshot> {
-        let Shared { servers, clock, .. } = self.shared;
-        let not_before = since.max(self.published).max(newest_own_record(self.shared));
+        let servers = &self.etcd.servers;
+        let not_before = since.max(self.published).max((self.newest_own_record)());
         let mut backoff = Backoff::default();
         let mut stale_since = None;
         loop {
             let read = async { if whole { self.try_list().await } else { self.first().await } };
-            let error = match servers.limited_read(self.shared.timeouts(), read).await {
+            let error = match servers.limited_read(self.etcd.timeouts(), read).await {
                 Ok(read) if read.revision >= not_before => {
-                    (self.published, self.cluster) = (read.revision, servers.cluster.get());
+                    self.published = read.revision;
+                    self.cluster = servers.cluster.get();
                     return Ok(read);
                 }
                 // Accepting a stale read would lose the changes between it and the start of the watch.
                 Ok(_) => {
-                    stale_since.get_or_insert_with(|| clock.now());
+                    stale_since.get_or_insert_with(|| BootClock.now());
                     requests::stale(Operation::Observe)
                 }
                 Err(error) => {
@@ -195,7 +193,7 @@ impl<'a> ElectionWatcher<'a> {
                     error
                 }
             };
-            let now = clock.now();
+            let now = BootClock.now();
             let stale_too_long =
                 stale_since.is_some_and(|since| now.saturating_duration_since(since) > STALE_LIMIT);
             if stale_too_long || !error.is_retryable() || error::is_tls_failure(&error) {
@@ -208,9 +206,9 @@ impl<'a> ElectionWatcher<'a> {
     }
 
     async fn first(&self) -> Result<Snapshot> {
-        let timeouts = self.shared.timeouts();
-        self.shared.servers.yield_to_renewal(timeouts.total).await;
-        let (revision, first) = requests::first(&self.shared.servers, timeouts, &self.prefix).await?;
+        let timeouts = self.etcd.timeouts();
+        self.etcd.servers.yield_to_renewal(timeouts.total).await;
+        let (revision, first) = requests::first(&self.etcd.servers, timeouts, &self.prefix).await?;
         let leads = |kv: KeyValue| {
             leader(&self.prefix, kv.key(), kv.create_revision(), Bytes::copy_from_slice(kv.value()))
         };
@@ -219,7 +217,7 @@ impl<'a> ElectionWatcher<'a> {
 
     /// Reads all keys at one revision, and the values of the oldest ones.
     async fn try_list(&self) -> Result<Snapshot> {
-        self.shared.servers.yield_to_renewal(self.shared.timeouts().total).await;
+        self.etcd.servers.yield_to_renewal(self.etcd.timeouts().total).await;
         match self.list_with(VALUES_PER_READ).await {
             // Other clients may write values larger than a megabyte.
             Err(error) if error::is_response_too_large(&error) => self.list_with(1).await,
@@ -237,7 +235,7 @@ impl<'a> ElectionWatcher<'a> {
             TxnOp::get(self.prefix.as_slice(), Some(first)),
             TxnOp::get(self.prefix.as_slice(), Some(all)),
         ]);
-        let response = requests::txn(&self.shared.servers, Operation::Observe, self.once(), txn).await?;
+        let response = requests::txn(&self.etcd.servers, Operation::Observe, self.once(), txn).await?;
         let revision = servers::header(response.header(), Operation::Observe)?.revision();
         let ranges = requests::ranges(&response);
         let [first, all] = ranges.as_slice() else { return Err(servers::malformed(Operation::Observe)) };
@@ -253,8 +251,9 @@ impl<'a> ElectionWatcher<'a> {
             Head::Leader(leader) => return Ok(Some(leader)),
             Head::Unread { key, created } => (key, created),
         };
-        let (operation, options) = (Operation::Observe, GetOptions::new());
-        let mut read = requests::get(&self.shared.servers, operation, self.once(), &key, options).await?;
+        let operation = Operation::Observe;
+        let mut read =
+            requests::get(&self.etcd.servers, operation, self.once(), &key, GetOptions::new()).await?;
         // If the key was recreated meanwhile, it is now at the back of the queue.
         let kv = read.take_kvs().pop().filter(|kv| kv.create_revision() == created).ok_or_else(|| {
             error::new(Kind::Unavailable, operation)
@@ -267,30 +266,34 @@ impl<'a> ElectionWatcher<'a> {
 
     /// A single attempt, so that observers learn of an outage quickly.
     fn once(&self) -> Timeouts {
-        Timeouts::once(self.shared.timeouts().attempt)
+        Timeouts::once(self.etcd.timeouts().attempt)
     }
 }
 
 /// The create revision of this process's newest record. Reads at an older revision are rejected: after a server pause,
 /// even a linearizable read can be stale (etcd #20418).
-fn newest_own_record(shared: &Shared) -> i64 {
-    shared.sessions.get().map_or(0, |session| session.newest())
+fn newest_own_record(sessions: &Sessions<Etcd>) -> i64 {
+    sessions.get().map_or(0, |session| session.newest())
 }
 
 /// Lists the queue: see [`Coordinator::candidates`](election_core::Coordinator::candidates).
-pub(crate) async fn candidates(shared: &Shared, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-    shared.sessions.check_open(Operation::Observe)?;
-    let (prefix, timeouts) = (record::prefix(&shared.config.root, election), shared.timeouts());
-    let not_before = newest_own_record(shared);
-    let listed = requests::list(&shared.servers, timeouts, &prefix);
-    let (revision, listed) = shared.servers.limited_read(timeouts, listed).await?;
+pub(crate) async fn list(
+    etcd: &Etcd,
+    sessions: &Sessions<Etcd>,
+    election: &ElectionName,
+) -> Result<Vec<CandidateStatus>> {
+    let prefix = record::prefix(&etcd.config.root, election);
+    let timeouts = etcd.timeouts();
+    let not_before = newest_own_record(sessions);
+    let listed = requests::list(&etcd.servers, timeouts, &prefix);
+    let (revision, listed) = etcd.servers.limited_read(timeouts, listed).await?;
     if revision < not_before {
         return Err(requests::stale(Operation::Observe));
     }
     let status = |(index, kv): (usize, &KeyValue)| {
-        let Leader { id, value, token } =
+        let Leader { id, value, token, .. } =
             leader(&prefix, kv.key(), kv.create_revision(), Bytes::copy_from_slice(kv.value()));
-        CandidateStatus { id, value, token: (index == 0).then_some(token) }
+        CandidateStatus::new(id, value, (index == 0).then_some(token))
     };
     Ok(listed.iter().enumerate().map(status).collect())
 }
@@ -377,8 +380,8 @@ impl QueueView {
 
 /// Converts a record to a [`Leader`].
 fn leader(prefix: &[u8], key: &[u8], created: i64, value: Bytes) -> Leader {
-    let id = record::candidate_id(prefix, key).unwrap_or_default().to_owned();
-    Leader { id, value, token: FencingToken::new(created.unsigned_abs()) }
+    let id = record::candidate_id(prefix, key).unwrap_or_default();
+    Leader::new(id, value, FencingToken::new(created.unsigned_abs()))
 }
 
 #[cfg(test)]

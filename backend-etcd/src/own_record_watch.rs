@@ -168,7 +168,6 @@ fn lock(pending: &Pending) -> MutexGuard<'_, VecDeque<(Instant, Arc<Record>)>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ParsedUrl;
     use crate::record::Version;
     use crate::servers::Servers;
     use crate::watch::Change;
@@ -177,9 +176,8 @@ mod tests {
     #[tokio::test]
     async fn the_deletion_of_an_earlier_record_with_the_same_key_does_not_depose() {
         // No server listens there: the test supplies the events.
-        let address = ParsedUrl::parse("etcd://127.0.0.1:1").unwrap();
-        let watches =
-            Watches::start(Arc::new(Servers::from_url(&address).await.unwrap()), Duration::from_secs(1));
+        let config = "etcd://127.0.0.1:1".parse().unwrap();
+        let watches = Watches::start(Servers::new(&config).await.unwrap(), Duration::from_secs(1));
         let (messages, _received) = mpsc::unbounded_channel();
         let mut task = Task {
             watches,

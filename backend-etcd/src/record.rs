@@ -4,7 +4,7 @@
 //! `etcdctl elect` write `<election>/<lease in hex>` and also order by create revision, so their candidates and ours
 //! can share an election. The nonce makes the key unique, so that it can be created, found and deleted without
 //! knowing the outcome of earlier requests. When all outcomes are known, the key is reused (see
-//! [`KeyReuse`](crate::campaign::KeyReuse)).
+//! [`Key`](crate::session::Key)).
 //!
 //! A later version may append fields to the id (see [`record_id`]). The part before the id must never change: an
 //! older version would not recognise the key as a candidate's, and there would be two leaders.
@@ -182,14 +182,10 @@ impl Record {
 
 #[cfg(test)]
 mod tests {
-    use std::ops::ControlFlow;
-    use std::sync::Arc;
     use std::time::Duration;
 
-    use bytes::Bytes;
-    use election_core::backend::{Candidacy, CandidateRecord, SessionState};
-    use election_core::clock::{BootClock, Clock};
-    use election_core::{Candidate, Error, Leadership, Timing};
+    use election_core::memory::Service;
+    use election_core::{Candidate, Coordinator, Leadership};
 
     use super::*;
 
@@ -225,31 +221,15 @@ mod tests {
         Record::new(election, b"/election/billing/1".to_vec(), 7, Version { lease: 1, modified: 7 })
     }
 
-    fn leadership(record: &Record) -> Leadership {
-        let timing = Timing::for_ttl(Duration::from_secs(60));
-        let session = SessionState::new(Arc::new(BootClock), timing, BootClock.now());
-        let (election, candidate) = (record.election.clone(), Candidate::new("c").unwrap());
-        Candidacy::new(session, timing.ttl, Nothing).win(election, candidate, record.token()).unwrap()
-    }
-
-    struct Nothing;
-
-    impl CandidateRecord for Nothing {
-        type Position = ();
-
-        async fn set_value(&self, _: Bytes) -> Result<()> {
-            unreachable!("the value is never set")
-        }
-
-        async fn remove(&self) -> ControlFlow<Result<()>, Error> {
-            ControlFlow::Break(Ok(()))
-        }
+    async fn leadership() -> Leadership {
+        let elector = Service::builder().ttl(Duration::from_secs(60)).build().unwrap().connect().elector("billing").unwrap();
+        elector.campaign(Candidate::new("c").unwrap()).await.unwrap()
     }
 
     #[tokio::test]
     async fn a_leader_whose_record_vanishes_is_deposed() {
         let record = record();
-        let leadership = leadership(&record);
+        let leadership = leadership().await;
         record.set_leader(leadership.handle());
         assert!(leadership.check().is_ok());
         record.mark_gone();
@@ -261,7 +241,7 @@ mod tests {
         let record = record();
         record.mark_gone();
         record.gone().await;
-        let leadership = leadership(&record);
+        let leadership = leadership().await;
         record.set_leader(leadership.handle());
         assert_eq!(leadership.check(), Err(election_core::Loss::Deposed));
     }

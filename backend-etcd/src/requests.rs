@@ -1,11 +1,11 @@
 //! The requests that we send to etcd. Each is written so that it is safe to retry.
 
-use election_core::{Backoff, Kind, Operation, Result};
+use election_core::backend::Retry;
+use election_core::{Kind, Operation, Result};
 use etcd_client::{
     Compare, CompareOp, GetOptions, GetResponse, KeyValue, LeaseGrantResponse, PutOptions, ResponseHeader,
     SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
-use tokio::time::Instant;
 
 use crate::error;
 use crate::record::{self, Record, Version};
@@ -20,7 +20,7 @@ pub(crate) const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 
 /// The record directly ahead of a candidate's in the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Predecessor {
+pub struct Predecessor {
     pub(crate) key: Vec<u8>,
     pub(crate) created: i64,
     /// It is known to be the head of the queue, so its deletion makes us the leader.
@@ -303,24 +303,20 @@ where
     if revision(&local) >= Some(not_before) {
         return Ok(local);
     }
-    let (start, mut backoff) = (Instant::now(), Backoff::default());
+    let mut retry = Retry::within(timeouts.total);
     loop {
         let response = read(false).await?;
         if revision(&response) >= Some(not_before) {
             return Ok(response);
         }
-        let delay = backoff.next_delay();
-        if start.elapsed() + delay >= timeouts.total {
-            return Err(stale(Operation::Campaign));
-        }
-        tokio::time::sleep(delay).await;
+        retry.after(stale(Operation::Campaign)).await?;
     }
 }
 
 /// Deletes a record by its key.
 ///
 /// The key alone is enough, because it never belongs to a later candidacy while this request can be in flight (see
-/// [`KeyReuse`](crate::campaign::KeyReuse)). A transaction that also compared the token would cost twice as much: for
+/// [`Key`](crate::session::Key)). A transaction that also compared the token would cost twice as much: for
 /// each transaction, etcd 3.4 copies its buffer of the last 100 ms of writes.
 pub(crate) async fn delete(
     servers: &Servers,

@@ -2,32 +2,26 @@
 //! and checks that all servers belong to one cluster.
 
 use std::fmt;
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{RequestLimiter, RequestPermit, log_due, runtime};
+use election_core::backend::{RequestLimiter, Retry, ServerList, log_due};
 use election_core::clock::rounded;
 use election_core::{Backoff, Error, Kind, Operation, Result};
 use etcd_client::{
-    Certificate, Client, ConnectOptions, DeleteResponse, Error as EtcdError, GetResponse, Identity,
-    LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader, TlsOptions, TxnResponse,
+    Client, DeleteResponse, Error as EtcdError, GetResponse, LeaseGrantResponse, LeaseRevokeResponse,
+    ResponseHeader, TxnResponse,
 };
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use secrecy::ExposeSecret;
 use tokio::sync::{Mutex, Notify, OnceCell, watch};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
 
-use crate::config::{ParsedUrl, Tls};
-use crate::error::{self, BACKEND};
-
-/// The timeout for connecting and logging in. After it, a new connection is attempted.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::config::Config;
+use crate::endpoint::Endpoint;
+use crate::error;
 
 /// The timeouts of a request.
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +33,11 @@ pub(crate) struct Timeouts {
 }
 
 impl Timeouts {
+    /// Three attempts: if one of three servers hangs, the second or third attempt reaches another.
+    pub(crate) fn within(total: Duration) -> Self {
+        Self { attempt: total / 3, total }
+    }
+
     /// A single attempt.
     pub(crate) const fn once(attempt: Duration) -> Self {
         Self { attempt, total: attempt }
@@ -50,15 +49,13 @@ impl Timeouts {
 /// etcd-client's balanced channel is not used: it picks a server at random and does not retry, so with one of three
 /// servers paused, a third of all requests would hang.
 pub(crate) struct Servers {
-    endpoints: Vec<Endpoint>,
-    /// The server that responded last. Sticking to it gives reads and watches the same view of the store.
-    preferred: AtomicUsize,
+    endpoints: ServerList<Arc<Endpoint>>,
     /// How many records to move per transaction. Lowered when a server rejects a transaction as too large.
     pub(crate) batch: AtomicUsize,
     /// The cluster that every response must come from.
     pub(crate) cluster: ClusterId,
     /// Limits concurrent joins. Renewals are never limited.
-    joins: RequestLimiter,
+    pub(crate) joins: RequestLimiter,
     /// True while a renewal is slow or failing. Other requests then yield to it.
     pub(crate) renewal_is_late: watch::Sender<bool>,
     /// Limits concurrent deletes, separately, so that a resignation does not queue behind thousands of joins.
@@ -69,67 +66,12 @@ pub(crate) struct Servers {
     refreshed: Mutex<Option<(Instant, bool)>>,
 }
 
-struct Endpoint {
-    name: String,
-    url: String,
-    options: ConnectOptions,
-    /// The connection attempt in progress.
-    connecting: Mutex<Option<JoinHandle<Result<Client, EtcdError>>>>,
-    /// Connected on first use, because logging in needs a reachable server.
-    client: OnceCell<Client>,
-}
-
 impl Servers {
-    /// Prepares the connections to the servers of a URL. Sends no request.
-    ///
-    /// # Errors
-    /// `InvalidConfig` if a TLS file cannot be read or used.
-    pub(crate) async fn from_url(address: &ParsedUrl) -> Result<Self> {
-        let timeout = address.config.timeout;
-        let mut options = ConnectOptions::new()
-            // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. We cannot ping much more
-            // often: etcd answers pings less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`). The watch stream
-            // has its own heartbeat, which detects a failure sooner.
-            .with_keep_alive(Duration::from_secs(6), Duration::from_secs(3))
-            .with_keep_alive_while_idle(true)
-            .with_connect_timeout(timeout)
-            // Otherwise a stream on a member without a leader stays silent forever.
-            .with_require_leader(true)
-            .with_auto_token_refresh(true);
-        if let Some((user, password)) = &address.user {
-            options = options.with_user(user, password.expose_secret());
-        }
-        let mut scheme = "http";
-        if let Some(tls) = &address.tls {
-            options = options.with_tls(tls_options(tls, &address.hosts).await?);
-            scheme = "https";
-        }
-        let endpoint = |host: &String| Endpoint {
-            name: host.clone(),
-            url: format!("{scheme}://{host}"),
-            options: options.clone(),
-            connecting: Mutex::default(),
-            client: OnceCell::new(),
-        };
-        Ok(Self::new(address.hosts.iter().map(endpoint).collect()))
-    }
-
-    /// Wraps a client that the application has configured.
-    pub(crate) fn from_client(client: Client) -> Self {
-        let endpoint = Endpoint {
-            name: "the given client's endpoints".to_owned(),
-            url: String::new(),
-            options: ConnectOptions::new(),
-            connecting: Mutex::default(),
-            client: OnceCell::new_with(Some(client)),
-        };
-        Self::new(vec![endpoint])
-    }
-
-    fn new(endpoints: Vec<Endpoint>) -> Self {
-        Self {
-            endpoints,
-            preferred: AtomicUsize::new(0),
+    /// Validates the settings, and prepares the connections. Sends no request.
+    pub(crate) async fn new(config: &Config) -> Result<Arc<Self>> {
+        config.validate()?;
+        Ok(Arc::new(Self {
+            endpoints: ServerList::new(Endpoint::all(config).await?),
             batch: AtomicUsize::new(MAX_TXN_OPS),
             cluster: ClusterId::default(),
             joins: RequestLimiter::default(),
@@ -137,14 +79,14 @@ impl Servers {
             removals: RequestLimiter::default(),
             reads: RequestLimiter::default(),
             refreshed: Mutex::default(),
-        }
+        }))
     }
 
     pub(crate) fn len(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// The address of a server, as given in the URL.
+    /// The address of a server, as in the settings.
     pub(crate) fn name(&self, index: usize) -> &str {
         &self.endpoints[index].name
     }
@@ -167,55 +109,38 @@ impl Servers {
         F: Fn(&Client) -> Fut,
         Fut: Future<Output = Result<T, EtcdError>>,
     {
-        let start = Instant::now();
-        let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
-        let (mut failures, mut refusals) = (0, 0);
-        let mut last = None;
-        loop {
-            let index = self.preferred.load(Ordering::Relaxed);
+        // The number of failed attempts, and the retryable error to report.
+        let failures = &Mutex::new((0, None));
+        let request = &request;
+        let attempt = |index, left: Duration| async move {
             let sent = Instant::now();
-            let left = timeouts.total.saturating_sub(sent - start);
-            let attempt = self.attempt(index, &request);
-            let error = match timeout(timeouts.attempt.min(left), attempt).await {
-                Ok(Ok(response)) => match self.check_cluster_id(index, response.header(), operation) {
-                    Ok(()) => return Ok(response),
-                    Err(error) => error,
-                },
-                Ok(Err(error)) => {
-                    if error::is_stale_token(&error) {
-                        self.refresh_tokens(timeouts.attempt, sent).await;
-                    }
-                    error::from_server(self.name(index), error, operation)
-                }
-                Err(_) => error::new(Kind::Timeout, operation)
-                    .with_source(format!("{} did not answer", self.endpoints[index].name)),
+            let response = self.call_at(index, operation, timeouts.attempt.min(left), request).await;
+            let checked =
+                |response: T| self.check_cluster_id(index, response.header(), operation).map(|()| response);
+            let error = match response.and_then(checked) {
+                Err(error) if !error::is_request_error(&error) => error,
+                answered => return Ok(answered),
             };
-            let retryable = matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
-            // Count consecutive rejections only: one server may reject what the others accept.
-            refusals = if retryable { 0 } else { refusals + 1 };
-            if refusals == self.len() || error::is_request_error(&error) {
+            if error::is_stale_token(&error) {
+                Box::pin(self.refresh_tokens(timeouts.attempt, sent)).await;
+            }
+            let (count, relevant) = &mut *failures.lock().await;
+            *count += 1;
+            if !error.is_retryable() {
                 return Err(error);
             }
-            self.fail_over(index);
-            failures += 1;
-            let error = error::most_relevant(last, error);
-            // Back off only after every server has failed.
-            let pause = if failures % self.len() == 0 { backoff.next_delay() } else { Duration::ZERO };
-            if start.elapsed() + pause >= timeouts.total {
-                // The message of `retries_exhausted` names all servers, so use it only if all were tried.
-                let all_failed = failures >= self.len();
-                return Err(if all_failed { self.retries_exhausted(error, timeouts.total) } else { error });
+            let error = error::most_relevant(relevant.take(), error);
+            Err(relevant.insert(error).clone())
+        };
+        let retry =
+            Retry::within(timeouts.total).with_backoff(Duration::from_millis(5), Duration::from_millis(250));
+        match self.endpoints.call(retry, attempt).await {
+            // That message names all servers, so use it only if all were tried.
+            Err(error) if error.is_retryable() && failures.lock().await.0 >= self.len() => {
+                Err(self.retries_exhausted(error, timeouts.total))
             }
-            last = Some(error);
-            tokio::time::sleep(pause).await;
+            answered => answered.flatten(),
         }
-    }
-
-    /// Waits for a permit to join an election.
-    pub(crate) async fn join_permit(&self, patience: Duration) -> Result<RequestPermit<'_>> {
-        let permit = self.acquire(&self.joins, patience).await?;
-        self.yield_to_renewal(patience).await;
-        Ok(permit)
     }
 
     /// Waits while a renewal is late, to take load off the servers. Call it while holding a permit. The wait is
@@ -225,25 +150,14 @@ impl Servers {
         let _ = timeout(patience / 3, late.wait_for(|late| !late)).await;
     }
 
-    /// Waits for a permit from `limiter`.
-    async fn acquire<'a>(
-        &self,
-        limiter: &'a RequestLimiter,
-        patience: Duration,
-    ) -> Result<RequestPermit<'a>> {
-        limiter
-            .acquire(patience)
-            .await
-            .map_err(|error| self.retries_exhausted(error.with_backend(BACKEND), patience))
-    }
-
     /// Runs a read under the read limiter: after an outage, thousands of candidates and observers read at once.
     pub(crate) async fn limited_read<T>(
         &self,
         timeouts: Timeouts,
         read: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let permit = self.acquire(&self.reads, timeouts.total).await?;
+        let permit = self.reads.acquire(timeouts.total).await;
+        let permit = permit.map_err(|error| self.retries_exhausted(error, timeouts.total))?;
         let response = read.await;
         if response.is_ok() {
             permit.answered();
@@ -285,22 +199,18 @@ impl Servers {
         F: Fn(&Client) -> Fut,
         Fut: Future<Output = Result<T, EtcdError>>,
     {
-        match timeout(timeouts, self.attempt(index, &request)).await {
-            Ok(response) => response.map_err(|error| error::from_server(self.name(index), error, operation)),
-            Err(_) => Err(error::new(Kind::Timeout, operation)
-                .with_source(format!("{} did not answer", self.name(index)))),
-        }
+        self.endpoints[index].call(operation, timeouts, request).await
     }
 
     /// The server that responded last. Streams are opened on it.
     pub(crate) fn preferred(&self) -> usize {
-        self.preferred.load(Ordering::Relaxed)
+        self.endpoints.current()
     }
 
-    /// Switches from this server to the next, unless another request already has.
+    /// Leaves a server whose stream has broken. Its next connection needs the current credentials.
     pub(crate) fn fail_over(&self, index: usize) {
-        let next = (index + 1) % self.len();
-        let _ = self.preferred.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
+        self.endpoints.fail_over(index);
+        drop(self.endpoints[index].connect());
     }
 
     /// Logs in again on every connected server, unless that has happened since the rejected request was `sent`. A
@@ -314,44 +224,19 @@ impl Servers {
             return known;
         }
         // Concurrently, so that a hung server does not delay the others.
-        let clients = self.endpoints.iter().filter_map(|endpoint| endpoint.client.get());
-        let logins = join_all(clients.map(|client| timeout(timeouts, client.refresh_token()))).await;
-        let refuses = |error| error::from_etcd(error, Operation::Connect).kind() == Kind::PermissionDenied;
-        let refused = logins.into_iter().filter_map(Result::ok).any(|login| login.is_err_and(refuses));
+        let connected = (0..self.len()).filter(|index| self.endpoints[*index].client().is_some());
+        let logins = join_all(connected.map(|index| {
+            self.call_at(index, Operation::Connect, timeouts, |client| {
+                let client = client.clone();
+                async move { client.refresh_token().await }
+            })
+        }));
+        let refused = logins
+            .await
+            .into_iter()
+            .any(|login| login.is_err_and(|error| error.kind() == Kind::PermissionDenied));
         *refreshed = Some((Instant::now(), !refused));
         !refused
-    }
-
-    async fn attempt<T, F, Fut>(&self, index: usize, request: &F) -> Result<T, EtcdError>
-    where
-        F: Fn(&Client) -> Fut,
-        Fut: Future<Output = Result<T, EtcdError>>,
-    {
-        let endpoint = &self.endpoints[index];
-        let connect = async || {
-            let mut connecting = endpoint.connecting.lock().await;
-            // Use the result of an earlier attempt only if it succeeded.
-            if let Some(before) = connecting.take_if(|before| before.is_finished())
-                && let Ok(Ok(client)) = before.await
-            {
-                return Ok(client);
-            }
-            // Connect on a task that outlives a request that times out; the next request waits for the same task. The
-            // password check is deliberately slow: if every process kept restarting its login, none would finish.
-            let connected = connecting.get_or_insert_with(|| {
-                let (url, options) = (endpoint.url.clone(), endpoint.options.clone());
-                runtime().spawn(async move {
-                    let connected = timeout(CONNECT_TIMEOUT, Client::connect([url], Some(options))).await;
-                    connected.unwrap_or_else(|late| Err(EtcdError::IoError(late.into())))
-                })
-            });
-            let connected = connected.await;
-            *connecting = None;
-            connected.unwrap_or_else(|error| Err(EtcdError::IoError(error.into())))
-        };
-        let client = endpoint.client.get_or_try_init(connect).await?;
-        // Boxed: these futures are several kilobytes, which every calling future would have to move.
-        Box::pin(request(client)).await
     }
 
     /// Adds the servers and the timeout to the message, unless it already has more specific advice.
@@ -385,42 +270,6 @@ impl fmt::Debug for Servers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Servers({self})")
     }
-}
-
-async fn tls_options(tls: &Tls, hosts: &[String]) -> Result<TlsOptions> {
-    let read = async |parameter: &str, path: &std::path::Path| {
-        let path = path.to_owned();
-        let shown = path.display().to_string();
-        let content = tokio::task::spawn_blocking(move || std::fs::read(path)).await;
-        content.map_err(std::io::Error::other).flatten().map_err(|error| {
-            Error::invalid_config(format!("{parameter}={shown} cannot be read: give a PEM file"))
-                .with_backend(BACKEND)
-                .with_source(error)
-        })
-    };
-    let mut options = TlsOptions::new().ca_certificate(Certificate::from_pem(read("ca", &tls.ca).await?));
-    if let Some((cert, key)) = &tls.identity {
-        options = options.identity(Identity::from_pem(read("cert", cert).await?, read("key", key).await?));
-    }
-    if let Some(domain) = &tls.domain {
-        options = options.domain_name(domain);
-    }
-    // Validate the files now. etcd-client parses them only when it connects, and reports a bad one like a server that
-    // is down.
-    for host in hosts {
-        let endpoint = Channel::from_shared(format!("https://{host}"));
-        let usable = endpoint
-            .map_err(|error| error.to_string())
-            .and_then(|endpoint| endpoint.tls_config(options.clone()).map_err(|error| error::chain(&error)));
-        usable.map_err(|why| {
-            Error::invalid_config(format!(
-                "{tls} cannot be used for TLS with {host}: give PEM files, and the key that belongs to the certificate"
-            ))
-            .with_backend(BACKEND)
-            .with_source(why)
-        })?;
-    }
-    Ok(options)
 }
 
 /// etcd's default for `--max-txn-ops`: the maximum number of comparisons or operations in a transaction.
@@ -569,7 +418,7 @@ impl Servers {
     }
 
     /// Compares the servers until all have responded, and again after each cluster id mismatch.
-    pub(crate) async fn keep_comparing(&self) {
+    pub(crate) async fn keep_comparing(self: Arc<Self>) {
         if self.len() == 1 {
             // The first response supplies the cluster id. Probe the endpoint only when that id changes.
             self.cluster.mismatch.notified().await;
@@ -600,14 +449,8 @@ impl Servers {
             let Ok((member, lease)) = granted else { continue };
             let other = compared.first().copied().unwrap_or(member);
             // Both have responded before, so a failure may just be a leader election in etcd. Retry.
-            let until = Instant::now() + COMPARE_TIMEOUT;
-            let conflict = loop {
-                let conflict = self.conflict(other, member, lease).await;
-                if conflict.is_ok() || Instant::now() >= until {
-                    break conflict;
-                }
-                sleep(COMPARE_RETRY_DELAY).await;
-            };
+            let retry = Retry::within(COMPARE_TIMEOUT).with_backoff(COMPARE_RETRY_DELAY, COMPARE_RETRY_DELAY);
+            let conflict = retry.retry_if(|_| true).run(|| self.conflict(other, member, lease)).await;
             match conflict {
                 Ok(None) => compared.push(member),
                 Ok(Some(conflict)) => {
@@ -644,7 +487,8 @@ impl Servers {
     /// whether `one` knows `lease`, by revoking it there. Unlike a read, a revocation goes through the Raft log, so a
     /// lagging member cannot give a wrong answer.
     async fn conflict(&self, one: Member, other: Member, lease: i64) -> Result<Option<String>> {
-        let (names, id) = ([one, other].map(|member| self.name(member.index)), one.cluster);
+        let names = [one, other].map(|member| self.name(member.index));
+        let id = one.cluster;
         if id != other.cluster {
             return Ok(Some(format!(
                 "{} belongs to cluster {id:x} and {} to cluster {:x}: give the servers of one cluster",
@@ -695,7 +539,6 @@ mod tests {
     use testkit::proxy::{Direction, Proxy};
 
     use super::*;
-    use crate::config::ParsedUrl;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_slow_server_with_two_addresses_is_one_cluster() {
@@ -709,7 +552,7 @@ mod tests {
             proxy.delay(Direction::ToServer, Duration::from_secs(3));
         }
         let names = format!("etcd://{},{}", proxies[0].endpoint(), proxies[1].endpoint());
-        let servers = Servers::from_url(&ParsedUrl::parse(&names).unwrap()).await.unwrap();
+        let servers = Servers::new(&names.parse().unwrap()).await.unwrap();
         assert!(servers.compare().await);
         assert!(servers.cluster.conflict(Operation::Connect).is_none());
     }

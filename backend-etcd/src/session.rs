@@ -15,73 +15,61 @@
 //! - *A candidate joins during a renewal.* If its record was created on the old lease, the campaign moves it before
 //!   registering it ([`Session::register`]). The old lease is not revoked before that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::{SessionService, SessionState, log_due, malformed_handle};
-use election_core::clock::{Clock, Instant};
+use election_core::backend::{Retry, SessionService, SessionState, log_due, malformed_handle};
+use election_core::clock::{BootClock, Clock, Instant};
 use election_core::session_file::SessionFile;
-use election_core::{Backoff, Kind, Loss, Operation, Result, Timing};
+use election_core::{CandidateId, ElectionName, Kind, Loss, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::backend::Etcd;
 use crate::config::Config;
 use crate::error::{self, BACKEND};
-use crate::record::{Record, Version};
+use crate::record::{self, Record, Version};
 use crate::requests;
 use crate::servers::{self, Servers, Timeouts};
 
-/// Opens, renews and closes the sessions of a coordinator.
-pub(crate) struct EtcdSessions {
-    pub(crate) servers: Arc<Servers>,
-    pub(crate) config: Config,
-    pub(crate) clock: Arc<dyn Clock>,
-    /// The TTL of the first session.
-    pub(crate) granted_ttl: Arc<OnceLock<Duration>>,
-    /// The task that compares the servers. Dropping it aborts the task.
-    pub(crate) _comparison: JoinSet<()>,
+/// The timeout of one attempt to open a session. It is short enough that most of the TTL is left afterwards, and that
+/// three attempts on different servers fit in the configured timeout.
+pub(crate) fn open_attempt_timeout(config: &Config) -> Duration {
+    (config.session.ttl / 4).max(Duration::from_millis(50)).min(config.session.timeout / 3)
 }
 
-impl EtcdSessions {
-    /// The timeout of one attempt to open a session. It is short enough that most of the TTL is left afterwards, and
-    /// that three attempts on different servers fit in the configured timeout.
-    pub(crate) fn open_attempt_timeout(config: &Config) -> Duration {
-        (config.ttl / 4).max(Duration::from_millis(50)).min(config.timeout / 3)
-    }
-
-    async fn grant(&self) -> Result<Granted> {
-        let Self { servers, config, clock, .. } = self;
-        let start = tokio::time::Instant::now();
-        let attempt = Self::open_attempt_timeout(config);
-        let mut backoff = Backoff::default();
-        let mut last = None;
-        loop {
-            if let Some(conflict) = servers.cluster.conflict(Operation::Connect) {
-                return Err(conflict);
-            }
-            let error =
-                match grant(servers, Operation::Connect, attempt, config.ttl_seconds(), &**clock).await {
-                    Err(error) if error.is_retryable() => error::most_relevant(last, error),
-                    granted => return granted,
-                };
-            let delay = backoff.next_delay();
-            if start.elapsed() + delay >= config.timeout {
-                return Err(servers.retries_exhausted(error, config.timeout));
-            }
-            last = Some(error);
-            sleep(delay).await;
+/// Grants the first lease of a session.
+async fn first_lease(servers: &Servers, config: &Config) -> Result<Granted> {
+    let total = config.session.timeout;
+    let mut retry = Retry::within(total);
+    let mut last = None;
+    loop {
+        if let Some(conflict) = servers.cluster.conflict(Operation::Connect) {
+            return Err(conflict);
         }
+        let error = match grant(
+            servers,
+            Operation::Connect,
+            open_attempt_timeout(config),
+            config.ttl_seconds(),
+        )
+        .await
+        {
+            Err(error) if error.is_retryable() => error::most_relevant(last, error),
+            granted => return granted,
+        };
+        last = Some(error.clone());
+        retry.after(error).await.map_err(|error| servers.retries_exhausted(error, total))?;
     }
 }
 
-impl SessionService for EtcdSessions {
+impl SessionService for Etcd {
     const BACKEND: &'static str = BACKEND;
 
     /// Each renewal writes to etcd, so an unused session is not worth keeping.
@@ -90,15 +78,14 @@ impl SessionService for EtcdSessions {
     type Session = Session;
 
     async fn open(&self) -> Result<Session> {
-        let granted = self.grant().await?;
-        let requested = Duration::from_secs(self.config.ttl_seconds().unsigned_abs());
-        if *self.granted_ttl.get_or_init(|| granted.ttl) > requested && log_due("another TTL") {
-            tracing::warn!(wanted = ?self.config.ttl, granted = ?granted.ttl, "etcd raised the TTL to its minimum");
+        let granted = first_lease(&self.servers, &self.config).await?;
+        if granted.ttl > self.config.requested_ttl() && log_due("another TTL") {
+            tracing::warn!(wanted = ?self.config.session.ttl, granted = ?granted.ttl, "etcd raised the TTL to its minimum");
         }
-        self.servers.compared(self.config.timeout / 3).await?;
-        let state = SessionState::new(self.clock.clone(), self.config.timing(granted.ttl), granted.sent);
+        self.servers.compared(self.config.session.timeout / 3).await?;
+        let state = SessionState::new(Arc::new(BootClock), self.config.timing(granted.ttl), granted.sent);
         Ok(Session {
-            file: self.config.session_file.clone(),
+            file: self.config.session.file.clone(),
             ..Session::new(state, granted.lease, granted.cluster)
         })
     }
@@ -135,15 +122,20 @@ impl SessionService for EtcdSessions {
         let timing = session.state.timing();
         let total = match session.state.valid() {
             // The caller of `close` is waiting.
-            Err(Loss::Closed) => self.config.timeout,
-            _ => timing.ttl.max(self.config.timeout),
+            Err(Loss::Closed) => self.config.session.timeout,
+            _ => timing.ttl.max(self.config.session.timeout),
         };
         let timeouts = Timeouts { attempt: timing.attempt_timeout.min(total / 3), total };
         revoke(self.servers.clone(), timeouts, session.close()).await
     }
 
-    fn session_file(&self) -> Option<&SessionFile> {
-        self.config.session_file.as_ref()
+    async fn stop(&self) {
+        self.comparison.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
+    }
+
+    /// The current lease, so it changes with each renewal.
+    fn id(session: &Session) -> String {
+        format!("{:x}", session.lease().0)
     }
 
     fn handle(session: &Session) -> String {
@@ -165,8 +157,25 @@ impl Drop for ClearOnDrop<'_> {
 #[derive(Debug)]
 pub(crate) struct Lease(pub(crate) i64);
 
+/// A key that one candidacy at a time owns. The candidate's next campaign on the same lease may reuse it.
+///
+/// etcd keeps every deleted key in its index until it compacts, which by default it never does, and a range read
+/// scans them all. With a new key per campaign, a busy election would get steadily slower (0.1 µs per earlier
+/// campaign, on etcd's single apply thread).
+///
+/// A key is reused only if no request for it can be in flight: its create and its delete were each sent once and
+/// answered. So a delayed request of one candidacy never affects the record of a later one. A watch, however, may start
+/// before the new record was created and report the deletion of the key's previous record. So every watcher ignores
+/// deletions that are older than the create revision of the record it watches.
+pub(crate) struct Key {
+    pub(crate) key: Vec<u8>,
+    /// The lease that it names.
+    lease: i64,
+    owner: (ElectionName, CandidateId),
+}
+
 /// A session: its deadline, its leases and its records.
-pub(crate) struct Session {
+pub struct Session {
     pub(crate) state: Arc<SessionState>,
     /// The cluster that granted its first lease.
     cluster: u64,
@@ -182,6 +191,8 @@ struct Inner {
     /// By create revision. Each record is on `lease` or about to be moved there: [`Session::register`] and
     /// [`Session::switch_lease`] ensure this under one lock.
     records: BTreeMap<i64, Arc<Record>>,
+    /// The released keys that name `lease`.
+    spare_keys: HashMap<(ElectionName, CandidateId), Vec<u8>>,
 }
 
 impl AsRef<Arc<SessionState>> for Session {
@@ -193,7 +204,13 @@ impl AsRef<Arc<SessionState>> for Session {
 impl Session {
     pub(crate) fn new(state: Arc<SessionState>, lease: i64, cluster: u64) -> Self {
         let lease = Arc::new(Lease(lease));
-        let inner = Inner { closed: false, lease, retired: Vec::new(), records: BTreeMap::new() };
+        let inner = Inner {
+            closed: false,
+            lease,
+            retired: Vec::new(),
+            records: BTreeMap::new(),
+            spare_keys: HashMap::new(),
+        };
         Self { state, cluster, file: None, inner: Mutex::new(inner) }
     }
 
@@ -204,6 +221,23 @@ impl Session {
     /// The current lease.
     pub(crate) fn lease(&self) -> Arc<Lease> {
         self.inner().lease.clone()
+    }
+
+    /// Returns the key that this candidate has released on the current lease, or else a new one.
+    pub(crate) fn take_key(&self, root: &str, owner: (ElectionName, CandidateId)) -> Key {
+        let mut inner = self.inner();
+        let lease = inner.lease.0;
+        let spare = inner.spare_keys.remove(&owner);
+        let key = spare.unwrap_or_else(|| record::new_key(&record::prefix(root, &owner.0), lease, &owner.1));
+        Key { key, lease, owner }
+    }
+
+    /// Makes a key available for reuse. No request for it may be in flight, or be sent by its previous user.
+    pub(crate) fn release_key(&self, key: &Key) {
+        let mut inner = self.inner();
+        if key.lease == inner.lease.0 {
+            inner.spare_keys.insert(key.owner.clone(), key.key.clone());
+        }
     }
 
     /// The handle for a session file: all leases that may carry records, and `next`, to which they are about to move.
@@ -250,6 +284,7 @@ impl Session {
         let mut inner = self.inner();
         let old = std::mem::replace(&mut inner.lease, Arc::new(Lease(lease)));
         inner.retired.push(old);
+        inner.spare_keys = HashMap::new();
     }
 
     /// The records that are not on the current lease.
@@ -300,9 +335,8 @@ async fn grant(
     operation: Operation,
     attempt: Duration,
     ttl_seconds: i64,
-    clock: &dyn Clock,
 ) -> Result<Granted> {
-    let sent = clock.now();
+    let sent = BootClock.now();
     let response = requests::grant(servers, operation, Timeouts::once(attempt), ttl_seconds).await?;
     let cluster = servers::header(response.header(), operation)?.cluster_id();
     let ttl = Duration::from_secs(response.ttl().unsigned_abs());
@@ -311,8 +345,9 @@ async fn grant(
 
 /// Renews the session by moving its records to a new lease.
 async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i64) -> Result<()> {
-    let (state, attempt) = (&session.state, session.attempt());
-    let granted = grant(servers, Operation::Renew, attempt, ttl_seconds, &**state.clock()).await?;
+    let state = &session.state;
+    let attempt = session.attempt();
+    let granted = grant(servers, Operation::Renew, attempt, ttl_seconds).await?;
     // Before any record is on the new lease: the process may die at any time.
     if let Some(file) = &session.file {
         file.store(session.handle(Some(granted.lease)), state.timing()).await;
@@ -342,7 +377,9 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     // A reconfigured server may grant a shorter TTL than the session assumes. Backdate the proof by the difference, so
     // that the deadline matches the granted TTL.
     let timing = state.timing();
-    let less = timing.validity().saturating_sub(Timing { ttl: granted.ttl, ..*timing }.validity());
+    let mut as_granted = *timing;
+    as_granted.ttl = granted.ttl;
+    let less = timing.validity().saturating_sub(as_granted.validity());
     state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;
     let timeouts = Timeouts { attempt, total: attempt * 4 };
     tokio::spawn(revoke(servers.clone(), timeouts, session.take_revocable()));
@@ -357,7 +394,8 @@ pub(crate) async fn move_all(
     lease: i64,
 ) -> Result<()> {
     let mut batches: Vec<_> = records.chunks(servers.batch.load(Relaxed)).collect();
-    let (mut running, mut outcome) = (FuturesUnordered::new(), Ok(()));
+    let mut running = FuturesUnordered::new();
+    let mut outcome = Ok(());
     loop {
         // Four batches at a time: 10,000 records are 79 batches, which must finish within a third of the TTL.
         while outcome.is_ok()
@@ -439,7 +477,7 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
 pub(crate) async fn end(servers: Arc<Servers>, total: Duration, handle: &str) -> Result<()> {
     let leases = handle.split(' ').map(|lease| lease.parse().map_err(|_| malformed_handle(BACKEND)));
     let leases = leases.collect::<Result<_>>()?;
-    revoke(servers, Timeouts { attempt: total / 3, total }, leases).await
+    revoke(servers, Timeouts::within(total), leases).await
 }
 
 /// Revokes leases. If that fails, they expire with their TTL.

@@ -143,8 +143,15 @@ impl Watches {
     /// Starts the task. `heartbeat` is the interval between progress requests, and also the request timeout.
     pub(crate) fn start(servers: Arc<Servers>, heartbeat: Duration) -> Self {
         let (commands, received) = mpsc::unbounded_channel();
-        let (watches, unacknowledged, refused) = (BTreeMap::new(), VecDeque::new(), Vec::new());
-        let task = Task { servers, heartbeat, received, watches, unacknowledged, refused, stream: None };
+        let task = Task {
+            servers,
+            heartbeat,
+            received,
+            watches: BTreeMap::new(),
+            unacknowledged: VecDeque::new(),
+            refused: Vec::new(),
+            stream: None,
+        };
         tokio::spawn(task.run());
         // We choose the watch ids, which etcd supports from 3.4 on. An id of 0 would let the server choose.
         Self { commands, ids: Arc::new(AtomicI64::new(1)) }
@@ -564,17 +571,14 @@ mod tests {
     use testkit::need::{self, Tool};
     use testkit::proxy::Proxy;
 
-    use crate::config::ParsedUrl;
-
     #[tokio::test(flavor = "multi_thread")]
     async fn a_stream_that_keeps_breaking_is_reopened_with_backoff() {
         if !need::has(Tool::Etcd) {
             return;
         }
         let etcd = Etcd::single().await.unwrap();
-        let address = ParsedUrl::parse(&format!("etcd://{}", etcd.endpoints()[0])).unwrap();
-        let watches =
-            Watches::start(Arc::new(Servers::from_url(&address).await.unwrap()), Duration::from_secs(1));
+        let config = format!("etcd://{}", etcd.endpoints()[0]).parse().unwrap();
+        let watches = Watches::start(Servers::new(&config).await.unwrap(), Duration::from_secs(1));
         let spec = |key: &str, range| WatchSpec { key: key.into(), range, from: 0, deletes_only: false };
         let interrupted = Arc::new(AtomicUsize::new(0));
         let count = interrupted.clone();
@@ -604,9 +608,8 @@ mod tests {
         let host = &etcd.endpoints()[0];
         let options = ConnectOptions::new().with_user("root", "root");
         let root = Client::connect([format!("http://{host}")], Some(options)).await.unwrap();
-        let address = ParsedUrl::parse(&format!("etcd://worker:s3cret@{host}")).unwrap();
-        let watches =
-            Watches::start(Arc::new(Servers::from_url(&address).await.unwrap()), Duration::from_secs(1));
+        let config = format!("etcd://worker:s3cret@{host}").parse().unwrap();
+        let watches = Watches::start(Servers::new(&config).await.unwrap(), Duration::from_secs(1));
         let (sender, mut events) = mpsc::unbounded_channel();
         let spec = WatchSpec { key: "a".into(), range: KeyRange::Key, from: 0, deletes_only: true };
         let _watcher = watches.watch(spec, move |event| drop(sender.send(event)));
@@ -633,9 +636,8 @@ mod tests {
         let etcd = Etcd::single().await.unwrap();
         let admin = etcd.admin().await.unwrap();
         let proxy = Proxy::to(&etcd.endpoints()[0]).await.unwrap();
-        let address = ParsedUrl::parse(&format!("etcd://{}", proxy.endpoint())).unwrap();
-        let watches =
-            Watches::start(Arc::new(Servers::from_url(&address).await.unwrap()), Duration::from_secs(1));
+        let config = format!("etcd://{}", proxy.endpoint()).parse().unwrap();
+        let watches = Watches::start(Servers::new(&config).await.unwrap(), Duration::from_secs(1));
         let (sender, mut events) = mpsc::unbounded_channel();
         let spec = WatchSpec { key: "a".into(), range: KeyRange::Key, from: 1, deletes_only: true };
         let _watcher = watches.watch(spec, move |event| drop(sender.send(event)));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use election_core::{Candidate, Coordinator};
+use election_etcd::EtcdCoordinator;
 use testkit::etcd::Etcd;
 use testkit::log;
 use testkit::need::{self, Tool};
@@ -15,13 +16,28 @@ async fn a_waiting_candidate_logs_its_predecessor() -> Result<()> {
     }
     log::record();
     let etcd = Etcd::single().await?;
-    let coordinator = election_etcd::connect(&format!("etcd://{}?ttl=60s", etcd.authority())).await?;
+    let coordinator =
+        EtcdCoordinator::connect(format!("etcd://{}?ttl=60s", etcd.authority()).parse()?).await?;
     let elector = coordinator.elector("visible")?;
     let leadership = elector.campaign(Candidate::new("the-first")?).await?;
     let waiting = tokio::spawn(async move { elector.campaign(Candidate::new("the-second")?).await });
     let token = format!("token={}", leadership.token());
     log::line(&["waiting for the candidate ahead", "visible", "ahead=\"the-first\"", &token]).await?;
     waiting.abort();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ttl_raised_by_the_server_is_logged() -> Result<()> {
+    if !need::has(Tool::Etcd) {
+        return Ok(());
+    }
+    log::record();
+    let etcd = Etcd::single().await?;
+    let _coordinator =
+        EtcdCoordinator::connect(format!("etcd://{}?ttl=1s", etcd.authority()).parse()?).await?;
+    let granted = format!("granted={:?}", etcd.options().minimum_ttl());
+    log::line(&["WARN", "raised the TTL", "wanted=1s", &granted]).await?;
     Ok(())
 }
 
@@ -33,7 +49,8 @@ async fn a_foreign_key_is_logged() -> Result<()> {
     log::record();
     let etcd = Etcd::single().await?;
     etcd.admin().await?.put("/election/configured/config", b"x").await?;
-    let coordinator = election_etcd::connect(&format!("etcd://{}?ttl=60s", etcd.authority())).await?;
+    let coordinator =
+        EtcdCoordinator::connect(format!("etcd://{}?ttl=60s", etcd.authority()).parse()?).await?;
     let _leadership = coordinator.elector("configured")?.campaign(Candidate::new("w-1")?).await?;
     log::line(&["WARN", "/election/configured/config", "not a candidate key"]).await?;
     Ok(())
@@ -47,7 +64,8 @@ async fn a_blocked_runtime_is_logged() -> Result<()> {
     }
     log::record();
     let etcd = Etcd::single().await?;
-    let _coordinator = election_etcd::connect(&format!("etcd://{}?ttl=60s", etcd.authority())).await?;
+    let _coordinator =
+        EtcdCoordinator::connect(format!("etcd://{}?ttl=60s", etcd.authority()).parse()?).await?;
     std::thread::sleep(Duration::from_secs(3));
     log::line(&["WARN", "the runtime was busy for"]).await?;
     Ok(())

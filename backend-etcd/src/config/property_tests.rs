@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use election_core::Kind;
+use election_core::{Kind, SessionOptions};
 use proptest::prelude::*;
 use testkit::config_strategies::{duration, url};
 
 use crate::config::Config;
-use crate::config::ParsedUrl;
 
-const PARAMETERS: &str = "root|ttl|drift|margin|timeout|ca|cert|key|domain";
+const PARAMETERS: &str =
+    "root|ttl|drift|margin|timeout|ca|cert|key|domain|user|password|password_file|servers";
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
@@ -19,7 +19,9 @@ proptest! {
         ttl in duration(), timeout in duration(), margin in prop::option::of(duration()), root in "[ -~]{0,20}",
         drift in prop_oneof![0.0..0.4, any::<f64>()],
     ) {
-        let config = Config { root, ttl, drift, margin, timeout, session_file: None };
+        let mut config = Config { root, session: SessionOptions::new(ttl, timeout), ..Config::default() };
+        config.session.drift = drift;
+        config.session.margin = margin;
         match config.validate() {
             Ok(()) => {
                 let granted = config.ttl_seconds();
@@ -29,7 +31,7 @@ proptest! {
                 prop_assert!(real <= timing.ttl.as_secs_f64() * (1.0 + 1e-9));
                 prop_assert!(timing.validity() >= timing.renew_every + timing.attempt_timeout * 2);
                 // Three attempts to open a session fit in the timeout.
-                prop_assert!(crate::session::EtcdSessions::open_attempt_timeout(&config) * 3 <= timeout);
+                prop_assert!(crate::session::open_attempt_timeout(&config) * 3 <= timeout);
             }
             Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),
         }
@@ -37,7 +39,7 @@ proptest! {
 
     #[test]
     fn parsing_never_panics(text in url("etcds?", PARAMETERS)) {
-        if let Err(error) = ParsedUrl::parse(&text) {
+        if let Err(error) = text.parse::<Config>() {
             prop_assert_eq!(error.kind(), Kind::InvalidConfig);
         }
     }
@@ -48,15 +50,17 @@ proptest! {
         ttl in 2_000u64..100_000, timeout in 10u64..60_000, drift in 0.0..0.05, root in "(/[a-z]{1,5}){1,3}",
     ) {
         let url = format!("etcd://{}?ttl={ttl}ms&timeout={timeout}ms&drift={drift}&root={root}", hosts.join(","));
-        let read = ParsedUrl::parse(&url).unwrap();
-        prop_assert_eq!(read.hosts, hosts);
-        let (ttl, timeout) = (Duration::from_millis(ttl), Duration::from_millis(timeout));
-        prop_assert_eq!(read.config, Config { root, ttl, timeout, drift, ..Config::default() });
+        let read = url.parse::<Config>().unwrap();
+        prop_assert_eq!(read.servers, hosts);
+        let mut session = SessionOptions::new(Duration::from_millis(ttl), Duration::from_millis(timeout));
+        session.drift = drift;
+        prop_assert_eq!(read.session, session);
+        prop_assert_eq!(read.root, root);
     }
 
     #[test]
     fn no_message_shows_a_password(password in "[A-Z]{8,12}", wrong in "(\\?nonsense=1|:port|/path|\\?ttl=0s|%zz)") {
-        let error = ParsedUrl::parse(&format!("etcd://user:{password}@host{wrong}")).unwrap_err();
+        let error = format!("etcd://user:{password}@host{wrong}").parse::<Config>().unwrap_err();
         let shown = format!("{error} {error:?}");
         prop_assert!(!shown.contains(&password), "{}", shown);
     }

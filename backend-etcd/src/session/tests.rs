@@ -1,12 +1,10 @@
 //! Session tests, mostly renewals that fail partway on a real server.
 
-use election_core::ElectionName;
-use election_core::clock::BootClock;
+use election_core::Timing;
 use testkit::etcd::{Etcd, EtcdAdmin};
 use testkit::need::{self, Tool};
 
 use super::*;
-use crate::config::ParsedUrl;
 use crate::servers::MAX_TXN_OPS;
 
 const SECONDS: i64 = 60;
@@ -27,9 +25,9 @@ impl Fixture {
             return None;
         }
         let etcd = Etcd::single().await.unwrap();
-        let address = ParsedUrl::parse(&format!("etcd://{}", etcd.endpoints()[0])).unwrap();
-        let servers = Arc::new(Servers::from_url(&address).await.unwrap());
-        let granted = grant(&servers, Operation::Connect, TTL, SECONDS, &BootClock).await.unwrap();
+        let config = format!("etcd://{}", etcd.endpoints()[0]).parse().unwrap();
+        let servers = Servers::new(&config).await.unwrap();
+        let granted = grant(&servers, Operation::Connect, TTL, SECONDS).await.unwrap();
         let state = SessionState::new(Arc::new(BootClock), Timing::for_ttl(TTL), granted.sent);
         let session = Session::new(state, granted.lease, granted.cluster);
         let mut records = Vec::new();
@@ -48,7 +46,7 @@ impl Fixture {
     }
 
     async fn lease(&self) -> i64 {
-        let granted = grant(&self.servers, Operation::Renew, TTL, SECONDS, &BootClock).await;
+        let granted = grant(&self.servers, Operation::Renew, TTL, SECONDS).await;
         granted.unwrap().lease
     }
 
@@ -216,4 +214,25 @@ async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
     assert_eq!(stored, format!("{old} {}", fixture.leases_of_records().await[0]));
     end(fixture.servers.clone(), TTL, &stored).await.unwrap();
     assert!(fixture.leases_of_records().await.is_empty());
+}
+
+#[test]
+fn a_key_has_one_user_at_a_time_and_names_lease_and_candidate() {
+    let session = session();
+    let name = |election, id| (ElectionName::new(election).unwrap(), CandidateId::new(id).unwrap());
+    let take = |election, id| session.take_key("/election", name(election, id));
+    let first = take("billing", "a");
+    let second = take("billing", "a");
+    assert_ne!(first.key, second.key);
+    session.release_key(&first);
+    assert_ne!(take("billing", "b").key, first.key, "another candidate");
+    assert_ne!(take("other", "a").key, first.key, "another election");
+    let again = take("billing", "a");
+    assert_eq!(again.key, first.key);
+    assert_ne!(take("billing", "a").key, first.key);
+    // One is released before the lease is replaced, and one after.
+    session.release_key(&again);
+    session.switch_lease(2);
+    session.release_key(&second);
+    assert!(take("billing", "a").key.starts_with(b"/election/billing/2-"), "another lease");
 }

@@ -4,7 +4,9 @@ use anyhow::Result;
 use election_core::Coordinator;
 use testkit::proxy::{Direction, Proxy};
 
-use crate::support::{LONG_TIMEOUTS, connect, log, records, renewed, single, spawn_campaign, win, within};
+use crate::support::{
+    LONG_TIMEOUTS, connect, connect_to, log, records, renewed, single, spawn_campaign, win, within,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Result<()> {
@@ -13,7 +15,7 @@ async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Res
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     // The TTL is so long that no renewal can clean up a leaked record.
     let url = format!("etcd://{}?ttl=300s&timeout=30s", proxy.endpoint());
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     let elector = coordinator.elector("billing")?;
     // Drop the campaign after the record is created and before the response arrives.
     proxy.sever_one_way(Direction::ToClient);
@@ -32,7 +34,7 @@ async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
     log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let url = format!("etcd://{}?ttl=10s&timeout=2s", proxy.endpoint());
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     // Keep the session in use: an unused one is closed, and no new one can be opened while responses are blocked.
     let _busy = win(&coordinator, "other", "w-1").await?;
     let elector = coordinator.elector("billing")?;
@@ -56,7 +58,7 @@ async fn a_resignation_succeeds_when_its_first_response_is_lost() -> Result<()> 
     let Some(etcd) = single().await? else { return Ok(()) };
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let url = format!("etcd://{}?ttl=60s&timeout=30s", proxy.endpoint());
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     proxy.sever_one_way(Direction::ToClient);
     let resigning = tokio::spawn(leadership.resign());

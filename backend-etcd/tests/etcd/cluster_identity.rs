@@ -16,7 +16,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::support::{
-    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, end, event, log, loss, single, three, win, within,
+    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, connect_to, end, event, log, loss, single, three, win,
+    within,
 };
 
 /// Two separate single-server clusters.
@@ -27,7 +28,7 @@ async fn two() -> Result<Option<[Etcd; 2]>> {
 
 /// The error from `connect`, or from a campaign if no server responded in time for `connect`.
 async fn refusal(url: &str) -> Result<election_core::Error> {
-    match within(election_etcd::connect(url)).await? {
+    match within(connect_to(url)).await? {
         Err(error) => Ok(error),
         Ok(coordinator) => refused_campaign(&coordinator).await,
     }
@@ -83,8 +84,7 @@ async fn clusters_that_come_up_after_connecting_are_refused() -> Result<()> {
     let [one, other] = proxies.each_ref().map(Proxy::endpoint);
     let urls =
         [(&one, &other), (&other, &one)].map(|(one, other)| format!("etcd://{one},{other}?timeout=9s"));
-    let (first, second) =
-        tokio::try_join!(election_etcd::connect(&urls[0]), election_etcd::connect(&urls[1]))?;
+    let (first, second) = tokio::try_join!(connect_to(&urls[0]), connect_to(&urls[1]))?;
     for proxy in &proxies {
         proxy.heal().await?;
     }
@@ -114,7 +114,7 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
     both_refuse([&one, &other], LONG_TIMEOUTS).await?;
     // One server with two addresses is one cluster.
     let twice = format!("etcd://{one},{}", one.replace("127.0.0.1", "localhost"));
-    win(&*election_etcd::connect(&twice).await?, "billing", "w-1").await?.resign().await?;
+    win(&*connect_to(&twice).await?, "billing", "w-1").await?.resign().await?;
     Ok(())
 }
 
@@ -146,11 +146,11 @@ async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<(
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
     let url = format!("etcd://{one},{other}?ttl=60s&timeout=6s");
     clusters[1].pause(0)?;
-    let first = election_etcd::connect(&url).await?;
+    let first = connect_to(&url).await?;
     let leads_in_one = win(&first, "billing", "w-1").await?;
     clusters[0].pause(0)?;
     clusters[1].resume(0)?;
-    let second = election_etcd::connect(&url).await?;
+    let second = connect_to(&url).await?;
     let leads_in_other = win(&second, "billing", "w-2").await?;
     clusters[0].resume(0)?;
     loss(&leads_in_one).await?;
@@ -207,7 +207,7 @@ async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()
     let Some([old, new]) = two().await? else { return Ok(()) };
     log();
     let address = SwitchableProxy::of(&old.endpoints()[0]).await?;
-    let coordinator = election_etcd::connect(&format!("etcd://{}?ttl=60s", address.name)).await?;
+    let coordinator = connect_to(&format!("etcd://{}?ttl=60s", address.name)).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let elector = coordinator.elector("billing")?;
     let mut events = elector.observe();

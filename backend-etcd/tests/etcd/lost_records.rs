@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use election_core::{Coordinator, Kind, Loss};
+use election_etcd::RecordFence;
 use testkit::proxy::{Direction, Proxy};
 use tokio::time::Instant;
 
-use crate::support::{LONG_TIMEOUTS, connect, loss, records, single, spawn_campaign, win, within};
+use crate::support::{
+    LONG_TIMEOUTS, connect, connect_to, loss, records, single, spawn_campaign, win, within,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
@@ -81,20 +84,21 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let write = |value: &str| vec![TxnOp::put("ledger", value, None)];
-    coordinator.fenced(&leadership, write("one")).await?;
-    let fence = coordinator.fence(&leadership)?;
+    let fence = RecordFence::new(&leadership)?;
+    fence.commit(write("one")).await?;
     let key = records(&etcd, "/election/billing/", 1).await?.remove(0).key;
     let admin = etcd.admin().await?;
     admin.delete(&key).await?;
     // etcd evaluates the comparison, so it fails even before we notice the loss.
-    let txn = election_etcd::etcd_client::Txn::new().when([fence]).and_then(write("two"));
+    let txn = election_etcd::etcd_client::Txn::new().when([fence.compare()]).and_then(write("two"));
     let url = format!("http://{}", etcd.endpoints()[0]);
     let mut client = election_etcd::etcd_client::Client::connect([url], None).await?;
     assert!(!client.txn(txn).await?.succeeded());
     assert_eq!(admin.records("ledger").await?[0].value, b"one");
     loss(&leadership).await?;
-    let refused = coordinator.fenced(&leadership, write("three")).await.unwrap_err();
+    let refused = fence.commit(write("three")).await.unwrap_err();
     assert_eq!(refused.kind(), Kind::NotLeader);
+    assert_eq!(RecordFence::new(&leadership).unwrap_err().kind(), Kind::NotLeader);
     Ok(())
 }
 
@@ -104,12 +108,13 @@ async fn a_fenced_write_with_a_lost_response_reports_an_unknown_outcome() -> Res
     let Some(etcd) = single().await? else { return Ok(()) };
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let url = format!("etcd://{}?ttl=60s&timeout=30s", proxy.endpoint());
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let key = records(&etcd, "/election/billing/", 1).await?.remove(0).key;
     let admin = etcd.admin().await?;
     proxy.sever_one_way(Direction::ToClient);
-    let fenced = coordinator.fenced(&leadership, vec![TxnOp::put("ledger", "one", None)]);
+    let fence = RecordFence::new(&leadership)?;
+    let fenced = fence.commit([TxnOp::put("ledger", "one", None)]);
     let meanwhile = async {
         records(&etcd, "ledger", 1).await?;
         admin.delete(&key).await?;

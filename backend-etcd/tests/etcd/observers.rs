@@ -10,7 +10,8 @@ use testkit::proxy::Proxy;
 use tokio::time::Instant;
 
 use crate::support::{
-    TIMEOUT, calls, connect, event, event_where, log, records, renewed, single, spawn_campaign, win, within,
+    TIMEOUT, calls, connect, connect_to, event, event_where, log, records, renewed, single, spawn_campaign,
+    win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,7 +79,7 @@ async fn compaction_every_few_milliseconds_loses_nothing() -> Result<()> {
 async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let observing = election_etcd::connect(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
+    let observing = connect_to(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
     // The TTL is so long that no renewal rewrites the record and thereby reports the missed change.
     let coordinator = connect(&etcd, "ttl=300s").await?;
     let mut leader = win(&coordinator, "billing", "w").await?;
@@ -192,7 +193,7 @@ async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> 
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let observing = election_etcd::connect(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
+    let observing = connect_to(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
     let mut events = observing.elector("billing")?.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     let admin = etcd.admin().await?;

@@ -9,8 +9,8 @@ use testkit::proxy::{Direction, Proxy};
 use tokio::time::Instant;
 
 use crate::support::{
-    LONG_TIMEOUTS, calls, candidate, connect, event, records, requests, single, spawn_campaign, watches, win,
-    within,
+    LONG_TIMEOUTS, calls, candidate, connect, connect_to, event, records, requests, single, spawn_campaign,
+    watches, win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +66,7 @@ async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() ->
     let first = connect(&etcd, "ttl=5s").await?;
     // The second candidate's watch request arrives 10 ms after its join was answered.
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let second = election_etcd::connect(&format!("etcd://{}?ttl=5s", proxy.endpoint())).await?;
+    let second = connect_to(&format!("etcd://{}?ttl=5s", proxy.endpoint())).await?;
     proxy.delay(Direction::ToServer, Duration::from_millis(10));
     let admin = etcd.admin().await?;
     for _ in 0..20 {

@@ -9,7 +9,8 @@ use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::need::{self, Tool};
 
 use crate::support::{
-    connect, cycle, event_where, log, loss, records, renewed, single, spawn_campaign, two_leases, win, within,
+    connect, connect_to, cycle, event_where, log, loss, records, renewed, single, spawn_campaign, two_leases,
+    win, within,
 };
 
 /// Holds several leaderships for longer than the TTL, while another is won and resigned repeatedly.
@@ -60,10 +61,10 @@ async fn a_deleted_record_does_not_affect_other_elections() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ttl_raised_by_the_server_is_reported_but_not_relied_on() -> Result<()> {
+async fn a_ttl_raised_by_the_server_is_not_relied_on() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=1s").await?;
-    assert_eq!(coordinator.granted_ttl(), Some(etcd.options().minimum_ttl()));
+    assert!(etcd.options().minimum_ttl() > Duration::from_secs(1));
     // A server with a lower minimum may become the etcd leader, and expire the lease after the requested TTL.
     let leadership = win(&coordinator, "billing", "w-1").await?;
     for _ in 0..10 {
@@ -175,7 +176,7 @@ async fn a_resignation_when_the_session_turns_idle_is_confirmed() -> Result<()> 
     // Delay the requests, so that renewals fall due while the only record is being deleted.
     let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
     let proxy = testkit::proxy::Proxy::to(&etcd.endpoints()[0]).await?;
-    let coordinator = election_etcd::connect(&format!("etcd://{}?ttl=1s", proxy.endpoint())).await?;
+    let coordinator = connect_to(&format!("etcd://{}?ttl=1s", proxy.endpoint())).await?;
     proxy.delay(testkit::proxy::Direction::ToServer, Duration::from_millis(60));
     let elector = coordinator.elector("billing")?;
     let mut confirmed = 0;

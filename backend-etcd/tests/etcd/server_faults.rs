@@ -14,8 +14,8 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::support::{
-    TIMEOUT, candidate, connect, event, event_where, log, records, renewed, single, spawn_campaign, three,
-    win, within,
+    TIMEOUT, candidate, connect, connect_to, event, event_where, log, records, renewed, single,
+    spawn_campaign, three, win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -24,8 +24,8 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() -> Result<()> {
     // Closed ports, an address that drops all packets, and a name that does not resolve.
     for host in ["127.0.0.1:1,127.0.0.1:2", "192.0.2.1:2379", "etcd.invalid:2379"] {
         let start = Instant::now();
-        let coordinator = election_etcd::connect(&format!("etcd://{host}?timeout=1s")).await?;
-        assert_eq!(coordinator.granted_ttl(), None);
+        let coordinator = connect_to(&format!("etcd://{host}?timeout=1s")).await?;
+        assert_eq!(coordinator.session_id(), None);
         let error = coordinator.elector("billing")?.campaign(candidate("w-1")).await.unwrap_err();
         println!("{error}");
         assert!(matches!(error.kind(), Kind::Unavailable | Kind::Timeout), "{error}");
@@ -43,7 +43,7 @@ async fn a_service_that_comes_up_later_is_used() -> Result<()> {
     log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     proxy.cut().await?;
-    let coordinator = election_etcd::connect(&format!("etcd://{}?timeout=1s", proxy.endpoint())).await?;
+    let coordinator = connect_to(&format!("etcd://{}?timeout=1s", proxy.endpoint())).await?;
     let elector = coordinator.elector("billing")?;
     let mut events = elector.observe();
     assert!(matches!(event(&mut events).await?, LeaderEvent::Disconnected { .. }));
@@ -53,7 +53,7 @@ async fn a_service_that_comes_up_later_is_used() -> Result<()> {
     tokio::time::sleep(Duration::from_secs(3)).await;
     proxy.heal().await?;
     event_where(&mut events, |event| event.leader().is_some()).await?;
-    assert!(coordinator.granted_ttl().is_some() && !leading.is_finished());
+    assert!(coordinator.session_id().is_some() && !leading.is_finished());
     Ok(())
 }
 
@@ -88,7 +88,7 @@ async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
         let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
         let (wrong, answers) = http_server(status).await?;
         for hosts in [format!("{wrong},{}", proxy.endpoint()), format!("{},{wrong}", proxy.endpoint())] {
-            let coordinator = election_etcd::connect(&format!("etcd://{hosts}?ttl=3s")).await?;
+            let coordinator = connect_to(&format!("etcd://{hosts}?ttl=3s")).await?;
             let leadership = win(&coordinator, "billing", "leader").await?;
             let elector = coordinator.elector("billing")?;
             let waiter = tokio::spawn(async move { elector.lead(candidate("waiter"), async |_| ()).await });
@@ -102,7 +102,7 @@ async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
             leadership.resign().await?;
             within(waiter).await???;
         }
-        let coordinator = election_etcd::connect(&format!("etcd://{wrong}?timeout=1s")).await?;
+        let coordinator = connect_to(&format!("etcd://{wrong}?timeout=1s")).await?;
         let error = coordinator.elector("billing")?.campaign(candidate("w-1")).await.unwrap_err();
         println!("{error}");
         assert!(error.is_retryable() && error.to_string().contains("an HTTP proxy"), "{error}");
@@ -211,10 +211,10 @@ async fn connect_and_close_succeed_when_the_first_server_hangs() -> Result<()> {
     servers.sort_by_key(|server| *server == leader);
     let hosts = servers.map(|server| etcd.endpoints()[server].clone()).join(",");
     let url = format!("etcd://{hosts}?ttl=30s&timeout=6s");
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     etcd.pause(servers[0])?;
     coordinator.close().await.context("close")?;
-    election_etcd::connect(&url).await?.close().await?;
+    connect_to(&url).await?.close().await?;
     etcd.resume(servers[0])?;
     Ok(())
 }

@@ -46,7 +46,11 @@ pub(crate) fn url(etcd: &Etcd, parameters: &str) -> String {
 
 pub(crate) async fn connect(etcd: &Etcd, parameters: &str) -> Result<Arc<EtcdCoordinator>> {
     log();
-    Ok(election_etcd::connect(&url(etcd, parameters)).await?)
+    Ok(connect_to(&url(etcd, parameters)).await?)
+}
+
+pub(crate) async fn connect_to(url: &str) -> election_core::Result<Arc<EtcdCoordinator>> {
+    EtcdCoordinator::connect(url.parse()?).await
 }
 
 pub(crate) fn candidate(id: &str) -> Candidate {

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::{Coordinator, Elector, Kind, LeaderEvent, Loss};
+use election_core::{Coordinator, Credential, Elector, Kind, LeaderEvent, Loss, TlsOptions};
 use election_etcd::etcd_client::{Client, ConnectOptions, Permission, RoleRevokePermissionOptions};
+use election_etcd::{Config, EtcdCoordinator};
 use futures::StreamExt;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use testkit::WorkDir;
@@ -19,7 +20,10 @@ use testkit::process::Process;
 use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
 
-use crate::support::{TIMEOUT, end, event, log, loss, renewed, single, spawn_campaign, win, within};
+use crate::support::{
+    TIMEOUT, candidate, connect_to, end, event, event_where, log, loss, renewed, single, spawn_campaign, win,
+    within,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mutual_tls() -> Result<()> {
@@ -38,8 +42,7 @@ async fn mutual_tls() -> Result<()> {
             client.client_key().display()
         )
     };
-    let coordinator =
-        election_etcd::connect(&format!("etcds://{host}?{}", files(&certificates, &certificates))).await?;
+    let coordinator = connect_to(&format!("etcds://{host}?{}", files(&certificates, &certificates))).await?;
     win(&coordinator, "billing", "w-1").await?.resign().await?;
     let untrusted = Certificates::new("stranger")?;
     let refused = [
@@ -51,20 +54,24 @@ async fn mutual_tls() -> Result<()> {
         format!("etcds://{host}?ca={}", certificates.authority().display()),
     ];
     for url in refused {
-        let error = within(election_etcd::connect(&url)).await?.unwrap_err();
+        let error = within(connect_to(&url)).await?.unwrap_err();
         println!("{error}");
         assert_eq!(error.kind(), Kind::PermissionDenied, "{url}: {error}");
     }
-    let missing = election_etcd::connect(&format!("etcds://{host}?ca=/nowhere.pem")).await.unwrap_err();
+    let missing = connect_to(&format!("etcds://{host}?ca=/nowhere.pem")).await.unwrap_err();
     assert_eq!(missing.kind(), Kind::InvalidConfig);
     assert!(missing.to_string().contains("/nowhere.pem"), "{missing}");
-    let (cert, key) = (certificates.client_certificate(), untrusted.client_key());
-    let (cert, key) = (cert.display(), key.display());
-    for identity in [format!("cert={cert}&key={key}"), format!("cert={key}&key={cert}")] {
+    let cert = certificates.client_certificate().display().to_string();
+    let key = untrusted.client_key().display().to_string();
+    for (identity, says) in [
+        (format!("cert={cert}&key={key}"), format!("key is {key}: it does not fit")),
+        (format!("cert={key}&key={cert}"), format!("cert is {key}: it holds no certificate")),
+        ("domain=a%20b".into(), "the name \"a b\"".into()),
+    ] {
         let url = format!("etcds://{host}?ca={}&{identity}", certificates.authority().display());
-        let error = election_etcd::connect(&url).await.unwrap_err();
+        let error = connect_to(&url).await.unwrap_err();
         println!("{error}");
-        assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains(&identity), "{error}");
+        assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains(&says), "{error}");
     }
     // Plain text on a TLS port, and the reverse.
     let Some(plain) = single().await? else { return Ok(()) };
@@ -72,8 +79,8 @@ async fn mutual_tls() -> Result<()> {
     for url in
         [format!("etcd://{host}?timeout=5s"), format!("etcds://{}?timeout=5s&{files}", plain.endpoints()[0])]
     {
-        let coordinator = election_etcd::connect(&url).await?;
-        let campaign = coordinator.elector("billing")?.campaign(crate::support::candidate("w-1")).await;
+        let coordinator = connect_to(&url).await?;
+        let campaign = coordinator.elector("billing")?.campaign(candidate("w-1")).await;
         let error = campaign.unwrap_err();
         println!("{error}");
         assert!(error.is_retryable() && error.to_string().contains("the scheme is wrong"), "{error}");
@@ -105,7 +112,8 @@ async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result
         return Ok(());
     }
     log();
-    let (certificates, folder) = (Certificates::new("worker")?, WorkDir::new("expired-")?);
+    let certificates = Certificates::new("worker")?;
+    let folder = WorkDir::new("expired-")?;
     let [certificate, key, ca] = expired(folder.path(), &certificates)?;
     let options = EtcdOptions::new()
         .nodes(3)
@@ -113,14 +121,15 @@ async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result
         .flag_of(0, format!("--cert-file={}", certificate.display()))
         .flag_of(0, format!("--key-file={}", key.display()));
     let etcd = Etcd::start(options).await?;
-    let (cert, key) = (certificates.client_certificate(), certificates.client_key());
+    let cert = certificates.client_certificate();
+    let key = certificates.client_key();
     let files = format!("ca={}&cert={}&key={}", ca.display(), cert.display(), key.display());
-    let all = election_etcd::connect(&format!("etcds://{}?{files}", etcd.authority())).await?;
+    let all = connect_to(&format!("etcds://{}?{files}", etcd.authority())).await?;
     win(&all, "billing", "w-1").await?.resign().await?;
     let one = &etcd.endpoints()[0];
-    let alone = election_etcd::connect(&format!("etcds://{one}?timeout=1s&{files}")).await?;
+    let alone = connect_to(&format!("etcds://{one}?timeout=1s&{files}")).await?;
     let elector = alone.elector("billing")?;
-    let campaign = within(elector.campaign(crate::support::candidate("w-1"))).await?.unwrap_err();
+    let campaign = within(elector.campaign(candidate("w-1"))).await?.unwrap_err();
     // The observation must fail, or it would stay silent until the certificate is renewed.
     let observation = within(elector.observe().next()).await?.context("no error")?.unwrap_err();
     for error in [campaign, observation] {
@@ -137,14 +146,16 @@ async fn an_observation_ends_when_the_servers_certificate_expires() -> Result<()
         return Ok(());
     }
     log();
-    let (certificates, folder) = (Certificates::new("worker")?, WorkDir::new("expired-")?);
+    let certificates = Certificates::new("worker")?;
+    let folder = WorkDir::new("expired-")?;
     let [certificate, key, ca] = expired(folder.path(), &certificates)?;
     let etcd = Etcd::start(EtcdOptions::new().tls(&certificates)).await?;
     let endpoint = &etcd.endpoints()[0];
-    let (cert, client_key) = (certificates.client_certificate(), certificates.client_key());
+    let cert = certificates.client_certificate();
+    let client_key = certificates.client_key();
     let files = format!("ca={}&cert={}&key={}", ca.display(), cert.display(), client_key.display());
     let url = format!("etcds://{endpoint}?{files}");
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     let mut events = coordinator.elector("billing")?.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     fs::copy(certificate, certificates.server_certificate())?;
@@ -167,7 +178,7 @@ async fn passwords_and_permissions() -> Result<()> {
     admin.add_user("narrow", "s3cret", "/elsewhere/").await?;
     admin.enable_auth("root").await?;
     let host = &etcd.endpoints()[0];
-    let coordinator = election_etcd::connect(&format!("etcd://worker:s3cret+@{host}?ttl=5s")).await?;
+    let coordinator = connect_to(&format!("etcd://worker:s3cret+@{host}?ttl=5s")).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     assert!(!format!("{coordinator:?}").contains("s3cret"));
     let mut events = coordinator.elector("billing")?.observe();
@@ -178,8 +189,8 @@ async fn passwords_and_permissions() -> Result<()> {
 
     for user in ["worker:wrong@", "nobody:s3cret@", ""] {
         let error = within(async {
-            let coordinator = election_etcd::connect(&format!("etcd://{user}{host}?timeout=10s")).await?;
-            coordinator.elector("billing")?.campaign(crate::support::candidate("w-1")).await
+            let coordinator = connect_to(&format!("etcd://{user}{host}?timeout=10s")).await?;
+            coordinator.elector("billing")?.campaign(candidate("w-1")).await
         });
         let error = error.await?.unwrap_err();
         println!("{error}");
@@ -187,12 +198,15 @@ async fn passwords_and_permissions() -> Result<()> {
         assert!(!format!("{error} {error:?}").contains("wrong"), "{error:?}");
     }
 
-    let narrow = election_etcd::connect(&format!("etcd://narrow:s3cret@{host}?ttl=2s")).await?;
+    let narrow = connect_to(&format!("etcd://narrow:s3cret@{host}?ttl=2s")).await?;
     let elector = narrow.elector("billing")?;
-    let error = within(elector.campaign(crate::support::candidate("w-1"))).await?.unwrap_err();
+    let error = within(elector.campaign(candidate("w-1"))).await?.unwrap_err();
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     let seen = tokio::time::timeout(TIMEOUT, elector.observe().next()).await?.unwrap();
     assert_eq!(seen.unwrap_err().kind(), Kind::PermissionDenied);
+    narrow.close().await?;
+    // Only the resignation above: a create that was refused needs no delete.
+    assert_eq!(started(&etcd, "DeleteRange").await?, 1.0);
     Ok(())
 }
 
@@ -202,7 +216,7 @@ async fn campaigns_succeed_while_users_are_added() -> Result<()> {
     log();
     enable_auth_for_worker(&etcd, "/election/").await?;
     let url = format!("etcd://worker:s3cret@{}?ttl=10s&timeout=30s", etcd.endpoints()[0]);
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     let root = etcd.admin_as("root", "root").await?;
     let adding = tokio::spawn(async move {
         for i in 0..10 {
@@ -241,7 +255,7 @@ async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> 
     let billing = "/election/billing/";
     auth.role_grant_permission("worker", Permission::read_write(billing).with_prefix()).await?;
     let url = format!("etcd://worker:s3cret@{}?ttl=5s", etcd.endpoints()[0]);
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     let forbidden = win(&coordinator, "billing", "w-1").await?;
     let mut held = Vec::new();
     for election in 0..5 {
@@ -255,12 +269,132 @@ async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> 
     Ok(())
 }
 
+/// The number of calls of a method that the server has started.
+async fn started(etcd: &Etcd, method: &str) -> Result<f64> {
+    let metrics = etcd.metrics(0).await?;
+    let counts = |line: &&str| line.starts_with("grpc_server_started_total") && line.contains(method);
+    let count = metrics.lines().find(counts).and_then(|line| line.split(' ').next_back());
+    Ok(count.context("no call at all")?.parse()?)
+}
+
 /// The number of logins that the server has handled.
 async fn logins(etcd: &Etcd) -> Result<f64> {
-    let metrics = etcd.metrics(0).await?;
-    let login = |line: &&str| line.starts_with("grpc_server_started_total") && line.contains("Authenticate");
-    let count = metrics.lines().find(login).and_then(|line| line.split(' ').next_back());
-    Ok(count.context("no login at all")?.parse()?)
+    started(etcd, "Authenticate").await
+}
+
+/// Checks that a leader, a waiting candidate and an observer all go on after `rotate`.
+async fn survives(config: Config, rotate: impl Future<Output = Result<()>>) -> Result<()> {
+    let coordinator = EtcdCoordinator::connect(config).await?;
+    let elector = coordinator.elector("billing")?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    let waiting = spawn_campaign(&elector, "w-2");
+    let queued = || async { Ok((coordinator.candidates("billing").await?.len() == 2).then_some(())) };
+    testkit::until("the waiter's record", TIMEOUT, queued).await?;
+    let mut events = elector.observe();
+    event(&mut events).await?;
+    rotate.await?;
+    win(&coordinator, "other", "w-1").await?.resign().await?;
+    renewed(&leadership).await?;
+    leadership.resign().await?;
+    let _next = within(waiting).await???;
+    event_where(&mut events, |event| event.leader().is_some_and(|leader| leader.id == "w-2")).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_login_uses_the_new_password() -> Result<()> {
+    if !need::has(Tool::Etcd) {
+        return Ok(());
+    }
+    log();
+    // etcd rejects the old token as invalid, or as stale if it is a JWT.
+    let jwt = concat!("jwt,sign-method=HS256,priv-key=", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+    for (token, breaks) in [("simple", false), ("simple", true), (jwt, false), (jwt, true)] {
+        let etcd = Etcd::start(EtcdOptions::new().flag(format!("--auth-token={token}"))).await?;
+        enable_auth_for_worker(&etcd, "/election/").await?;
+        let file = etcd.folder().join("password");
+        fs::write(&file, "s3cret\n")?;
+        let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
+        let url =
+            format!("etcd://worker@{}?ttl=6s&timeout=15s&password_file={}", proxy.endpoint(), file.display());
+        let rotate = async {
+            fs::write(&file, "another\n")?;
+            root(&etcd).await?.auth_client().user_change_password("worker", "another").await?;
+            if breaks {
+                proxy.cut().await?;
+                proxy.heal().await?;
+            }
+            Ok(())
+        };
+        survives(url.parse()?, rotate).await.with_context(|| format!("{token}, {breaks}"))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
+    if !need::has(Tool::Etcd) {
+        return Ok(());
+    }
+    log();
+    let old = Certificates::new("worker")?;
+    let new = Certificates::new("worker")?;
+    let etcd = Etcd::start(EtcdOptions::new().tls(&old)).await?;
+    // One from each kind of source.
+    let both = Credential::new([fs::read(old.authority())?, fs::read(new.authority())?].concat());
+    let key = old.client_key();
+    let key = Credential::callback(move || std::future::ready(fs::read(&key)));
+    let mut config: Config = format!("etcd://{}?ttl=15s&timeout=15s", etcd.authority()).parse()?;
+    config.tls = Some(TlsOptions::new(both).with_identity(Credential::file(old.client_certificate()), key));
+    // From then on the server does not accept the old certificate.
+    let rotate = async {
+        for file in [
+            Certificates::authority,
+            Certificates::server_certificate,
+            Certificates::server_key,
+            Certificates::client_certificate,
+            Certificates::client_key,
+        ] {
+            fs::copy(file(&new), file(&old))?;
+        }
+        etcd.restart(0).await
+    };
+    survives(config, rotate).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_callback_spares_a_client_that_works_and_is_no_refusal() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    log();
+    enable_auth_for_worker(&etcd, "/election/").await?;
+    let file = etcd.folder().join("password");
+    fs::write(&file, "s3cret")?;
+    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
+    let mut config: Config = format!("etcd://worker@{}?ttl=60s&timeout=8s", proxy.endpoint()).parse()?;
+    let path = file.clone();
+    config.password = Some(Credential::callback(move || std::future::ready(fs::read(&path))));
+    let coordinator = EtcdCoordinator::connect(config).await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    fs::remove_file(&file)?;
+    proxy.cut().await?;
+    coordinator.candidates("billing").await.unwrap_err();
+    proxy.heal().await?;
+    coordinator.candidates("billing").await?;
+
+    root(&etcd).await?.auth_client().user_change_password("worker", "another").await?;
+    let error = coordinator.candidates("billing").await.unwrap_err();
+    assert!(error.is_retryable(), "{error}");
+    fs::write(&file, "another")?;
+    Ok(leadership.resign().await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_applications_client_is_used_with_its_own_credentials() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    log();
+    enable_auth_for_worker(&etcd, "/election/").await?;
+    let coordinator = EtcdCoordinator::connect(Config::default().with_client(root(&etcd).await?)).await?;
+    Ok(win(&coordinator, "billing", "w-1").await?.resign().await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -269,7 +403,7 @@ async fn a_changed_password_ends_the_observation_and_the_login_attempts() -> Res
     log();
     enable_auth_for_worker(&etcd, "/election/").await?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let coordinator = election_etcd::connect(&format!("etcd://worker:s3cret@{}", proxy.endpoint())).await?;
+    let coordinator = connect_to(&format!("etcd://worker:s3cret@{}", proxy.endpoint())).await?;
     let mut events = coordinator.elector("billing")?.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     root(&etcd).await?.auth_client().user_change_password("worker", "another").await?;
@@ -296,15 +430,14 @@ async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     let revoked = "/election/r-";
     auth.role_grant_permission("worker", Permission::read_write(revoked).with_prefix()).await?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let worker =
-        election_etcd::connect(&format!("etcd://worker:s3cret@{}?ttl=60s", proxy.endpoint())).await?;
+    let worker = connect_to(&format!("etcd://worker:s3cret@{}?ttl=60s", proxy.endpoint())).await?;
     let mut observed = Vec::new();
     for election in 0..40 {
         let mut events = worker.elector(&format!("r-{election}"))?.observe();
         event(&mut events).await?;
         observed.push(tokio::spawn(async move { while let Some(Ok(_)) = events.next().await {} }));
     }
-    let leader = election_etcd::connect(&format!("etcd://root:root@{}?ttl=60s", etcd.endpoints()[0])).await?;
+    let leader = connect_to(&format!("etcd://root:root@{}?ttl=60s", etcd.endpoints()[0])).await?;
     let leadership = win(&leader, "e-x", "leader").await?;
     let waiting = spawn_campaign(&worker.elector("e-x")?, "waiter");
     let root = etcd.admin_as("root", "root").await?;
@@ -333,12 +466,12 @@ async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
     program.args(["--listen-addr", &port.address().to_string()]);
     let _proxy = Process::start(&program, |_| {})?;
     let url = format!("etcd://{}?timeout=10s", port.address());
-    let connect = || election_etcd::connect(&url);
+    let connect = || connect_to(&url);
     let coordinator = testkit::until("the proxy", TIMEOUT, || async { Ok(connect().await.ok()) }).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let other = connect().await?;
     let elector = other.elector("billing")?;
-    let error = within(elector.campaign(crate::support::candidate("w-2"))).await?.unwrap_err();
+    let error = within(elector.campaign(candidate("w-2"))).await?.unwrap_err();
     assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains("grpc-proxy"), "{error}");
     let mut events = elector.observe();
     event(&mut events).await?;
@@ -356,7 +489,7 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     log();
     let (coordinator, leadership) = first.block_on(async {
         let url = format!("etcd://{}?ttl=60s&timeout=15s", etcd.endpoints()[0]);
-        let coordinator = election_etcd::connect(&url).await?;
+        let coordinator = connect_to(&url).await?;
         let leadership = win(&coordinator, "held", "w-1").await?;
         anyhow::Ok((coordinator, leadership))
     })?;
@@ -378,7 +511,7 @@ fn spawn_campaign_on(
     runtime: &tokio::runtime::Runtime,
     elector: Arc<dyn Elector>,
 ) -> tokio::task::JoinHandle<election_core::Result<election_core::Leadership>> {
-    runtime.spawn(async move { elector.campaign(crate::support::candidate("w-1")).await })
+    runtime.spawn(async move { elector.campaign(candidate("w-1")).await })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -394,7 +527,7 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
     enable_auth_for_worker(&etcd, "/election/").await?;
     let mut auth = root(&etcd).await?.auth_client();
     let url = format!("etcd://worker:s3cret@{}?ttl=60s&timeout=10s", etcd.endpoints()[0]);
-    let coordinator = election_etcd::connect(&url).await?;
+    let coordinator = connect_to(&url).await?;
     auth.role_add("other").await?;
     let before = logins(&etcd).await?;
     let names: Vec<_> = (0..30).map(|election| format!("e-{election}")).collect();
@@ -411,7 +544,7 @@ async fn credentials_are_rejected_when_authentication_is_off() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let url = format!("etcd://worker:s3cret@{}", etcd.endpoints()[0]);
-    let error = within(election_etcd::connect(&url)).await?.unwrap_err();
+    let error = within(connect_to(&url)).await?.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("remove the user"), "{error}");
     Ok(())

@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn a_short_grace_time_does_not_shorten_the_default_ttl() -> Result<()> {
         for (url, default) in [
-            ("etcd://h", election::etcd::Config::default().ttl),
+            ("etcd://h", election::etcd::Config::default().session.ttl),
             ("kubernetes://", election::kubernetes::Config::default().session.ttl),
             ("postgres://h", election::postgres::Config::default().session.ttl),
             ("zk://h", election::zk::Config::default().session.ttl),

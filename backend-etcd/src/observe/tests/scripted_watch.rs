@@ -1,7 +1,6 @@
 //! Observer tests that read from a real server, with watch events supplied by the test.
 
-use std::sync::Arc;
-
+use election_core::backend::Backend;
 use election_core::{LeaderEvent, LeaderEvents};
 use futures::{StreamExt, stream};
 use testkit::etcd::{Etcd, EtcdAdmin};
@@ -9,7 +8,6 @@ use testkit::need::{self, Tool};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::EtcdCoordinator;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -18,7 +16,6 @@ struct Fixture {
     watch: mpsc::UnboundedSender<WatchEvent>,
     events: LeaderEvents,
     following: JoinHandle<Result<()>>,
-    _coordinator: Arc<EtcdCoordinator>,
     _etcd: Etcd,
 }
 
@@ -28,17 +25,16 @@ impl Fixture {
             return None;
         }
         let etcd = Etcd::single().await.unwrap();
-        let coordinator =
-            crate::connect(&format!("etcd://{}?timeout=30s", etcd.endpoints()[0])).await.unwrap();
+        let config = format!("etcd://{}?timeout=30s", etcd.endpoints()[0]).parse().unwrap();
+        let backend = crate::Etcd::new(config).await.unwrap();
         let (watch, mut watch_events) = mpsc::unbounded_channel();
         let (mut feed, events) = LeaderFeed::with_observer();
-        let shared = coordinator.shared().clone();
         let following = tokio::spawn(async move {
             let election = ElectionName::new("billing").unwrap();
-            ElectionWatcher::new(&shared, &election).follow_watch(&mut watch_events, &mut feed).await
+            ElectionWatcher::new(&backend, &|| 0, &election).follow_watch(&mut watch_events, &mut feed).await
         });
         let admin = etcd.admin().await.unwrap();
-        let mut fixture = Self { admin, watch, events, following, _coordinator: coordinator, _etcd: etcd };
+        let mut fixture = Self { admin, watch, events, following, _etcd: etcd };
         // The initial read.
         assert_eq!(fixture.next().await, LeaderEvent::Vacant);
         Some(fixture)

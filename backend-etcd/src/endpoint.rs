@@ -1,0 +1,199 @@
+//! [`Endpoint`]: the client for one server, which is replaced when the credentials have changed.
+//!
+//! A client reconnects and logs in again by itself, but always with the credentials that it was built with. So they are
+//! read again after each failure. That runs in the background, and the old client serves until there is a new one: a
+//! slow or failing callback must not hold up a connection that works. Only a refusal waits for the outcome.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use election_core::backend::{Credentials, Secrets, runtime};
+use election_core::{Error, Kind, Operation, Result};
+use etcd_client::{Certificate, Client, ConnectOptions, Error as EtcdError, Identity, TlsOptions};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+
+use crate::config::{Config, SYNTAX};
+use crate::error;
+
+/// The timeout for connecting and logging in. After it, a new connection is attempted.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// One server, or all those of the application's client.
+pub(crate) struct Endpoint {
+    pub(crate) name: String,
+    /// The URL and the credentials. `None` for the application's client, which is never replaced.
+    source: Option<(String, Arc<Credentials<ConnectOptions>>)>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Created on first use, because logging in needs a reachable server.
+    client: Option<Arc<Client>>,
+    /// What the client was built from.
+    options: Option<Arc<ConnectOptions>>,
+    /// The latest attempt to connect, and its task.
+    connecting: Option<(Connecting, AbortHandle)>,
+}
+
+type Connecting = Shared<BoxFuture<'static, Result<Arc<Client>>>>;
+
+impl Endpoint {
+    /// Prepares the endpoints of a configuration. Sends no request.
+    pub(crate) async fn all(config: &Config) -> Result<Vec<Arc<Self>>> {
+        if let Some(client) = &config.client {
+            let state = Mutex::new(State { client: Some(client.0.clone()), ..State::default() });
+            return Ok(vec![Arc::new(Self {
+                name: "the given client's endpoints".into(),
+                source: None,
+                state,
+            })]);
+        }
+        // Not in `validate`: the application may parse a URL that has a user, and then set the password.
+        if config.user.is_some() && config.password.is_none() {
+            return Err(Error::invalid_config(
+                "there is a user without a password: give user:password@, or password_file",
+            ));
+        }
+        let names: Vec<_> = SYNTAX.addresses(&config.servers)?.iter().map(ToString::to_string).collect();
+        let build = {
+            let config = config.clone();
+            let names = names.clone();
+            move |secrets: &Secrets| connect_options(&config, &names, secrets)
+        };
+        let credentials = Arc::new(Credentials::new(config.password.as_ref(), config.tls.as_ref(), build));
+        credentials.check().await?;
+        let scheme = if config.tls.is_some() { "https" } else { "http" };
+        let endpoint = |name| {
+            let source = Some((format!("{scheme}://{name}"), credentials.clone()));
+            Arc::new(Self { name, source, state: Mutex::default() })
+        };
+        Ok(names.into_iter().map(endpoint).collect())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The current client, if there is one.
+    pub(crate) fn client(&self) -> Option<Arc<Client>> {
+        self.state().client.clone()
+    }
+
+    /// Sends a request once. A refusal of credentials that have been replaced since is a retryable error.
+    pub(crate) async fn call<T, Fut>(
+        self: &Arc<Self>,
+        operation: Operation,
+        limit: Duration,
+        request: impl Fn(&Client) -> Fut,
+    ) -> Result<T>
+    where
+        Fut: Future<Output = Result<T, EtcdError>>,
+    {
+        let attempt = async {
+            let client = match self.client() {
+                Some(client) => client,
+                None => self.connect().await?,
+            };
+            // Boxed: these futures are several kilobytes, which every calling future would have to move.
+            let error = match Box::pin(request(&client)).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error::from_server(&self.name, error, operation),
+            };
+            if error::is_request_error(&error) {
+                return Err(error);
+            }
+            let current = self.connect();
+            if error.kind() == Kind::PermissionDenied && !Arc::ptr_eq(&client, &current.await?) {
+                let why = format!("{} refused credentials that have been replaced since", self.name);
+                return Err(error::new(Kind::Unavailable, operation).with_source(why));
+            }
+            Err(error)
+        };
+        let answered = timeout(limit, attempt).await.unwrap_or_else(|_| Err(self.silence()));
+        answered.map_err(|error| error.during(operation))
+    }
+
+    /// Starts to read the credentials, and to build a client unless there is one that has them. The future returns the
+    /// client that has them, and need not be awaited.
+    ///
+    /// The task outlives a request that times out, and the next request waits for the same task. The password check is
+    /// deliberately slow: if every process kept restarting its login, none would finish.
+    pub(crate) fn connect(self: &Arc<Self>) -> Connecting {
+        let mut state = self.state();
+        if let Some((connecting, task)) = &state.connecting
+            && !task.is_finished()
+        {
+            return connecting.clone();
+        }
+        let endpoint = self.clone();
+        let task = runtime().spawn(async move {
+            timeout(CONNECT_TIMEOUT, endpoint.update()).await.unwrap_or_else(|_| Err(endpoint.silence()))
+        });
+        let handle = task.abort_handle();
+        let stopped = |why| Err(error::new(Kind::Unavailable, Operation::Connect).with_source(why));
+        let connecting = task.map(move |connected| connected.unwrap_or_else(stopped)).boxed().shared();
+        state.connecting = Some((connecting.clone(), handle));
+        connecting
+    }
+
+    async fn update(&self) -> Result<Arc<Client>> {
+        if let Some((url, credentials)) = &self.source {
+            let options = credentials.load().await?;
+            if !self.state().options.as_ref().is_some_and(|used| Arc::ptr_eq(used, &options)) {
+                let client = Client::connect([url], Some((*options).clone())).await;
+                let client =
+                    client.map_err(|error| error::from_server(&self.name, error, Operation::Connect))?;
+                let mut state = self.state();
+                state.client = Some(Arc::new(client));
+                state.options = Some(options);
+            }
+        }
+        Ok(self.client().expect("it was given, or built from the options"))
+    }
+
+    fn silence(&self) -> Error {
+        error::new(Kind::Timeout, Operation::Connect).with_source(format!("{} did not answer", self.name))
+    }
+}
+
+fn connect_options(config: &Config, servers: &[String], secrets: &Secrets) -> Result<ConnectOptions> {
+    let mut options = ConnectOptions::new()
+        // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. We cannot ping much more
+        // often: etcd answers pings less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`). The watch stream has
+        // its own heartbeat, which detects a failure sooner.
+        .with_keep_alive(Duration::from_secs(6), Duration::from_secs(3))
+        .with_keep_alive_while_idle(true)
+        .with_connect_timeout(config.session.timeout)
+        // Otherwise a stream on a member without a leader stays silent forever.
+        .with_require_leader(true)
+        .with_auto_token_refresh(true);
+    if let (Some(user), Some(password)) = (&config.user, &secrets.password) {
+        options = options.with_user(user, password.text()?);
+    }
+    let Some(ca) = &secrets.ca else { return Ok(options) };
+    let mut tls = TlsOptions::new().ca_certificate(Certificate::from_pem(ca.bytes()));
+    if let Some((cert, key)) = &secrets.identity {
+        tls = tls.identity(Identity::from_pem(cert.bytes(), key.bytes()));
+    }
+    if let Some(domain) = &config.domain {
+        tls = tls.domain_name(domain);
+    }
+    // Validate them now. etcd-client does so only when it connects, and reports a fault like a server that is down.
+    secrets.tls_client()?;
+    for server in servers {
+        let endpoint = Channel::from_shared(format!("https://{server}")).map_err(|error| error.to_string());
+        let usable = endpoint.and_then(|it| it.tls_config(tls.clone()).map_err(|error| error::chain(&error)));
+        usable.map_err(|why| {
+            let name = config.domain.as_ref().unwrap_or(server);
+            let message =
+                format!("TLS cannot verify the name {name:?}: give a DNS name or an IP address as domain");
+            Error::invalid_config(message).with_source(why)
+        })?;
+    }
+    Ok(options.with_tls(tls))
+}
