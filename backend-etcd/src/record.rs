@@ -222,7 +222,13 @@ mod tests {
     }
 
     async fn leadership() -> Leadership {
-        let elector = Service::builder().ttl(Duration::from_secs(60)).build().unwrap().connect().elector("billing").unwrap();
+        let elector = Service::builder()
+            .ttl(Duration::from_secs(60))
+            .build()
+            .unwrap()
+            .connect()
+            .elector("billing")
+            .unwrap();
         elector.campaign(Candidate::new("c").unwrap()).await.unwrap()
     }
 

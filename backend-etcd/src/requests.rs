@@ -196,7 +196,9 @@ pub(crate) async fn list(
 ) -> Result<(i64, Vec<KeyValue>)> {
     // The range end: '0' is the byte after the prefix's final '/'.
     let end = [prefix.strip_suffix(b"/").unwrap_or(prefix), b"0"].concat();
-    let (mut from, mut revision, mut limit) = (prefix.to_vec(), 0, VALUES_PER_READ);
+    let mut from = prefix.to_vec();
+    let mut revision = 0;
+    let mut limit = VALUES_PER_READ;
     let mut listed = Vec::new();
     loop {
         // Page in key order. For any other order the server would scan the whole range for each page.
@@ -326,7 +328,8 @@ pub(crate) async fn delete(
 ) -> Result<Deleted> {
     let (response, once) = servers
         .call_counted(operation, timeouts, |client| {
-            let (mut kv, key) = (client.kv_client(), key.to_vec());
+            let mut kv = client.kv_client();
+            let key = key.to_vec();
             async move { kv.delete(key, None).await }
         })
         .await?;
@@ -370,7 +373,8 @@ pub(crate) async fn get(
 ) -> Result<GetResponse> {
     servers
         .call(operation, timeouts, |client| {
-            let (mut kv, options) = (client.kv_client(), options.clone());
+            let mut kv = client.kv_client();
+            let options = options.clone();
             async move { kv.get(key, Some(options)).await }
         })
         .await

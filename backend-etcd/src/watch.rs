@@ -338,7 +338,8 @@ impl Task {
     fn forward(&mut self, stream: &mut Stream, command: Command) {
         match &command {
             Command::Watch(id, spec, _) => {
-                let (key, options) = (spec.key.clone(), spec.options(*id, spec.from));
+                let key = spec.key.clone();
+                let options = spec.options(*id, spec.from);
                 self.unacknowledged.push_back(*id);
                 // No heartbeats were sent while there were no watches, so the server's silence so far is no failure.
                 if self.watches.is_empty() {
@@ -491,7 +492,8 @@ impl Stream {
         let opened = servers
             .call_at(server, Operation::Observe, timeouts, |client| {
                 let mut client = client.watch_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
-                let (key, options) = (key.to_vec(), options.clone());
+                let key = key.to_vec();
+                let options = options.clone();
                 async move { client.watch(key, Some(options)).await }
             })
             .await;

@@ -207,7 +207,8 @@ fn a_retired_lease_is_revocable_only_when_no_request_uses_it() {
 async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
     let Some(mut fixture) = Fixture::new(1).await else { return };
     let folder = testkit::WorkDir::new("session-file-").unwrap();
-    let (path, old) = (folder.path().join("session"), fixture.session.lease().0);
+    let path = folder.path().join("session");
+    let old = fixture.session.lease().0;
     fixture.session.file = Some(SessionFile::new(&path, "").unwrap());
     replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
     let stored = election_core::session_file::Contents::read(&path).unwrap().session;

@@ -146,7 +146,8 @@ async fn large_values_reach_the_observers() -> Result<()> {
     event(&mut events).await?;
     let first = within(elector.campaign(large("first", 1)?)).await??;
     let waiting = {
-        let (elector, candidate) = (elector.clone(), large("second", 2)?);
+        let elector = elector.clone();
+        let candidate = large("second", 2)?;
         tokio::spawn(async move { elector.campaign(candidate).await })
     };
     records(&etcd, "/election/billing/", 2).await?;
@@ -160,7 +161,8 @@ async fn large_values_reach_the_observers() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let (ending, staying) = (connect(&etcd, "ttl=60s").await?, connect(&etcd, "ttl=60s").await?);
+    let ending = connect(&etcd, "ttl=60s").await?;
+    let staying = connect(&etcd, "ttl=60s").await?;
     let mut events = staying.elector("billing")?.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     let _first = win(&ending, "billing", "first").await?;

@@ -31,7 +31,8 @@ async fn a_campaign_is_one_request_and_so_is_a_resign() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let (one, other) = (connect(&etcd, "ttl=300s").await?, connect(&etcd, "ttl=300s").await?);
+    let one = connect(&etcd, "ttl=300s").await?;
+    let other = connect(&etcd, "ttl=300s").await?;
     // Test both paths: a predecessor on the same session needs a cheaper read than one on another session.
     for (election, coordinators) in [("alone", [&one, &one]), ("billing", [&one, &other])] {
         let mut leadership = win(&one, election, "w-0").await?;
@@ -168,7 +169,8 @@ async fn foreign_keys_do_not_block_an_election() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let (coordinator, admin) = (connect(&etcd, LONG_TIMEOUTS).await?, etcd.admin().await?);
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
+    let admin = etcd.admin().await?;
     let elector = coordinator.elector("billing")?;
     let key = |id: &str| format!("/election/billing/694d8e0d-0123456789abcdef-{id}");
     admin.put(&key("newer,zone=eu"), b"its value").await?;

@@ -126,7 +126,8 @@ async fn close_fails_unless_a_server_confirms_it() -> Result<()> {
 fn work_that_blocks_every_thread_costs_no_leadership() -> Result<()> {
     let [servers, work] =
         [(); 2].map(|()| tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build());
-    let (servers, work) = (servers?, work?);
+    let servers = servers?;
+    let work = work?;
     let Some(etcd) = servers.block_on(single())? else { return Ok(()) };
     work.block_on(async {
         let coordinator = connect(&etcd, "ttl=3s").await?;
@@ -153,7 +154,8 @@ async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
     let cycles = (0..16).map(|i| {
         let elector = coordinator.elector(&format!("e-{i}"));
         async move {
-            let (elector, mut confirmed) = (elector?, 0);
+            let elector = elector?;
+            let mut confirmed = 0;
             while tokio::time::Instant::now() < end {
                 confirmed += usize::from(cycle(&elector).await?);
             }

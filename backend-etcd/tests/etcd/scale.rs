@@ -73,9 +73,11 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let (sender, mut receiver) = mpsc::unbounded_channel();
-    let (mut leaders, mut observers) = (JoinSet::new(), JoinSet::new());
+    let mut leaders = JoinSet::new();
+    let mut observers = JoinSet::new();
     for election in 0..ELECTIONS {
-        let (elector, sender) = (coordinator.elector(&format!("e-{election}"))?, sender.clone());
+        let elector = coordinator.elector(&format!("e-{election}"))?;
+        let sender = sender.clone();
         let mut events = elector.observe();
         observers.spawn(async move {
             event_where(&mut events, |event| event.leader().is_some()).await?;
@@ -97,7 +99,9 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
     }
     // Waits until all elections are won. Returns the number of losses meanwhile, and the time taken.
     let mut all_lead = async |what| {
-        let (start, mut leading, mut lost) = (Instant::now(), 0, 0);
+        let start = Instant::now();
+        let mut leading = 0;
+        let mut lost = 0;
         while leading < ELECTIONS {
             match timeout(Duration::from_secs(60), receiver.recv()).await? {
                 Some(true) => leading += 1,

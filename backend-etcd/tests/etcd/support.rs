@@ -82,7 +82,8 @@ pub(crate) fn spawn_campaign(
     elector: &Arc<dyn Elector>,
     id: &str,
 ) -> tokio::task::JoinHandle<election_core::Result<Leadership>> {
-    let (elector, candidate) = (elector.clone(), candidate(id));
+    let elector = elector.clone();
+    let candidate = candidate(id);
     tokio::spawn(async move { elector.campaign(candidate).await })
 }
 

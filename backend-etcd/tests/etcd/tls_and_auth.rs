@@ -484,7 +484,9 @@ async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
 #[test]
 fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     let [servers, first, second] = [(); 3].map(|()| tokio::runtime::Runtime::new());
-    let (servers, first, second) = (servers?, first?, second?);
+    let servers = servers?;
+    let first = first?;
+    let second = second?;
     let Some(etcd) = servers.block_on(single())? else { return Ok(()) };
     log();
     let (coordinator, leadership) = first.block_on(async {

@@ -102,7 +102,8 @@ async fn a_key_recreated_before_its_value_is_read_loses_its_position() {
 async fn a_queue_with_six_megabytes_of_keys_is_read() {
     let Some(mut fixture) = Fixture::new().await else { return };
     fixture.put("a", b"small").await;
-    let (rest, key) = ("x".repeat(1_000), |i| format!("b-{i:04}-"));
+    let rest = "x".repeat(1_000);
+    let key = |i| format!("b-{i:04}-");
     let keys = (0..6_000).map(|i| key(i) + &rest);
     let put = |name: String| {
         let fixture = &fixture;
