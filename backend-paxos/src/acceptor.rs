@@ -182,7 +182,8 @@ impl Acceptor {
     }
 
     fn apply(&mut self, batch: Arc<Batch>) -> Vec<Outcome> {
-        let (node, current) = (self.id, &mut self.current);
+        let node = self.id;
+        let current = &mut self.current;
         let founding = current.promised.founding;
         tracing::trace!(name: "paxos.chosen", node, founding, index = batch.start, ?batch, "a batch is chosen");
         let commands = (batch.start + 1..).zip(&batch.commands);
@@ -234,7 +235,8 @@ impl Acceptor {
             self.replica.install(state, index, self.members.clone());
             self.trace_state();
             if self.is_seated() {
-                let (node, founding) = (self.id, ballot.founding);
+                let node = self.id;
+                let founding = ballot.founding;
                 tracing::info!(name: "paxos.seated", node, founding, "this member has its seat, and votes");
             }
         }
@@ -268,7 +270,8 @@ impl Acceptor {
     /// no way back: an incarnation belongs to one founding.
     fn leave_for(&mut self, founding: FoundingId) {
         tracing::info!(name: "paxos.reincarnated", node = self.id, founding, "this member joins a group, with an empty state");
-        let (incarnation, promised) = (rand::rng().random(), Ballot { founding, ..Ballot::default() });
+        let incarnation = rand::rng().random();
+        let promised = Ballot { founding, ..Ballot::default() };
         self.current = IncarnationState { incarnation, promised, ..Default::default() };
         self.replica.install(State::default(), 0, Vec::new());
     }

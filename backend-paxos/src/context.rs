@@ -43,7 +43,9 @@ pub(crate) struct Context {
 impl Context {
     /// Must be called on the member's runtime.
     pub(crate) fn new(config: PaxosConfig, own: &NodeConfig, security: &Security) -> Self {
-        let (id, list, replica) = (own.id, config.group().by_id(), Replica::default());
+        let id = own.id;
+        let list = config.group().by_id();
+        let replica = Replica::default();
         let boot = BootInfo { incarnation: 0, nonce: rand::rng().random(), commits: 0 };
         let client = |(peer, address): (&NodeId, &String)| {
             let client = NodeClient::new(NodeClientConfig {
@@ -100,7 +102,8 @@ impl Context {
 
     /// Sends a request to every acceptor, this member's included, again and again, until `decide` has a result.
     pub(crate) async fn gather<T>(&self, request: Request, decide: impl Fn(&Replies) -> Option<T>) -> T {
-        let (request, message) = (&request, &Message::Paxos(request.clone()));
+        let message = &Message::Paxos(request.clone());
+        let request = &request;
         let ask = |node, pause: Duration| async move {
             if !pause.is_zero() {
                 sleep(pause).await;

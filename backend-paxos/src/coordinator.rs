@@ -103,7 +103,8 @@ impl PaxosCoordinator {
 /// Ends another process's session, as a client even if that process was a member.
 pub(crate) async fn end_session(config: PaxosConfig, handle: &str) -> Result<()> {
     let config = PaxosConfig { node: None, ..config };
-    let (members, security) = (config.group().by_id(), config.security()?);
+    let members = config.group().by_id();
+    let security = config.security()?;
     let group = ClusterClient::new(&config.cluster, &members, None, config.attempt_timeout(), &security);
     elector::end_session::<Paxos>(&group, handle, config.timeout).await
 }

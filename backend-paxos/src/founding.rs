@@ -35,7 +35,8 @@ pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
     let own = ctx.handle(&request);
     (own.answer != Answer::Refused).then_some(())?;
     let decide = |replies: &Replies| {
-        let (mut seats, mut index) = (Seats::new(), 0);
+        let mut seats = Seats::new();
+        let mut index = 0;
         for (node, reply) in replies {
             if let Answer::Joined { floor } = reply.answer {
                 seats.insert(*node, reply.incarnation);

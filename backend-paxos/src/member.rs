@@ -59,8 +59,10 @@ impl PaxosMember {
             Error::new(Kind::Unavailable, Operation::Connect).with_backend(BACKEND).with_message(why)
         };
         let runtime = host().member_runtime("paxos").map_err(failed)?;
-        let (stop, (refused, listening)) = (CancellationToken::new(), oneshot::channel());
-        let (guard, within) = (stop.clone().drop_guard(), config.timeout);
+        let stop = CancellationToken::new();
+        let (refused, listening) = oneshot::channel();
+        let guard = stop.clone().drop_guard();
+        let within = config.timeout;
         let start = async move {
             let ctx = Arc::new(Context::new(config, &own, &security));
             let engine = Arc::new(PaxosEngine::new(ctx.clone()));

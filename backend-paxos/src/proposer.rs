@@ -165,7 +165,9 @@ impl Proposer {
                 write = queue.recv() => write,
                 () = self.applicant.notified() => None,
             };
-            let (mut commands, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut commands = Vec::new();
+            let mut waiters = Vec::new();
+            let mut bytes = 0;
             while let Some((command, waiter)) = next {
                 bytes += command_size(&command);
                 commands.push(command);
@@ -265,7 +267,8 @@ impl Proposer {
 
     /// Keeps another acceptor up to date, one request at a time, and collects its votes.
     async fn link(&self, node: NodeId) -> Option<()> {
-        let (ctx, mut asked) = (&*self.ctx, self.sequence.subscribe());
+        let ctx = &*self.ctx;
+        let mut asked = self.sequence.subscribe();
         // How far it is believed to have the batches. If that is wrong, it answers `Behind`.
         let mut through = self.acceptor()?.index()?;
         // Retains the log from the start of a state transfer until the peer votes or fails. If the log were trimmed
@@ -318,10 +321,12 @@ impl Proposer {
     async fn majority_lost(&self) {
         // The timeout counts from `excused`: the start, or the last time that the majority depended on a state
         // transfer.
-        let (mut excused, patience) = (Instant::now(), self.ctx.config.quorum_timeout());
+        let mut excused = Instant::now();
+        let patience = self.ctx.config.quorum_timeout();
         loop {
             sleep(self.ctx.config.heartbeat).await;
-            let (now, tally) = (Instant::now(), self.tally.borrow());
+            let now = Instant::now();
+            let tally = self.tally.borrow();
             let is_recent =
                 |vote: &Vote| vote.incarnation == self.ballot.incarnation || now < vote.received + patience;
             let voters = tally.count(is_recent);

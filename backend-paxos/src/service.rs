@@ -102,8 +102,8 @@ impl PaxosService {
                      and start them with one list"
                 );
             }
-            let (theirs, ours) =
-                (format!("{name}{LIST_SEPARATOR}{list}"), format!("{name} with this process's list"));
+            let theirs = format!("{name}{LIST_SEPARATOR}{list}");
+            let ours = format!("{name} with this process's list");
             return Err(HandshakeError::Cluster { theirs, ours });
         }
         Ok(Hello::new(name, hello.sender, hello.target))
@@ -146,7 +146,8 @@ impl PaxosService {
     /// The readiness check: a majority confirms the proposer, this member has applied everything chosen before, and it
     /// has its seat. The group can then lose another member.
     pub(crate) async fn confirm(&self) -> Result<u64, Failure> {
-        let (ctx, within) = (&self.ctx, self.ctx.config.request_timeout());
+        let ctx = &self.ctx;
+        let within = self.ctx.config.request_timeout();
         let fail = |why: &str| Failure::Unconfirmed { why: format!("node {} is not ready: {why}", ctx.id) };
         let leader = self.leader().ok_or_else(|| fail("it has no seat in a group that has a proposer"))?;
         let index = match ctx.peers.get(&leader) {
@@ -168,10 +169,13 @@ impl PaxosService {
     }
 
     fn status(&self) -> Status {
-        let (leader, replica) = (self.leader(), &self.ctx.replica);
-        let (totals, observers) = (replica.totals(), replica.observers());
+        let leader = self.leader();
+        let replica = &self.ctx.replica;
+        let totals = replica.totals();
+        let observers = replica.observers();
         let acceptor = self.ctx.acceptor();
-        let (promised, index) = (acceptor.promised(), acceptor.index().unwrap_or(0));
+        let promised = acceptor.promised();
+        let index = acceptor.index().unwrap_or(0);
         Status {
             formed: acceptor.index().is_some(),
             incarnation: acceptor.incarnation(),

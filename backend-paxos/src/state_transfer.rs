@@ -25,7 +25,9 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// The replica changes only under the acceptor's lock, so the parts fit together.
     pub(crate) fn of(acceptor: &Acceptor, replica: &Replica) -> Option<Self> {
-        let (ballot, index, seats) = (acceptor.promised(), acceptor.index()?, acceptor.seats().clone());
+        let ballot = acceptor.promised();
+        let index = acceptor.index()?;
+        let seats = acceptor.seats().clone();
         Some(Self { ballot, index, seats, state: replica.state() })
     }
 

@@ -88,7 +88,8 @@ async fn pre_vote(ctx: &Context) -> Plan {
     let decide = |replies: &Replies| {
         let plan = decide(ctx, replies);
         if plan.is_none() && Instant::now() > started + MAX_TTL * 2 && log_due("paxos leaderless") {
-            let (answering, members): (Vec<_>, _) = (replies.keys().collect(), ctx.ids.len());
+            let answering: Vec<_> = replies.keys().collect();
+            let members = ctx.ids.len();
             tracing::warn!(
                 ?answering,
                 members,
@@ -107,7 +108,8 @@ async fn pre_vote(ctx: &Context) -> Plan {
 /// The plan that the replies allow, and how many of its supporters should try it first: those with lower ids.
 fn decide(ctx: &Context, replies: &Replies) -> Option<(Plan, usize)> {
     let mut own = ctx.acceptor();
-    let (mut supporters, mut founders) = (Vec::<(_, &Reply)>::new(), Vec::new());
+    let mut supporters = Vec::<(_, &Reply)>::new();
+    let mut founders = Vec::new();
     let founding = own.promised().founding;
     for (node, reply) in replies {
         let Answer::Polled { leaderless, silent, highest } = reply.answer else { continue };

@@ -113,7 +113,8 @@ fn votes_begin_the_silence_anew_and_promises_do_not() {
 
 #[test]
 fn a_founder_never_votes_in_its_old_group_again() {
-    let (mut acceptor, now) = (seated(), START + MAX_TTL);
+    let mut acceptor = seated();
+    let now = START + MAX_TTL;
     join(&mut acceptor, now).unwrap();
     assert_eq!(acceptor.handle(&heartbeat(1, FIRST), now).answer, Answer::Refused);
 }

@@ -241,7 +241,8 @@ impl RaftConfig {
     /// [`survives_failover`](Self::survives_failover) as a sentence for the log.
     pub(crate) fn failover_summary(&self) -> String {
         let Timing { ttl, renew_every, .. } = self.session;
-        let (left, failover) = (self.validity_at_crash(), self.raft.failover());
+        let left = self.validity_at_crash();
+        let failover = self.raft.failover();
         let (verb, advice) = if self.survives_failover() {
             ("survive", "")
         } else {

@@ -127,7 +127,8 @@ impl Node {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
         // Shuts Raft down also if the node, or this future, is merely dropped.
-        let (stopped, engine) = (stop.clone().cancelled_owned(), ctx.engine.clone());
+        let stopped = stop.clone().cancelled_owned();
+        let engine = ctx.engine.clone();
         spawn(async move {
             stopped.await;
             engine.shutdown().await;
@@ -212,7 +213,9 @@ async fn open_store(
     let failed = |error| NodeError::Store(Arc::new(error));
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
-        let (data, cluster, id) = (own.data.clone(), config.cluster.clone(), own.id);
+        let data = own.data.clone();
+        let cluster = config.cluster.clone();
+        let id = own.id;
         let open = move || match min_commits {
             None => Store::open(&data, &cluster, id),
             Some(commits) => Store::reopen(&data, &cluster, id, commits),
@@ -233,7 +236,9 @@ async fn start_raft(
     security: &Security,
     store: Store,
 ) -> Result<NodeContext, NodeError> {
-    let (id, log, replica) = (own.id, store.log, Replica::default());
+    let id = own.id;
+    let log = store.log;
+    let replica = Replica::default();
     let boot = BootInfo {
         incarnation: store.identity.incarnation,
         nonce: rand::rng().random(),

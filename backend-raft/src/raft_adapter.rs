@@ -103,7 +103,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
-        let (file, saved) = (self.file.clone(), meta.clone());
+        let file = self.file.clone();
+        let saved = meta.clone();
         let install = move || {
             // Decode first: a corrupt snapshot must not replace a good one.
             let state = State::decode(&snapshot).map_err(io::Error::other)?;
@@ -145,7 +146,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (meta, state, file) = (self.meta.clone(), std::mem::take(&mut self.state), self.file.clone());
+        let meta = self.meta.clone();
+        let state = std::mem::take(&mut self.state);
+        let file = self.file.clone();
         blocking::run(move || {
             let snapshot = Bytes::from(state.encode().map_err(io::Error::other)?);
             file.save(&meta, &snapshot)?;

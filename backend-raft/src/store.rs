@@ -81,7 +81,8 @@ impl Store {
         if let Some(commits) = contents.lost {
             return Err(StoreError::Lost { path: directory.path().into(), commits });
         }
-        let (identity, pristine) = (wal.identity().clone(), contents.is_pristine());
+        let identity = wal.identity().clone();
+        let pristine = contents.is_pristine();
         let log = LogStore::start(wal, directory.clone(), failure);
         let log = log.map_err(|error| StoreError::io(directory.path(), error))?;
         Ok(Self { identity, log, snapshot: Arc::new(snapshot), pristine })

@@ -194,7 +194,8 @@ impl ClientService {
             );
             return Err(Failure::LimitExceeded { what });
         };
-        let (engine, quota) = (self.engine.clone(), caller.quota.clone());
+        let engine = self.engine.clone();
+        let quota = caller.quota.clone();
         let written = async move {
             // Held until the write is done, so that a client cannot reset its quota by disconnecting.
             let _held = (permits, quota);
@@ -302,7 +303,8 @@ mod tests {
 
     #[tokio::test]
     async fn nothing_is_written_before_the_leader_serves() {
-        let (replica, timeout) = (Replica::default(), Duration::from_secs(10));
+        let replica = Replica::default();
+        let timeout = Duration::from_secs(10);
         let log = Arc::new(Log(replica.clone()));
         let reads = ReadIndex::start(log.clone(), replica.clone(), timeout);
         let service = ClientService::new(log, replica.clone(), reads, timeout);

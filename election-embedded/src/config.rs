@@ -198,7 +198,8 @@ impl Group<'_> {
         let members = self.by_id();
         let listed = self.node.and_then(|id| members.get(&id));
         let address = self.listen.or(listed.map(String::as_str)).unwrap_or_default();
-        let (host, port) = (host_of(address), address.rsplit(':').next().unwrap_or_default());
+        let host = host_of(address);
+        let port = address.rsplit(':').next().unwrap_or_default();
         let failed = |error| ListenError { address: address.into(), error };
         let listener = bind(address, port).await.map_err(|error| failed(error.to_string()))?;
         // Debian, for one, maps the host's own name to a loopback address in /etc/hosts.

@@ -35,7 +35,8 @@ fn digest(of: &[u8], parts: &[&[u8]]) -> u128 {
     let mut context = Context::new(&SHA256);
     context.update(of);
     parts.iter().for_each(|part| context.update(part));
-    let (digest, mut first) = (context.finish(), [0; 16]);
+    let digest = context.finish();
+    let mut first = [0; 16];
     first.copy_from_slice(&digest.as_ref()[..16]);
     u128::from_be_bytes(first)
 }

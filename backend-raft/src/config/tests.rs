@@ -70,7 +70,8 @@ fn a_ttl_with_fractional_milliseconds_is_refused() {
 #[test]
 fn a_drift_bound_is_read_and_changes_the_renewals() {
     let config = |drift| RaftConfig::from_url(&format!("raft://[::1]:1?drift={drift}&ttl=2s&profile=wan"));
-    let (usual, large) = (config("0.01").unwrap().session, config("0.35").unwrap().session);
+    let usual = config("0.01").unwrap().session;
+    let large = config("0.35").unwrap().session;
     assert_eq!(large.drift, 0.35);
     assert!(large.renew_every < usual.renew_every);
     for bad in ["1.5", "much"] {

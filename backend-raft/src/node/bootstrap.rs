@@ -239,7 +239,8 @@ async fn check_data_belongs_to_group(ctx: Arc<NodeContext>) -> Result<(), NodeEr
         return Ok(());
     }
     let Some(membership) = applied_membership(ctx.raft.metrics()).await else { return Ok(()) };
-    let (others, (_, used)) = (ctx.peers.anonymous_clients(), ctx.replica.used_ids());
+    let others = ctx.peers.anonymous_clients();
+    let (_, used) = ctx.replica.used_ids();
     if others.is_empty() || others.iter().any(|(id, _)| used.contains(id)) {
         return Ok(());
     }

@@ -24,7 +24,8 @@ pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Serves whenever this node is the Raft leader, until `stop` is cancelled. Before it serves, it raises the group's
 /// epoch (the high bits of fencing tokens) to `epoch`, if it is lower.
 pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationToken) {
-    let (raft, node) = (&ctx.raft, ctx.id);
+    let raft = &ctx.raft;
+    let node = ctx.id;
     let mut unreachable = Vec::new();
     let serve = async {
         loop {

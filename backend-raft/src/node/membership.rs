@@ -148,7 +148,8 @@ impl ChangeSteps<'_> {
         replaces: Option<NodeId>,
         incarnation: Option<Incarnation>,
     ) -> Result<(), Failure> {
-        let (ctx, existing) = (self.ctx, self.member(node));
+        let ctx = self.ctx;
+        let existing = self.member(node);
         match (existing, incarnation) {
             // Otherwise a member that lost its disk would be told that it has joined.
             (Some(_), Some(incarnation)) => check_directory(ctx, node, incarnation).await?,
@@ -305,7 +306,8 @@ impl ChangeSteps<'_> {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let (voters, down) = (comma_separated(voters), comma_separated(down));
+                let voters = comma_separated(voters);
+                let down = comma_separated(down);
                 return not_now(format!(
                     "of the members that would remain ({voters}) only {up} would be up, which is not a majority: start \
                      node {down}, or remove or replace it first; with force the group would be unavailable until then"
@@ -393,7 +395,8 @@ async fn check_directory(ctx: &NodeContext, node: NodeId, incarnation: Incarnati
 /// lag in entries would not work: the leader's view of a distant node is always a round trip old.
 async fn wait_caught_up(ctx: &NodeContext, node: NodeId, address: &str) -> Result<(), Failure> {
     let mut metrics = ctx.raft.metrics();
-    let (mut progress, mut progress_at) = (None, Instant::now());
+    let mut progress = None;
+    let mut progress_at = Instant::now();
     let mut round = None;
     loop {
         let (matched, last) = {

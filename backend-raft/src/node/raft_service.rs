@@ -126,7 +126,8 @@ impl RaftService {
                 }
                 let started = Instant::now();
                 let vote = raft.vote(rpc).await.map_err(fatal)?;
-                let (took, limit) = (Instant::now().saturating_duration_since(started), timing.election_min);
+                let took = Instant::now().saturating_duration_since(started);
+                let limit = timing.election_min;
                 if took > limit {
                     tracing::warn!(
                         "writing a vote to disk took {took:?}, but the candidate waits only {limit:?}: if this \
@@ -202,7 +203,9 @@ impl RaftService {
 /// Verifies outgoing connections. No callback is needed: the process that answers at a member's address is that member.
 pub(super) fn peer_verifier(replica: Replica, log: LogStore, boots: Arc<CopyDetector>) -> VerifyPeer {
     Arc::new(move |id, boot| {
-        let (replica, log, boots) = (replica.clone(), log.clone(), boots.clone());
+        let replica = replica.clone();
+        let log = log.clone();
+        let boots = boots.clone();
         Box::pin(async move {
             check_directory(&replica, &log, id, boot.incarnation).await?;
             boots.register(id, &boot)

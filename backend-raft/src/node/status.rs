@@ -105,7 +105,8 @@ pub(super) async fn report_gauges(
     stop: CancellationToken,
 ) {
     metrics::describe();
-    let (mut newest, mut since) = (snapshot.newest(), Instant::now());
+    let mut newest = snapshot.newest();
+    let mut since = Instant::now();
     while !stop.is_cancelled() {
         if snapshot.newest() != newest {
             (newest, since) = (snapshot.newest(), Instant::now());
@@ -131,7 +132,8 @@ pub(super) async fn report_gauges(
 }
 
 fn set_raft_gauges(ctx: &NodeContext) {
-    let (serving, totals) = (ctx.is_serving(), ctx.replica.totals());
+    let serving = ctx.is_serving();
+    let totals = ctx.replica.totals();
     set(metrics::SESSIONS, totals.sessions);
     set(metrics::ELECTIONS, totals.elections);
     set(metrics::CANDIDACIES, totals.candidacies);
@@ -144,7 +146,8 @@ fn set_raft_gauges(ctx: &NodeContext) {
     let in_contact = serving || contact.is_some_and(|at| Instant::now() < at + leader::liveness_timeout(ctx));
     let raft = ctx.raft.metrics();
     let raft = raft.borrow_watched();
-    let (last, applied) = (raft.last_log_index.unwrap_or(0), index(raft.last_applied));
+    let last = raft.last_log_index.unwrap_or(0);
+    let applied = index(raft.last_applied);
     set(metrics::LEADER_ID, raft.current_leader.filter(|_| in_contact).unwrap_or(0));
     set(metrics::TERM, raft.current_term);
     set(metrics::VOTERS, raft.membership_config.membership().voter_ids().count() as u64);

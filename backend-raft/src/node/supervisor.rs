@@ -44,7 +44,8 @@ impl Supervisor {
         own: NodeConfig,
         security: Security,
     ) -> Result<Self, NodeError> {
-        let (id, timeout) = (own.id, config.timeout);
+        let id = own.id;
+        let timeout = config.timeout;
         let start = move |commits| Node::restart(commits, config.clone(), own.clone(), security.clone());
         Self::start_with(id, timeout, Box::new(start)).await
     }

@@ -140,11 +140,13 @@ async fn a_raft_leader_whose_disk_hangs_is_replaced() {
     let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string());
     let mut config = RaftConfig::new(addresses.collect::<Vec<_>>());
     config.cluster = "test".into();
-    let (mut nodes, mut disks) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut disks = Vec::new();
     for (id, listener) in (1..).zip(listeners) {
         let path = dir.path().join(id.to_string());
         let (store, disk) = Disk::open_as(id, &path);
-        let (config, own) = (&config, NodeConfig::new(id, path));
+        let config = &config;
+        let own = NodeConfig::new(id, path);
         nodes
             .push(async move { Node::run(config, &own, &Security::Plaintext, listener.into(), store).await });
         disks.push(disk);
@@ -219,7 +221,8 @@ async fn the_leader_stream_of_a_stopped_node_stays_pending() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_that_is_not_renewed_expires_and_one_that_is_does_not() {
     let (_dir, node) = single_node().await;
-    let (lazy, busy) = (open(&node, 1, 2000).await, open(&node, 2, 4000).await);
+    let lazy = open(&node, 1, 2000).await;
+    let busy = open(&node, 2, 4000).await;
     write(&node, 1, campaign(lazy, 0)).await.unwrap();
     assert!(matches!(write(&node, 2, campaign(busy, 0)).await.unwrap(), Outcome::Queued { token: None, .. }));
     let Answer::Stream(mut events) =

@@ -284,9 +284,11 @@ async fn no_byte_rots_unseen() {
     let after = |operations: &[Operation]| {
         operations.iter().fold(Contents::default(), |known, operation| known.after(operation))
     };
-    let (known, before) = (after(&script), after(&script[..script.len() - 1]));
+    let known = after(&script);
+    let before = after(&script[..script.len() - 1]);
     for (disk, how) in endings().await {
-        let (mut harmless, mut refused) = (0, 0);
+        let mut harmless = 0;
+        let mut refused = 0;
         for (name, bytes) in disk.files() {
             let used = bytes.chunks(4096).enumerate().filter(|(_, page)| page.iter().any(|byte| *byte != 0));
             for at in used.flat_map(|(page, bytes)| page * 4096..page * 4096 + bytes.len()) {

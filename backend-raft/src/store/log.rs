@@ -264,7 +264,9 @@ fn start(writer: Writer) -> io::Result<UnboundedSender<Job>> {
 impl Writer {
     /// Makes a batch durable in one WAL commit, and notifies the waiters.
     fn serve(&mut self, batch: &mut Vec<Job>) {
-        let (mut changes, mut waiting, mut peers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut waiting = Vec::new();
+        let mut peers = Vec::new();
         for job in batch.drain(..) {
             match job {
                 Job::Write { changes: more, done } => {

@@ -142,7 +142,8 @@ async fn vote_log_snapshot_and_peers_survive_a_restart() {
 
 #[tokio::test]
 async fn an_acknowledged_write_is_already_in_the_file() {
-    let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let crashed = tempfile::tempdir().unwrap();
     let mut store = Store::open(dir.path(), "test", 1).unwrap();
     store.log.save_vote(&Vote::new(3, 1)).await.unwrap();
     append(&mut store.log, vec![entry(1, 10)]).await.unwrap();
@@ -166,7 +167,8 @@ async fn a_value_that_looks_like_a_commit_is_none() {
     let value = [&u32::try_from(commit.len()).unwrap().to_be_bytes(), &commit[..]].concat().repeat(1000);
     append(&mut store.log, vec![entry_of(1, value.clone())]).await.unwrap();
     let [log, marker] = ["log", "acknowledged"].map(|name| dir.path().join(name));
-    let (written, marked) = (std::fs::read(&log).unwrap(), std::fs::read(&marker).unwrap());
+    let written = std::fs::read(&log).unwrap();
+    let marked = std::fs::read(&marker).unwrap();
     append(&mut store.log, vec![entry_of(2, value)]).await.unwrap();
     drop(store);
     // A crash before the second commit was acknowledged, with its first sector not written.

@@ -125,7 +125,8 @@ impl Contents {
             Change::Vote(vote) => self.vote = Some(vote),
             Change::Committed(id) => self.committed = Some(id),
             Change::Append(entry) => {
-                let (id, last) = (entry.log_id(), self.last());
+                let id = entry.log_id();
+                let last = self.last();
                 if last.is_some_and(|last| id.index != last.index + 1 || id < last) {
                     let why = format!("log entry {id} follows {last:?}");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, why));
@@ -217,13 +218,15 @@ impl Wal {
         used += length;
         let Identity { cluster: found, node: id, .. } = &head.identity;
         if found != cluster {
-            let (found, expected) = (found.clone(), cluster.into());
+            let found = found.clone();
+            let expected = cluster.into();
             return Err(StoreError::OtherCluster { path: directory.path().into(), found, expected });
         }
         if *id != node {
             return Err(StoreError::OtherNode { path: directory.path().into(), found: *id, expected: node });
         }
-        let (mut newest, mut contents) = (head.before, Contents::default());
+        let mut newest = head.before;
+        let mut contents = Contents::default();
         while let Some((number, changes, length)) = read_commit(&bytes[used..], head.secret)
             && number == newest + 1
         {
@@ -261,7 +264,9 @@ impl Wal {
         let secret = rand::rng().random();
         let head = Head { identity, secret, before };
         let mut bytes = [&MAGIC[..], &FORMAT.to_be_bytes(), &frame(&head)?].concat();
-        let (mut newest, mut changes, mut size) = (before, Vec::new(), 0);
+        let mut newest = before;
+        let mut changes = Vec::new();
+        let mut size = 0;
         let mut rest = contents.changes().peekable();
         while let Some(change) = rest.next() {
             size += if let Change::Append(entry) = &change { self::size(entry) } else { 0 };
@@ -279,7 +284,8 @@ impl Wal {
         directory.write(UNFINISHED, &bytes)?;
         directory.rename(UNFINISHED, LOG)?;
         directory.sync()?;
-        let (file, marker) = (directory.open(LOG)?, directory.open(MARKER)?);
+        let file = directory.open(LOG)?;
+        let marker = directory.open(MARKER)?;
         let wal = Self { directory, file, marker, head, used, length: bytes.len(), newest, contents };
         wal.mark()?;
         Ok(wal)

@@ -24,7 +24,8 @@ impl LeaderWatch<'_> {
         // Keep the delay short, so that observers learn quickly that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         // The newest view given to the observers, and the log position that the stream must not fall below.
-        let (mut published, mut streamed) = (View { at: 0, leader: None }, 0);
+        let mut published = View { at: 0, leader: None };
+        let mut streamed = 0;
         loop {
             if feed.read_requested().now_or_never().is_some() {
                 self.read(feed, &mut published).await?;
@@ -70,7 +71,8 @@ impl LeaderWatch<'_> {
     /// Reads the current leader for new observers, because the stream may lag behind a leadership that was already
     /// granted. Returns false if the group is unreachable.
     async fn read(&self, feed: &mut LeaderFeed, published: &mut View) -> Result<bool> {
-        let (read, started) = (feed.begin_read(), Instant::now());
+        let read = feed.begin_read();
+        let started = Instant::now();
         match self.group.call(Request::Read { election: self.election.into() }, self.timeout).await {
             Ok(Response::View(view)) => {
                 self.group.observe_position(view.at);

@@ -152,8 +152,8 @@ impl<B: Backend> SessionService for SessionClient<B> {
     /// which stops renewal and lets the session expire. Without a watch, its campaigns would never hear of their grant,
     /// and its leaders would not learn that they were deposed.
     async fn watch(&self, session: &Arc<Session>) {
-        let (mut last_watched, give_up_after) =
-            (Instant::now(), (session.timing.ttl * 2).max(WATCH_TIMEOUT * 3));
+        let mut last_watched = Instant::now();
+        let give_up_after = (session.timing.ttl * 2).max(WATCH_TIMEOUT * 3);
         loop {
             let request = Request::WatchSession { session: session.id, key: session.key };
             match self.group.stream(request, WATCH_TIMEOUT).await {

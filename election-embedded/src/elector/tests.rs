@@ -79,7 +79,8 @@ async fn a_session_that_cannot_be_watched_ends() {
 /// If the client gave up, a campaign request still in flight could create a record that stays as long as the session.
 #[tokio::test]
 async fn a_refused_withdrawal_is_retried() {
-    let (refused, (removed, mut told)) = (AtomicBool::new(false), mpsc::unbounded_channel());
+    let refused = AtomicBool::new(false);
+    let (removed, mut told) = mpsc::unbounded_channel();
     let answers = move |request| {
         let outcome = match request {
             Request::Open { .. } => Outcome::Opened { session: 1 },

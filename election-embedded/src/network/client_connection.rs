@@ -75,8 +75,10 @@ impl Connection {
     pub(super) fn start(reader: FrameReader, writer: FrameWriter, sender: Sender) -> io::Result<Arc<Self>> {
         let (frames, queue) = mpsc::channel(frame::SEND_QUEUE);
         let writing = spawn(writer.run(queue, frame::encode(&ClientMessage::Ping)?, sender).map(drop));
-        let (pending, stop) = (Arc::new(Pending(Mutex::new(Ok(HashMap::new())))), CancellationToken::new());
-        let (waiters, stopped) = (pending.clone(), stop.clone());
+        let pending = Arc::new(Pending(Mutex::new(Ok(HashMap::new()))));
+        let stop = CancellationToken::new();
+        let waiters = pending.clone();
+        let stopped = stop.clone();
         spawn(async move {
             if let Some(result) = stopped.run_until_cancelled(read_responses(reader, &waiters)).await {
                 let why = result.unwrap_or_else(|error| error.to_string());
@@ -115,7 +117,8 @@ impl Connection {
     /// # Cancel safety
     /// Dropping the future discards the response. The request may still take effect.
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Result<Reply, CallError> {
-        let (id, is_stream) = (self.next_id.fetch_add(1, Ordering::Relaxed), request.is_stream());
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let is_stream = request.is_stream();
         let frame = frame::encode(&ClientMessage::Call { id, request })?;
         let (response, received) = oneshot::channel();
         let (items, receiver) = is_stream.then(|| mpsc::channel(STREAM_BUFFER)).unzip();

@@ -149,8 +149,10 @@ impl ClusterClient {
             _ => self.leader_guess.load(Ordering::Relaxed),
         };
         let mut backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(50));
-        let (mut attempts, mut redirects) = (0, 0);
-        let (mut visited, mut rejected_by) = (BTreeSet::new(), BTreeSet::new());
+        let mut attempts = 0;
+        let mut redirects = 0;
+        let mut visited = BTreeSet::new();
+        let mut rejected_by = BTreeSet::new();
         // The error to return if time runs out. It is never one member's rejection of the handshake: callers would take
         // that as permanent, although the other members may only be electing a leader.
         let mut reported = CallError::Timeout(within);
@@ -183,7 +185,8 @@ impl ClusterClient {
             if retry != Retry::Rejected && !is_less_informative(&error, &reported) {
                 reported = error.clone();
             }
-            let (mut next, mut fatal) = (self.members.after(target), false);
+            let mut next = self.members.after(target);
+            let mut fatal = false;
             match retry {
                 Retry::NextMember => {}
                 Retry::NextMemberMaybeApplied => *maybe_applied = true,

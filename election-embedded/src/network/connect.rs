@@ -93,7 +93,8 @@ async fn update_cache(
 /// The kernel retransmits a SYN only after a second, which would prolong every short partition.
 pub(super) async fn connect(addresses: &[SocketAddr]) -> io::Result<Socket> {
     let mut left = VecDeque::from_iter(addresses.iter().copied());
-    let (mut attempts, mut pause) = (FuturesUnordered::new(), FIRST_RETRY_DELAY);
+    let mut attempts = FuturesUnordered::new();
+    let mut pause = FIRST_RETRY_DELAY;
     loop {
         let Some(address) = left.pop_front() else {
             return Err(io::Error::other("the name has no address"));
@@ -154,7 +155,8 @@ mod tests {
     #[tokio::test]
     async fn the_cache_is_used_while_name_servers_are_down() {
         let [old, new]: [SocketAddr; 2] = ["127.0.0.1:1", "127.0.0.2:1"].map(|at| at.parse().unwrap());
-        let (name, silent) = ("member-that-is-known:1", |_| std::future::pending());
+        let name = "member-that-is-known:1";
+        let silent = |_| std::future::pending();
         let at = |address| move |_| std::future::ready(Ok(vec![address]));
         assert_eq!(resolve_with(name, at(old)).await.unwrap(), [old]);
         // A fresh result takes precedence.

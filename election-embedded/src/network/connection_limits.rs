@@ -187,7 +187,8 @@ impl ConnectionLimiter {
 
     /// Whether a warning about a connection may be logged now.
     pub(super) fn may_warn(&self) -> bool {
-        let (warnings, now) = (&mut self.lock().warnings, Instant::now());
+        let warnings = &mut self.lock().warnings;
+        let now = Instant::now();
         warnings.take_if(|(since, _)| now.saturating_duration_since(*since) >= Duration::from_secs(1));
         let (_, count) = warnings.get_or_insert((now, 0));
         *count += 1;

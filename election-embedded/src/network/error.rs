@@ -152,7 +152,8 @@ impl ClusterError {
 
 impl fmt::Display for ClusterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (members, within) = (&self.members, rounded(self.within));
+        let members = &self.members;
+        let within = rounded(self.within);
         match &self.last {
             // "No member answered" would be wrong for these: the group leader did answer, or was never asked.
             last @ (CallError::ClusterRecreated { .. }

@@ -117,7 +117,8 @@ impl FrameWriter {
         keepalive: Bytes,
         opened_by: Sender,
     ) -> io::Result<()> {
-        let (mut ready, mut batch) = (Vec::new(), Vec::new());
+        let mut ready = Vec::new();
+        let mut batch = Vec::new();
         loop {
             match timeout(KEEPALIVE_INTERVAL, queue.recv_many(&mut ready, SEND_QUEUE)).await {
                 Ok(0) => return self.shutdown().await,

@@ -208,7 +208,8 @@ async fn admit(
     ServerContext { handler, security, limiter }: &ServerContext,
 ) -> io::Result<(Transport, Arc<ConnectionInfo>, ConnectionPermit)> {
     let (mut transport, hello, principal) = handshake::accept(socket, from, security).await?;
-    let (sender, principal) = (hello.sender, handler.authenticate(&hello, &principal).await);
+    let sender = hello.sender;
+    let principal = handler.authenticate(&hello, &principal).await;
     let (permit, principal) =
         match principal.and_then(|principal| Ok((limiter.admit(sender, &principal)?, principal))) {
             Ok(admitted) => admitted,
@@ -277,7 +278,9 @@ async fn read_requests(
             }
         };
         let is_stream = request.is_stream();
-        let (handler, caller, queue) = (handler.clone(), caller.clone(), queue.clone());
+        let handler = handler.clone();
+        let caller = caller.clone();
+        let queue = queue.clone();
         let task = async move {
             let _memory = memory;
             // Fails only if the connection is gone.
@@ -320,7 +323,8 @@ fn charge(
         return Ok(None);
     }
     caller.quota.try_charge(bytes, essential).map(Some).ok_or_else(|| {
-        let (principal, mib) = (&caller.principal, limits::QUOTA_MEMORY >> 20);
+        let principal = &caller.principal;
+        let mib = limits::QUOTA_MEMORY >> 20;
         refuse(
             "request_bytes",
             format!("{principal} may have {mib} MiB of requests and streams: send fewer at once"),

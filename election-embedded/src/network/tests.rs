@@ -99,7 +99,8 @@ impl Server {
     }
 
     fn with_limits(limits: ConnectionLimits) -> Self {
-        let (handler, limiter) = (Arc::new(Fake::default()), ConnectionLimiter::new(limits));
+        let handler = Arc::new(Fake::default());
+        let limiter = ConnectionLimiter::new(limits);
         let context =
             Arc::new(ServerContext { handler: handler.clone(), security: Security::Plaintext, limiter });
         Self { handler, context }
@@ -108,7 +109,8 @@ impl Server {
     /// A pipe to the server from the address 10.0.0.`host`, and the task that serves it.
     fn pipe(&self, host: u8) -> (DuplexStream, JoinHandle<io::Result<()>>) {
         let (ours, theirs) = tokio::io::duplex(4096);
-        let (context, from) = (self.context.clone(), [10, 0, 0, host].into());
+        let context = self.context.clone();
+        let from = [10, 0, 0, host].into();
         let permit = context.limiter.begin_handshake(from).unwrap();
         (ours, tokio::spawn(async move { serve_connection(Box::new(theirs), from, permit, &context).await }))
     }

@@ -75,7 +75,8 @@ impl Credentials {
         if let Some(why) = &config.not_yet_valid {
             tracing::warn!("{why}: is the clock of this machine set? No connection can succeed until it is");
         }
-        let (digest, read_at) = (digest(&contents), Instant::now());
+        let digest = digest(&contents);
+        let read_at = Instant::now();
         let loaded = Mutex::new(Loaded { config, digest, read_at, days_left: None });
         Ok(Self { files, cluster: cluster.into(), node, loaded })
     }
@@ -117,7 +118,8 @@ impl Credentials {
         let known =
             loaded.days_left.filter(|(_, then)| now.saturating_duration_since(*then) < EXPIRY_CHECK_INTERVAL);
         let (days, _) = known.unwrap_or_else(|| {
-            let (own, days) = (&loaded.config.own, loaded.config.days_left(UnixTime::now()));
+            let own = &loaded.config.own;
+            let days = loaded.config.days_left(UnixTime::now());
             if days < EXPIRY_WARNING_DAYS {
                 tracing::warn!(%own, days, "this process's certificate expires soon: replace its files");
             }

@@ -36,7 +36,8 @@ fn live_with(state: State) {
         replica.apply(index, &command);
     };
     for (session, number) in (1..=3).flat_map(|session| (0..5).map(move |number| (session, number))) {
-        let (candidacy, election) = (CandidacyId { session, number }, format!("e{}", number % 2));
+        let candidacy = CandidacyId { session, number };
+        let election = format!("e{}", number % 2);
         let value = Bytes::new();
         apply(Command::SetValue { candidacy, change: 1, election: election.clone(), value: value.clone() });
         apply(Command::Campaign { candidacy, floor: 1, election: election.clone(), id: "c".into(), value });

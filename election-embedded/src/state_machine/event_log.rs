@@ -72,7 +72,8 @@ impl EventLog {
                 Effect::ValueChanged { election } => tracing::debug!(election, "a value has changed"),
                 Effect::LeaderChanged { election } => match state.leader(election) {
                     Some(leader) => {
-                        let (leader, token) = (leader.id, leader.token);
+                        let token = leader.token;
+                        let leader = leader.id;
                         log_event!(elections, election, leader, token, "an election has a new leader");
                     }
                     None => {
@@ -93,7 +94,8 @@ mod tests {
     #[test]
     fn a_thousand_expired_leaderships_log_few_lines() {
         let mut machine = Machine::default();
-        let (leading, waiting) = (machine.open(), machine.open());
+        let leading = machine.open();
+        let waiting = machine.open();
         for number in 0..1000 {
             machine.campaign(leading, number, &format!("e{number}"));
         }

@@ -60,7 +60,8 @@ impl Quotas {
     }
 
     pub(super) fn check_record(&self, client: Client, id: &str, value: &[u8]) -> Result<(), Refusal> {
-        let (own, more) = (self.of(client), record_bytes(id, value));
+        let own = self.of(client);
+        let more = record_bytes(id, value);
         if self.all.records >= RECORDS.0 {
             return Err(Refusal::Records);
         }

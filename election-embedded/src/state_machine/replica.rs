@@ -198,7 +198,8 @@ impl Replica {
         // Register no watcher for an unknown session. It would never fire, and clients can invent ids.
         let exists = inner.state.nonce(session).is_some();
         let events = if exists { inner.watchers.watch_session(session) } else { mpsc::channel(1).1 };
-        let (replica, at) = (self.clone(), inner.at());
+        let replica = self.clone();
+        let at = inner.at();
         let first = stream::once(async move { replica.session(session, at).await });
         let events = stream::unfold(events, |mut events| async {
             let event = events.recv().await?;

@@ -249,7 +249,8 @@ impl State {
             return Outcome::Refused(refusal);
         }
         self.quotas.add_session(client(nonce));
-        let (candidacies, tombstones) = (BTreeMap::new(), BTreeSet::new());
+        let candidacies = BTreeMap::new();
+        let tombstones = BTreeSet::new();
         self.sessions
             .insert(position, Arc::new(Session { nonce, ttl_ms, candidacies, tombstones, floor: 0 }));
         self.nonces.insert(nonce, position);
@@ -335,7 +336,8 @@ impl State {
         }
         self.quotas.add_record(client, id, value);
         session.candidacies.insert(candidacy.number, name.clone());
-        let (id, value) = (id.to_owned(), value.clone());
+        let id = id.to_owned();
+        let value = value.clone();
         let entry = QueueEntry { position, candidacy, id, value, token: None, change: 0 };
         Arc::make_mut(self.elections.entry(name).or_default()).push(entry);
         let leads = self.grant(position, election, effects) == Some(candidacy);

@@ -77,7 +77,8 @@ fn candidacies_per_session_are_limited() {
 #[test]
 fn the_first_leads_and_the_others_wait_in_order() {
     let mut machine = Machine::default();
-    let (a, b) = (machine.open(), machine.open());
+    let a = machine.open();
+    let b = machine.open();
     assert_eq!(machine.campaign(a, 0, "e"), Outcome::Queued { position: 3, token: Some(3) });
     assert_eq!(machine.campaign(b, 0, "e"), Outcome::Queued { position: 4, token: None });
     assert_eq!(machine.campaign(a, 1, "e"), Outcome::Queued { position: 5, token: None });
@@ -125,7 +126,8 @@ fn a_command_beyond_a_limit_is_refused_and_changes_nothing() {
 #[test]
 fn a_large_session_ends_in_several_entries_and_never_leads_again() {
     let mut machine = Machine::default();
-    let (large, next) = (machine.open(), machine.open());
+    let large = machine.open();
+    let next = machine.open();
     let elections = 2 * CLEANUP_BATCH as u64 + 500;
     for number in 0..elections {
         machine.campaign(large, number, &format!("e{number}"));
@@ -165,7 +167,8 @@ fn a_candidacy_of_an_ended_session_keeps_its_value() {
         machine.campaign(session, number, &format!("e{number}"));
     }
     machine.apply(Command::CloseSession { session });
-    let (candidacy, election) = (CandidacyId { session, number: last }, format!("e{last}"));
+    let candidacy = CandidacyId { session, number: last };
+    let election = format!("e{last}");
     let set_value = Command::SetValue { candidacy, change: 1, election, value: Bytes::new() };
     assert_eq!(machine.apply(set_value), Outcome::Absent);
     assert_eq!(State::decode(&machine.state.encode().unwrap()).unwrap(), machine.state);
@@ -174,7 +177,8 @@ fn a_candidacy_of_an_ended_session_keeps_its_value() {
 #[test]
 fn a_client_that_never_raises_its_floor_cannot_grow_the_state_without_bound() {
     let mut machine = Machine::default();
-    let (sessions, other) = ([machine.open_as(1), machine.open_as(1)], machine.open_as(2));
+    let sessions = [machine.open_as(1), machine.open_as(1)];
+    let other = machine.open_as(2);
     for number in 0..50_000 {
         for session in sessions {
             machine.campaign(session, number, "e");
@@ -422,7 +426,8 @@ proptest! {
                 prop_assert!(entries[1..].iter().all(|seat| seat.token.is_none()), "two leaders");
                 prop_assert!(entries.windows(2).all(|pair| pair[0].position < pair[1].position));
                 for seat in entries {
-                    let (mut candidacies, mut next) = (Vec::new(), Some(0));
+                    let mut candidacies = Vec::new();
+                    let mut next = Some(0);
                     while let Some(from) = next {
                         next = machine.state.candidacies(seat.candidacy.session, from, &mut candidacies);
                     }

@@ -102,12 +102,14 @@ impl Format {
         }
         let golden = std::fs::read_to_string(&file)
             .unwrap_or_else(|error| panic!("{what} version {version} has no bytes yet ({error}): {again}"));
-        let (ours, golden) = (self.lines(), golden.lines().map(str::to_owned).collect::<Vec<_>>());
+        let ours = self.lines();
+        let golden = golden.lines().map(str::to_owned).collect::<Vec<_>>();
         let all = ours.len().max(golden.len());
         let differs = (0..all).map(|at| (ours.get(at), golden.get(at))).find(|(ours, golden)| ours != golden);
         let Some((ours, golden)) = differs else { return };
         let line = |line: Option<&String>| line.map_or_else(|| "nothing".to_owned(), String::clone);
-        let (ours, golden) = (line(ours), line(golden));
+        let ours = line(ours);
+        let golden = line(golden);
         panic!(
             "the format of {what} version {version} has changed.\n  it was {golden}\n  it is  {ours}\nProcesses from before \
              this change cannot read that, or read something else and do not notice. Either revert the change, or \

@@ -35,7 +35,8 @@ pub fn state() -> State {
         apply(&Command::OpenSession { nonce: u128::from(session) << 81, ttl_ms: 1000 });
     }
     for (session, number) in (1..=3).flat_map(|session| (0..4).map(move |number| (session, number))) {
-        let (candidacy, election) = (CandidacyId { session, number }, format!("e{}", number % 2));
+        let candidacy = CandidacyId { session, number };
+        let election = format!("e{}", number % 2);
         let value = Bytes::from_static(b"value");
         apply(&Command::Campaign { candidacy, floor: 0, election: election.clone(), id: "c".into(), value });
         if number == 2 {
@@ -58,7 +59,8 @@ pub fn state_with_members() -> State {
 }
 
 pub fn commands() -> Vec<Command> {
-    let (candidacy, election) = (CANDIDACY, text("billing"));
+    let candidacy = CANDIDACY;
+    let election = text("billing");
     vec![
         Command::OpenSession { nonce: u128::MAX / 3, ttl_ms: 350 },
         Command::CloseSession { session: 300 },
@@ -86,7 +88,9 @@ pub fn changes() -> Vec<MembershipChange> {
 }
 
 pub fn requests() -> Vec<Request> {
-    let (key, session, election) = (SessionKey::of(u128::MAX / 5), 300, text("billing"));
+    let key = SessionKey::of(u128::MAX / 5);
+    let session = 300;
+    let election = text("billing");
     let mut requests = vec![
         Request::Peer(Bytes::from_static(b"a message")),
         Request::Open { key, ttl_ms: 350 },

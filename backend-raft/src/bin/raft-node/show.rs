@@ -38,7 +38,8 @@ pub(crate) fn status(group: &GroupStatus, as_json: bool) -> io::Result<()> {
         &group.members.iter().map(row).collect::<Vec<_>>(),
     )?;
     let leader = group.leader.map_or("no Raft leader".to_owned(), |leader| format!("Raft leader {leader}"));
-    let (sessions, elections) = (group.sessions, group.elections);
+    let sessions = group.sessions;
+    let elections = group.elections;
     let health =
         if group.is_healthy() { "" } else { "; the group does not work: no quorum confirms a Raft leader" };
     writeln!(io::stdout(), "{leader}, {sessions} sessions, {elections} elections{health}")

@@ -42,7 +42,8 @@ async fn a_session_accepts_only_its_own_key() {
     let (_dir, node) = single_node().await;
     let session = open(&node, 1, 60_000).await;
     write(&node, 1, campaign(session, 0)).await.unwrap();
-    let (own, other) = (SessionKey::of(1), SessionKey::of(2));
+    let own = SessionKey::of(1);
+    let other = SessionKey::of(2);
     let withdraw =
         Command::Withdraw { candidacy: CandidacyId { session, number: 0 }, floor: 0, election: "e".into() };
     for command in [campaign(session, 1), withdraw.clone(), Command::CloseSession { session }] {
@@ -142,7 +143,8 @@ async fn the_request_limit_of_one_client_does_not_affect_others() {
     let (_dir, node) = single_node().await;
     let caller =
         |last| Arc::new(ConnectionInfo::new(Sender::Client, Principal::address([10, 0, 0, last].into())));
-    let (busy, other) = (caller(1), caller(2));
+    let busy = caller(1);
+    let other = caller(2);
     let open = |key| Request::Open { key: SessionKey::of(key), ttl_ms: 60_000 };
     let all = busy
         .quota

@@ -57,7 +57,8 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_requires_the_same_up_to_date_data_directory() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), Port::lease().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let port = Port::lease().unwrap();
     let [data, away, older] = ["data", "away", "older"].map(|name| dir.path().join(name));
     let own = NodeConfig::new(1, &data);
     let supervisor = Supervisor::start(config([&port], "test"), own, Security::Plaintext).await.unwrap();
@@ -90,7 +91,8 @@ async fn a_restart_requires_the_same_up_to_date_data_directory() {
 /// While a group is formed or upgraded, it may be the other member that is misconfigured.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_node_is_restarted() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), [Port::lease().unwrap(), Port::lease().unwrap()]);
+    let dir = tempfile::tempdir().unwrap();
+    let ports = [Port::lease().unwrap(), Port::lease().unwrap()];
     let start = |cluster: &str, id: u64, join, data: &str| {
         let own = NodeConfig { join, ..NodeConfig::new(id, dir.path().join(data)) };
         (config([&ports[0], &ports[1]], cluster), own, Security::Plaintext)
@@ -117,7 +119,8 @@ async fn a_node_is_restarted_after_a_full_disk() {
     let (store, disk) = Disk::open(&path);
     let first = Mutex::new(Some(store));
     let start = move |_| {
-        let (first, path) = (first.lock().unwrap().take(), path.clone());
+        let first = first.lock().unwrap().take();
+        let path = path.clone();
         async move {
             match first {
                 Some(store) => Ok(start_serving(store, &path).await),

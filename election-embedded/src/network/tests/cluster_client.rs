@@ -61,7 +61,8 @@ async fn before(last: Request, flood: impl Fn(u64) -> Request) -> usize {
     };
     let client = Arc::new(client(vec![testing::answering(answers).await]));
     let flood = (0..1000).map(|number| {
-        let (client, request) = (client.clone(), flood(number));
+        let client = client.clone();
+        let request = flood(number);
         tokio::spawn(async move { client.call(request, Duration::from_secs(600)).await })
     });
     let flood: Vec<_> = flood.collect();
@@ -147,7 +148,8 @@ async fn rejection_by_all_members_fails_at_once() {
 #[test]
 fn concurrent_responses_may_be_reordered_but_positions_never_go_back() {
     let watermark = Watermark::default();
-    let (first, second) = (watermark.get(), watermark.get());
+    let first = watermark.get();
+    let second = watermark.get();
     watermark.check(second, 7).unwrap();
     watermark.check(first, 6).unwrap();
     assert_eq!(watermark.get(), 7);

@@ -17,7 +17,8 @@ async fn flood(
 ) -> JoinSet<Result<(), CallError>> {
     let mut calls = JoinSet::new();
     for connection in connections.iter().flat_map(|connection| std::iter::repeat_n(connection, times)) {
-        let (connection, request) = (connection.clone(), request.clone());
+        let connection = connection.clone();
+        let request = request.clone();
         calls.spawn(async move { connection.send(request).await.map(drop) });
     }
     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -57,7 +58,8 @@ async fn requests_beyond_the_in_flight_limit_wait_and_are_all_served() {
 #[tokio::test(start_paused = true)]
 async fn list_queries_are_limited_per_principal_and_delay_no_other_request() {
     let server = Server::new();
-    let (own, other) = (connections(&server, 3).await, server.connect(2).await);
+    let own = connections(&server, 3).await;
+    let other = server.connect(2).await;
     let list = Request::Candidates { election: "e".into(), after: 0 };
     let calls = flood(&own, 100, &list).await;
     assert_eq!(server.handler.active.load(Ordering::SeqCst), QUOTA_LISTS);
@@ -86,7 +88,8 @@ async fn an_excess_stream_is_refused_until_others_end() {
 async fn a_principal_beyond_its_memory_quota_is_refused_but_still_renews() {
     const BYTES: usize = 100_000;
     let server = Server::new();
-    let (own, other) = (connections(&server, 4).await, server.connect(2).await);
+    let own = connections(&server, 4).await;
+    let other = server.connect(2).await;
     let calls = flood(&own, QUOTA_MEMORY / BYTES / 3, &read(BYTES)).await;
     for connection in &own {
         connection.send(renew()).await.unwrap();
@@ -105,7 +108,8 @@ async fn a_principal_beyond_its_memory_quota_is_refused_but_still_renews() {
 #[tokio::test(start_paused = true)]
 async fn small_requests_streams_and_renewals_are_all_charged_to_the_memory_quota() {
     let server = Server::new();
-    let (own, other) = (server.connect(1).await, server.connect(2).await);
+    let own = server.connect(1).await;
+    let other = server.connect(2).await;
     let refused = async |request| {
         matches!(own.send(request).await, Err(CallError::Failure(Failure::LimitExceeded { .. })))
     };
@@ -186,7 +190,8 @@ async fn stalled_connections_share_their_principals_quota_of_queued_bytes() {
         stream::iter(0..2 * QUOTA_QUEUED_BYTES / MAX_QUEUED_BYTES).then(|_| stalled_observer(&server, 100));
     let (_pipes, served): (Vec<_>, Vec<_>) = stalled.unzip().await;
     tokio::time::sleep(Duration::from_millis(1)).await;
-    let (own, other) = (quota(&server, 1), quota(&server, 2));
+    let own = quota(&server, 1);
+    let other = quota(&server, 2);
     assert!(own.queued_bytes.available_permits() < election_core::MAX_VALUE_BYTES);
     assert_eq!(other.queued_bytes.available_permits(), QUOTA_QUEUED_BYTES);
     for served in served {
@@ -238,7 +243,8 @@ async fn a_frame_larger_than_the_budget_is_sent_alone() {
 
 /// Serves on a TCP port. Returns the server, and a function that connects to it.
 async fn listen(limits: ConnectionLimits) -> (Server, impl AsyncFn() -> Result<Arc<Connection>, CallError>) {
-    let (server, listener) = (Server::with_limits(limits), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let server = Server::with_limits(limits);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(crate::network::serve(listener.into(), server.context.clone(), CancellationToken::new()));
     (server, async move || open(Box::new(TcpStream::connect(address).await.unwrap()), &hello()).await)
@@ -247,7 +253,8 @@ async fn listen(limits: ConnectionLimits) -> (Server, impl AsyncFn() -> Result<A
 #[tokio::test]
 async fn an_excess_connection_learns_its_limit_and_is_admitted_when_another_closes() {
     let (_server, connect) = listen(ConnectionLimits { clients: 4, ..ConnectionLimits::default() }).await;
-    let (first, _second) = (connect().await.unwrap(), connect().await.unwrap());
+    let first = connect().await.unwrap();
+    let _second = connect().await.unwrap();
     assert_eq!(
         connect().await.err().unwrap().to_string(),
         "too many connections: the limit for 127.0.0.1 is 2; close some, or try again later"

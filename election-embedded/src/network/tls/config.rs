@@ -84,7 +84,9 @@ impl TlsConfig {
             let path = path.display().to_string();
             move |why: &dyn std::fmt::Display| format!("{what} is {path}: {why}")
         };
-        let (ca, cert, key) = (wrong("ca", &files.ca), wrong("cert", &files.cert), wrong("key", &files.key));
+        let ca = wrong("ca", &files.ca);
+        let cert = wrong("cert", &files.cert);
+        let key = wrong("key", &files.key);
         let mut roots = RootCertStore::empty();
         for authority in certificates(&contents.ca).map_err(|why| ca(&why))? {
             roots.add(authority).map_err(|why| ca(&why))?;

@@ -173,7 +173,8 @@ fn corrupt_files_cause_no_panic() {
     let (_dir, ca) = authority("ca");
     let good = ca.node(1, "c");
     let read = |file: &Path| fs::read(file).unwrap();
-    let (paths, mut refused) = (files(&good), 0);
+    let paths = files(&good);
+    let mut refused = 0;
     let whole = || PemFiles { ca: read(&good.ca), cert: read(&good.cert), key: read(&good.key) };
     TlsConfig::new(&whole(), &paths, "c", Some(1)).unwrap_or_else(|why| panic!("{why}"));
     for step in 0..300usize {
