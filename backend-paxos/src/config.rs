@@ -5,6 +5,7 @@ use std::time::Duration;
 use election_core::backend::url;
 use election_core::session_file::SessionFile;
 use election_core::{Error, Result, Timing};
+use election_embedded::admin::{Admin, admin};
 use election_embedded::config::{Group, Schemes, Transport, session_timing, validate_session};
 use election_embedded::network::Security;
 use election_embedded::state_machine::{INDEX_BITS, MAX_EPOCH, Member};
@@ -176,6 +177,15 @@ impl PaxosConfig {
             self.group().validate_transport()
         };
         check().map_err(|error| error.with_backend(BACKEND))
+    }
+
+    /// Creates an administrative client of the group. It sends nothing yet.
+    ///
+    /// # Errors
+    /// `InvalidConfig` as [`validate`](Self::validate), or if a certificate file is invalid.
+    pub fn admin(&self) -> Result<Admin> {
+        self.validate()?;
+        admin(BACKEND, self.group(), self.timeout)
     }
 
     /// The part that every embedded backend has.

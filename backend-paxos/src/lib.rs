@@ -31,7 +31,6 @@
 //! simulation checks safety from them.
 
 mod acceptor;
-mod admin;
 mod clock;
 mod config;
 mod context;
@@ -48,14 +47,13 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 
-pub use admin::PaxosAdmin;
 pub use config::{MAX_TTL, NodeConfig, PaxosConfig};
 pub use coordinator::PaxosCoordinator;
-pub use election_embedded::admin::{
-    Admin, CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Progress, Role,
-};
 pub use election_embedded::config::Transport;
 pub use election_embedded::network::TlsFiles;
+pub use election_embedded::{
+    Admin, CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Progress, Role,
+};
 pub use member::PaxosMember;
 
 /// Connects to the group at a URL, as a member or as a client. [`PaxosConfig::from_url`] lists the parameters.

@@ -6,9 +6,8 @@ use std::time::Duration;
 use election_core::clock::Instant;
 use election_core::{Error, Kind, Operation, Result};
 use election_embedded::host::{MemberRuntime, host};
-use election_embedded::network::{
-    ConnectionLimiter, ConnectionLimits, LocalNode, Security, ServerContext, serve,
-};
+use election_embedded::network::{LocalNode, Security};
+use election_embedded::server::{ConnectionLimiter, ConnectionLimits, ServerContext, serve};
 use election_embedded::spawn;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
 use election_core::clock::Instant;
-use election_embedded::expiry::expire_sessions;
 use election_embedded::network::Failure;
+use election_embedded::server::expire_sessions;
 use election_embedded::state_machine::{Command, Incarnation, NodeId, Outcome};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

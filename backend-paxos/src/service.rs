@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use election_core::backend::log_due;
-use election_embedded::client_service::ClientService;
 use election_embedded::network::{
-    Answer, BootInfo, ConnectionInfo, Failure, Handler, HandshakeError, Hello, Identity, LocalNode,
-    Principal, Request, Response, Security, Sender, Status, authenticate,
+    Answer, BootInfo, Failure, HandshakeError, Hello, Identity, LocalNode, Principal, Request, Response,
+    Security, Sender, Status,
 };
-use election_embedded::read_index::ReadIndex;
+use election_embedded::server::{ClientService, ConnectionInfo, Handler, ReadIndex, authenticate};
 use election_embedded::state_machine::NodeId;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt};

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_embedded::Engine;
-use election_embedded::network::{Failure, Handler, HandshakeError, Hello, Identity, Principal, Sender};
+use election_embedded::network::{Failure, HandshakeError, Hello, Identity, Principal, Sender};
+use election_embedded::server::Handler;
 use election_embedded::state_machine::{Command, Replica, State};
 use tokio::sync::oneshot;
 

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use election_core::session_file::SessionFile;
 use election_core::{Error, Result, Timing};
+use election_embedded::admin::{Admin, admin};
 pub use election_embedded::config::Transport;
 use election_embedded::config::{Group, MAX_WAIT, Schemes, session_timing, validate_session};
-
-use crate::network::{Security, TlsFiles};
-use crate::state_machine::{MAX_EPOCH, NodeId};
+use election_embedded::network::{Security, TlsFiles};
+use election_embedded::state_machine::{MAX_EPOCH, NodeId};
 
 /// The name of this backend in errors and logs.
 pub(crate) const BACKEND: &str = "raft";
@@ -252,6 +252,15 @@ impl RaftConfig {
             "sessions of {ttl:?}, renewed every {renew_every:?}, {verb} a crash of the Raft leader: {left:?} remain, \
              and a failover takes {failover:?}{advice}"
         )
+    }
+
+    /// Creates an administrative client of the group. It sends nothing yet.
+    ///
+    /// # Errors
+    /// `InvalidConfig` as [`validate`](Self::validate), or if a certificate file is invalid.
+    pub fn admin(&self) -> Result<Admin> {
+        self.validate()?;
+        admin(BACKEND, self.group(), self.timeout)
     }
 
     /// The part that every embedded backend has.

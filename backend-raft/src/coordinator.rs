@@ -7,11 +7,11 @@ use async_trait::async_trait;
 use election_core::{CandidateStatus, Coordinator, Elector, Error, Result};
 use election_embedded::Backend;
 use election_embedded::elector::{self, EmbeddedCoordinator, Timeouts};
+use election_embedded::network::ClusterClient;
 use tokio::sync::watch;
 
 use crate::config::{BACKEND, RaftConfig};
 use crate::error::NodeError;
-use crate::network::ClusterClient;
 use crate::node::supervisor::Supervisor;
 
 struct Raft;

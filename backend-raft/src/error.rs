@@ -4,22 +4,12 @@ use std::io;
 use std::sync::Arc;
 
 use election_core::{Error, Kind, Operation};
+use election_embedded::network::HandshakeError;
 use openraft::errors::Fatal;
 
 use crate::config::BACKEND;
-use crate::network::{ClusterError, HandshakeError};
 use crate::store::{self, StoreError};
 use crate::types::{NodeId, TypeConfig};
-
-/// A failed request to the group, as an error of `operation`.
-pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
-    election_embedded::error::group(error, operation).with_backend(BACKEND)
-}
-
-/// A response of the wrong type, which is a bug.
-pub(crate) fn unexpected(operation: Operation, response: impl std::fmt::Debug) -> Error {
-    election_embedded::error::unexpected(operation, response).with_backend(BACKEND)
-}
 
 /// Why a member cannot start, or stopped by itself.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -27,7 +27,6 @@
 //! # Ok(()) }
 //! ```
 
-mod admin;
 mod config;
 mod coordinator;
 mod error;
@@ -43,17 +42,14 @@ mod store;
 mod tests;
 mod types;
 
-pub use admin::RaftAdmin;
 pub use config::{Join, NodeConfig, Profile, RaftConfig, RaftTiming, Transport};
 pub use coordinator::RaftCoordinator;
-pub use election_embedded::admin::{
+pub use election_embedded::network::TlsFiles;
+pub use election_embedded::{
     Admin, CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Progress, Role,
 };
-pub use election_embedded::network::TlsFiles;
 pub use member::RaftMember;
 pub use metrics::serve_metrics;
-
-use election_embedded::{network, state_machine};
 
 /// Connects to the group at a URL, as a member or as a client. [`RaftConfig::from_url`] lists the parameters.
 ///

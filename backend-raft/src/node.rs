@@ -32,7 +32,11 @@ use std::time::Duration;
 use election_core::clock::Instant;
 use election_embedded::config::{Group, ListenError, RELEASE_TIMEOUT, RETRY_INTERVAL};
 use election_embedded::host::{Listener, MemberRuntime, host};
-use election_embedded::read_index::ReadIndex;
+use election_embedded::network::{BootInfo, HandshakeError, Security, Sender, limits};
+use election_embedded::server::{
+    ConnectionLimiter, ConnectionLimits, CopyDetector, ReadIndex, ServerContext, serve,
+};
+use election_embedded::state_machine::Replica;
 use election_embedded::{blocking, spawn};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -49,13 +53,8 @@ use self::membership::MembershipChanger;
 use self::raft_service::RaftService;
 use crate::config::{Join, NodeConfig, RaftConfig, RaftTiming};
 use crate::error::NodeError;
-use crate::network::{
-    BootInfo, ConnectionLimiter, ConnectionLimits, CopyDetector, HandshakeError, Security, Sender,
-    ServerContext, limits, serve,
-};
 use crate::raft_adapter::{Raft, StateMachineAdapter};
 use crate::raft_network::{Peers, PeersConfig};
-use crate::state_machine::Replica;
 use crate::store::{Store, StoreError};
 use crate::types::NodeId;
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use election_embedded::blocking;
+use election_embedded::state_machine::{Member, Outcome, Replica, State};
 use futures::{Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
-use crate::state_machine::{Member, Outcome, Replica, State};
 use crate::store::SnapshotFile;
 use crate::types::{LogId, Membership, NodeId, Snapshot, SnapshotMeta, TypeConfig};
 

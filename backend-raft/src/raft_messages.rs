@@ -1,13 +1,13 @@
 //! Raft RPCs between members. The transport carries them as opaque bytes.
 
 use bytes::Bytes;
+use election_embedded::network::Failure;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::network::Failure;
 use crate::types::{LogId, NodeId, SnapshotMeta, TypeConfig, Vote};
 
 /// Chunks are sent in order. The last one is answered once the snapshot is installed.

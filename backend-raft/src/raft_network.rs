@@ -9,6 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use election_embedded::network::{
+    CallError, Hello, NodeClient, NodeClientConfig, Request, Response, Security, Sender, Status, VerifyPeer,
+    limits,
+};
+use election_embedded::server::CopyDetector;
 use futures::future::BoxFuture;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, stream_append_sequential};
@@ -20,10 +25,6 @@ use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use tokio::runtime::Handle;
 
 use self::append_coalescing::coalesce;
-use crate::network::{
-    CallError, CopyDetector, Hello, NodeClient, NodeClientConfig, Request, Response, Security, Sender,
-    Status, VerifyPeer, limits,
-};
 use crate::raft_messages::{self, RaftRequest, RaftResponse, SnapshotChunk, TransferLeader};
 use crate::types::{NodeId, Snapshot, TypeConfig, Vote};
 

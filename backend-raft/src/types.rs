@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use election_embedded::state_machine::{Command, Outcome};
 use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 
 use crate::raft_runtime::BootRuntime;
-use crate::state_machine::{Command, Outcome};
 
 openraft::declare_raft_types!(
     /// Commands are in an `Arc`, so that the log, the replication tasks and the state machine share one copy.

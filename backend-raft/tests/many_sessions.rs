@@ -14,7 +14,7 @@ use common::{Cluster, PATIENCE, elapsed, env_or, soon};
 
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator, Leadership};
-use election_raft::{RaftAdmin, RaftConfig, RaftCoordinator};
+use election_raft::{RaftConfig, RaftCoordinator};
 use futures::{StreamExt, stream};
 use testkit::process::LineProcess;
 
@@ -48,7 +48,7 @@ async fn no_session_of_many_clients_lapses() {
         line(child, "held").await;
     }
     let all = (share * PROCESSES) as u64;
-    let status = RaftAdmin::new(&cluster.client_config()).unwrap().status().await;
+    let status = cluster.client_config().admin().unwrap().status().await;
     assert_eq!((status.sessions, status.elections), (all, all));
 
     // Hold them undisturbed, and then across a change of the Raft leader.

@@ -1,4 +1,4 @@
-//! [`Admin`]: inspects a group and its elections, and removes candidates and sessions.
+//! [`Admin`]: inspects a group and its elections, removes candidates and sessions, and changes its members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,10 +9,13 @@ use election_core::{ElectionName, Error, FencingToken, Operation, Result};
 use crate::config::Group;
 use crate::elector::read_queue;
 use crate::error;
-use crate::network::{CallError, ClusterClient, NodeClient, Request, Response, Status};
+use crate::network::{CallError, ClusterClient, MembershipChange, NodeClient, Request, Response, Status};
 use crate::state_machine::{CandidacyId, Command, ElectionSummary, Outcome, QueueEntry};
 
-/// An administrative client of a group. It opens no session.
+/// The minimum timeout of a membership change, which may have to copy the state to a new member.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An administrative client of a group, from the backend's `Config::admin`. It opens no session.
 ///
 /// With TLS, changes need an administrator's certificate (`NAME.admin.CLUSTER`) or a member's, and reads accept a
 /// client's. Without TLS there is no access control.
@@ -25,6 +28,7 @@ pub struct Admin {
 
 /// A candidate's record in an election's queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CandidateRecord {
     /// The session it belongs to.
     pub session: u64,
@@ -146,25 +150,15 @@ struct MemberReport {
 
 type MemberReports = BTreeMap<u64, MemberReport>;
 
+/// Creates a client for a validated `group`. Sends nothing yet. `timeout` limits each request.
+pub fn admin(backend: &'static str, group: Group<'_>, timeout: Duration) -> Result<Admin> {
+    let security = group.security().map_err(|error| error.with_backend(backend))?;
+    // Leaves time to try three members. No leadership waits on these requests, so attempts can be long.
+    let group = ClusterClient::new(group.cluster, &group.by_id(), None, timeout / 3, &security);
+    Ok(Admin { backend, group: Arc::new(group), timeout })
+}
+
 impl Admin {
-    /// Creates a client for a validated `group`. Sends nothing yet. `timeout` limits each request.
-    ///
-    /// # Errors
-    /// `InvalidConfig` if a certificate file is invalid.
-    #[doc(hidden)]
-    pub fn new(backend: &'static str, group: Group<'_>, timeout: Duration) -> Result<Self> {
-        let security = group.security().map_err(|error| error.with_backend(backend))?;
-        // Leaves time to try three members. No leadership waits on these requests, so attempts can be long.
-        let group = ClusterClient::new(group.cluster, &group.by_id(), None, timeout / 3, &security);
-        Ok(Self { backend, group: Arc::new(group), timeout })
-    }
-
-    /// The connections to the group, for requests that only one engine has.
-    #[doc(hidden)]
-    pub fn client(&self) -> &ClusterClient {
-        &self.group
-    }
-
     async fn call(&self, request: Request, operation: Operation) -> Result<Response> {
         let answer = self.group.call(request, self.timeout).await;
         answer.map_err(|error| error::group(&error, operation).with_backend(self.backend))
@@ -288,6 +282,62 @@ impl Admin {
     /// As [`remove`](Self::remove).
     pub async fn end_session(&self, session: u64) -> Result<bool> {
         self.remove_record(Command::CloseSession { session }).await
+    }
+
+    /// Adds `node` at `address` (`host:port`) to a Raft group, first as a learner and then as a voter. With `replaces`,
+    /// that member is removed in the same step. The node must have been started with `join=wait` (or `join=yes`, with
+    /// which it sends this request itself), an empty data directory, and an id that was never used.
+    ///
+    /// The group makes one change at a time. The request is idempotent. Returns the ids and addresses of the members
+    /// afterwards.
+    ///
+    /// # Errors
+    /// `InvalidConfig` if the change can never succeed: for example, the id was used before, the node belongs to
+    /// another group, or this is a Paxos group, whose members are fixed. `Unavailable` if it cannot succeed now: another
+    /// change is in progress, the node does not respond, or too few members are up. `PermissionDenied` with a client's
+    /// certificate. `Timeout` if the outcome is unknown.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the change continues.
+    pub async fn add_member(
+        &self,
+        node: u64,
+        address: &str,
+        replaces: Option<u64>,
+    ) -> Result<Vec<(u64, String)>> {
+        if replaces == Some(node) {
+            let why = format!("node {node} cannot replace itself: a new member has a new id");
+            return Err(Error::invalid_config(why).with_backend(self.backend));
+        }
+        self.change(MembershipChange::Add { node, address: address.into(), replaces, incarnation: None })
+            .await
+    }
+
+    /// Removes the member `node` from a Raft group, whether it is up or not. It stops when it learns of that, and its id
+    /// is never used again. If it is the Raft leader it first transfers the leadership, so no election loses its leader.
+    ///
+    /// With `force` it is removed even if the remaining members have no quorum. **The group is then unavailable until
+    /// they do.**
+    ///
+    /// # Errors
+    /// As [`add_member`](Self::add_member).
+    ///
+    /// # Cancel safety
+    /// As [`add_member`](Self::add_member).
+    pub async fn remove_member(&self, node: u64, force: bool) -> Result<Vec<(u64, String)>> {
+        self.change(MembershipChange::Remove { node, force }).await
+    }
+
+    async fn change(&self, change: MembershipChange) -> Result<Vec<(u64, String)>> {
+        let timeout = self.timeout.max(CHANGE_TIMEOUT);
+        let answer = self.group.call(Request::ChangeMembership(change), timeout).await;
+        match answer.map_err(|error| error::group(&error, Operation::Configure).with_backend(self.backend))? {
+            Response::Members(members) => {
+                self.group.update_members(&members);
+                Ok(members.into_iter().map(|member| (member.id, member.address)).collect())
+            }
+            other => Err(self.unexpected(Operation::Configure, other)),
+        }
     }
 }
 

@@ -26,7 +26,7 @@ where
 
 /// Awaits a future that is CPU-heavy to poll, such as a TLS handshake. The runtime moves this thread's other tasks to
 /// another thread during each poll.
-pub async fn in_place<F: Future>(work: F) -> F::Output {
+pub(crate) async fn in_place<F: Future>(work: F) -> F::Output {
     let mut work = pin!(work);
     let in_place = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
     poll_fn(|context| {

@@ -35,7 +35,7 @@ use tokio::sync::{Semaphore, watch};
 
 use self::campaign::Record;
 use self::observe::LeaderWatch;
-pub use self::queue::read_queue;
+pub(crate) use self::queue::read_queue;
 use self::session::SessionClient;
 pub use self::session::end_session;
 use crate::Backend;

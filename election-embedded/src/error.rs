@@ -54,7 +54,7 @@ pub fn group(error: &ClusterError, operation: Operation) -> Error {
 }
 
 /// Invalid arguments are `InvalidConfig`. Exceeded limits are `Unavailable`, because a retry may succeed.
-pub fn refusal_kind(refusal: Refusal) -> Kind {
+pub(crate) fn refusal_kind(refusal: Refusal) -> Kind {
     match refusal {
         Refusal::Name | Refusal::Value | Refusal::Ttl | Refusal::IdTaken | Refusal::IdRemoved => {
             Kind::InvalidConfig
@@ -71,7 +71,7 @@ pub fn refusal_kind(refusal: Refusal) -> Kind {
 }
 
 /// Converts a refusal by the state machine.
-pub fn refusal(refusal: Refusal, operation: Operation) -> Error {
+pub(crate) fn refusal(refusal: Refusal, operation: Operation) -> Error {
     Error::new(refusal_kind(refusal), operation).with_message(refusal.to_string())
 }
 

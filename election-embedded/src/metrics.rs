@@ -70,7 +70,7 @@ pub fn count(name: &'static str) {
 }
 
 /// Counts an ended session.
-pub fn session_ended(why: &'static str) {
+pub(crate) fn session_ended(why: &'static str) {
     counter!(SESSIONS_ENDED, "why" => why).increment(1);
 }
 
@@ -87,6 +87,6 @@ pub fn record_batch(time: &'static str, took: Duration, size: &'static str, item
 }
 
 /// Records the duration of one renewal of this process's session.
-pub fn record_renewal(took: Duration) {
+pub(crate) fn record_renewal(took: Duration) {
     histogram!(PROOF).record(took.as_secs_f64());
 }

@@ -12,41 +12,33 @@
 //! | --- | --- |
 //! | `cluster_client` | finds the leader among the `member_list`, and retries |
 //! | `client` | talks to one node; reconnects (`connect`, `handshake`, `tls`) |
-//! | `connection` | matches responses to requests on one socket |
+//! | `client_connection` | matches responses to requests on one socket |
 //! | `frame`, `protocol` | the bytes and the messages |
-//! | `server` | accepts connections, enforces `connection_limits` and [`limits`], calls the [`Handler`] |
+//!
+//! The [server](crate::server) receives it there. Both ends keep to the `limits`.
 //!
 //! Frames that are ready together are sent in one write, which makes many small requests cheap. gRPC would cost several
 //! times as much per request, and would need `protoc`.
 
 mod client;
-mod client_connection;
+pub(crate) mod client_connection;
 mod cluster_client;
 mod connect;
-mod connection_limits;
-mod copy_detector;
 mod error;
 pub(crate) mod frame;
-mod handshake;
-pub mod limits;
+pub(crate) mod handshake;
+pub(crate) mod limits;
 mod member_list;
 mod principal;
 pub mod protocol;
-mod server;
-#[cfg(test)]
-mod tests;
-mod tls;
+pub(crate) mod tls;
 
 pub use client::{NodeClient, NodeClientConfig, VerifyPeer};
-pub use client_connection::Subscription;
 pub use cluster_client::{ClusterClient, LocalNode};
-pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
-pub use copy_detector::CopyDetector;
 pub use error::{CallError, ClusterError, TlsError};
 pub use principal::{Identity, Principal};
 pub use protocol::{
-    BootInfo, Failure, HandshakeError, Hello, Item, MembershipChange, Request, Response, Sender, SessionKey,
-    Status,
+    Answer, BootInfo, Failure, HandshakeError, Hello, Item, MembershipChange, Request, Response, Sender,
+    SessionKey, Status,
 };
-pub use server::{Answer, ConnectionInfo, Handler, ServerContext, authenticate, serve};
 pub use tls::{Credentials, Security, TlsFiles};

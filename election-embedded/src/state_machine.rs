@@ -16,9 +16,11 @@ mod state;
 mod tests;
 mod watchers;
 
-pub use command::{CandidacyId, Command, Incarnation, NodeId, Outcome, Refusal, SessionId, TTL_BOUNDS_MS};
+pub(crate) use command::TTL_BOUNDS_MS;
+pub use command::{CandidacyId, Command, Incarnation, NodeId, Outcome, Refusal, SessionId};
 pub use members::MemberState;
 pub use queries::{CandidacyState, ElectionSummary, LeaderRecord, Member};
 pub use replica::{Replica, Term};
-pub use state::{INDEX_BITS, KEY_BITS, MAX_EPOCH, QueueEntry, State};
+pub(crate) use state::KEY_BITS;
+pub use state::{INDEX_BITS, MAX_EPOCH, QueueEntry, State};
 pub use watchers::{SessionEvent, View};

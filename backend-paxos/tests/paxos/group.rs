@@ -10,7 +10,7 @@ use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
 use election_embedded::network::{
     CallError, ClusterClient, Failure, Request, Response, Security, SessionKey,
 };
-use election_paxos::{MAX_TTL, PaxosAdmin, PaxosConfig, PaxosCoordinator, PaxosMember};
+use election_paxos::{MAX_TTL, PaxosConfig, PaxosCoordinator, PaxosMember};
 use tempfile::NamedTempFile;
 use testkit::ports::Port;
 use testkit::until;
@@ -157,7 +157,7 @@ async fn five_members_survive_the_loss_of_two_proposers_with_their_leaderships()
     }
     let later = lead(&client, "other", Candidate::new("a")?).await?;
     assert!(later.token() > leadership.check()?);
-    let admin = PaxosAdmin::new(&group.config("")?)?;
+    let admin = group.config("")?.admin()?;
     assert_eq!(admin.elections().await?.len(), 2);
     Ok(())
 }

@@ -17,6 +17,9 @@ use std::time::Duration;
 use election_core::Backoff;
 use election_core::backend::log_due;
 use election_core::clock::Instant;
+use election_embedded::network::{
+    CallError, ClusterClient, Failure, MembershipChange, NodeClient, Request, Security, Status,
+};
 use futures::future::{self, BoxFuture, FutureExt, TryFutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::WatchReceiver;
@@ -28,9 +31,6 @@ use tokio::time::sleep;
 use super::context::{NodeContext, comma_separated};
 use crate::config::{Join, RaftConfig};
 use crate::error::NodeError;
-use crate::network::{
-    CallError, ClusterClient, Failure, MembershipChange, NodeClient, Request, Security, Status,
-};
 use crate::raft_network::fetch_status;
 use crate::types::{Membership, NodeId, TypeConfig};
 

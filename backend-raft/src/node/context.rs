@@ -5,15 +5,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use election_core::clock::Instant;
-use election_embedded::read_index::ReadIndex;
+use election_embedded::network::BootInfo;
+use election_embedded::server::ReadIndex;
+use election_embedded::state_machine::{Incarnation, Member, MemberState, Replica};
 use openraft::async_runtime::WatchReceiver;
 
 use super::engine::RaftEngine;
 use crate::config::RaftTiming;
-use crate::network::BootInfo;
 use crate::raft_adapter::Raft;
 use crate::raft_network::Peers;
-use crate::state_machine::{Incarnation, Member, MemberState, Replica};
 use crate::store::LogStore;
 use crate::types::{Membership, NodeId};
 

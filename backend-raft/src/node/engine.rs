@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_embedded::network::{Failure, limits};
+use election_embedded::state_machine::{Command, Outcome};
 use election_embedded::{Engine, spawn};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -14,9 +16,7 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::network::{Failure, limits};
 use crate::raft_adapter::Raft;
-use crate::state_machine::{Command, Outcome};
 use crate::types::{NodeId, TypeConfig};
 
 type Proposal = (Arc<Command>, ProgressResponder<TypeConfig, ClientWriteResult<TypeConfig>>);

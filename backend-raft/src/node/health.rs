@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::clock::Instant;
+use election_embedded::network::HandshakeError;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
@@ -15,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use super::context::NodeContext;
 use super::leader;
 use crate::error::NodeError;
-use crate::network::HandshakeError;
 use crate::raft_network::fetch_status;
 use crate::types::NodeId;
 

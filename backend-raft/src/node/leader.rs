@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_embedded::expiry::expire_sessions;
+use election_embedded::server::expire_sessions;
+use election_embedded::state_machine::{Command, SessionId};
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::impls::ProgressResponder;
@@ -16,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use super::context::NodeContext;
 use crate::metrics;
 use crate::raft_adapter::Raft;
-use crate::state_machine::{Command, SessionId};
 use crate::types::{CommittedLeaderId, NodeId};
 
 pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);

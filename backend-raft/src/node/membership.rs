@@ -15,6 +15,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use election_core::clock::Instant;
+use election_embedded::network::{Failure, MembershipChange};
+use election_embedded::state_machine::{Command, Incarnation, Member, Outcome};
 use election_embedded::{Engine, spawn};
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
@@ -26,9 +28,7 @@ use tokio::time::{sleep, timeout};
 use super::context::{NodeContext, comma_separated, owns_directory};
 use super::engine::fatal;
 use super::leader;
-use crate::network::{Failure, MembershipChange};
 use crate::raft_network::fetch_status;
-use crate::state_machine::{Command, Incarnation, Member, Outcome};
 use crate::types::NodeId;
 
 /// A larger group makes every commit slower, for no useful gain in fault tolerance.

@@ -5,7 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use election_core::clock::Instant;
-use election_embedded::client_service::ClientService;
+use election_embedded::network::{
+    Answer, BootInfo, Failure, HandshakeError, Hello, LocalNode, Principal, Request, Response, Security,
+    Sender, VerifyPeer,
+};
+use election_embedded::server::{ClientService, ConnectionInfo, CopyDetector, Handler, authenticate};
+use election_embedded::state_machine::{Incarnation, Replica};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
@@ -17,14 +22,9 @@ use super::context::{NodeContext, owns_directory};
 use super::engine::fatal;
 use super::membership::MembershipChanger;
 use super::status;
-use crate::network::{
-    Answer, BootInfo, ConnectionInfo, CopyDetector, Failure, Handler, HandshakeError, Hello, LocalNode,
-    Principal, Request, Response, Security, Sender, VerifyPeer, authenticate,
-};
 use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
 use crate::raft_network::fetch_status;
 use crate::raft_network::snapshot_receiver::SnapshotReceiver;
-use crate::state_machine::{Incarnation, Replica};
 use crate::store::LogStore;
 use crate::types::{NodeId, Snapshot};
 

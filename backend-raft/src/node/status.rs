@@ -4,6 +4,8 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use election_core::clock::Instant;
+use election_embedded::network::{Failure, Request, Response, Status};
+use election_embedded::server::ConnectionLimiter;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -12,7 +14,6 @@ use super::context::NodeContext;
 use super::engine::fatal;
 use super::leader;
 use crate::metrics::{self, set};
-use crate::network::{ConnectionLimiter, Failure, Request, Response, Status};
 use crate::store::SnapshotFile;
 use crate::types::LogId;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_embedded::host::host;
+use election_embedded::network::{Answer, Failure, LocalNode, Request, Security};
 use futures::future::{self, BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use super::Node;
 use super::raft_service::RaftService;
 use crate::config::{NodeConfig, RaftConfig};
 use crate::error::NodeError;
-use crate::network::{Answer, Failure, LocalNode, Request, Security};
 use crate::types::NodeId;
 
 /// The wait before a failed node is restarted. It is long because a likely cause is a full disk, and every attempt

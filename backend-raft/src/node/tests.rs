@@ -9,6 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use election_embedded::network::{
+    Answer, Failure, Identity, Item, LocalNode, Principal, Request, Response, Security, Sender, SessionKey,
+};
+use election_embedded::server::{ConnectionInfo, Handler};
+use election_embedded::state_machine::{CandidacyId, Command, Outcome, SessionEvent};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use tokio::net::TcpListener;
@@ -16,12 +21,7 @@ use tokio::net::TcpListener;
 use super::Node;
 use crate::config::{NodeConfig, Profile, RaftConfig};
 use crate::error::NodeError;
-use crate::network::{
-    Answer, ConnectionInfo, Failure, Handler, Identity, Item, LocalNode, Principal, Request, Response,
-    Security, Sender, SessionKey,
-};
 use crate::raft_messages::{RaftRequest, encode};
-use crate::state_machine::{CandidacyId, Command, Outcome, SessionEvent};
 use crate::store::Store;
 use crate::store::tests::faulty_disk::Disk;
 

@@ -54,10 +54,10 @@ mod tests {
 
     use super::super::tests::peers;
     use super::*;
-    use crate::network::{Request, Response};
     use crate::raft_messages::{RaftRequest, RaftResponse, decode, encode};
     use crate::tests::samples::{log_id, vote};
     use crate::types::Entry;
+    use election_embedded::network::{Request, Response};
 
     const MAX_DELAY: Duration = Duration::from_millis(50);
 

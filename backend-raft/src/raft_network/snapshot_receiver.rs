@@ -1,8 +1,8 @@
 //! [`SnapshotReceiver`]: reassembles the snapshot that the Raft leader sends in chunks.
 
 use bytes::{Bytes, BytesMut};
+use election_embedded::network::Failure;
 
-use crate::network::Failure;
 use crate::raft_messages::SnapshotChunk;
 use crate::types::{NodeId, SnapshotMeta, Vote};
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use election_embedded::data_dir::Directory;
+use election_embedded::state_machine::{CandidacyId, Command};
 use election_embedded::testing::disk::{Faults, SimulatedDisk};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -13,7 +14,6 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, RaftLogReader};
 
 use super::{Store, StoreError};
-use crate::state_machine::{CandidacyId, Command};
 use crate::types::{CommittedLeaderId, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// An operation on the store.

@@ -10,6 +10,7 @@ use std::task::{Poll, ready};
 use election_core::clock::Instant;
 use election_embedded::data_dir::Directory;
 use election_embedded::host::{BlockingWork, host};
+use election_embedded::state_machine::Incarnation;
 use futures::stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
@@ -19,7 +20,6 @@ use tokio::sync::oneshot;
 use super::error::Failure;
 use super::wal::{self, Change, Contents, Wal};
 use crate::metrics;
-use crate::state_machine::Incarnation;
 use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote};
 
 /// The size of one replication batch, which may be exceeded by one entry. On a link of 10 Mbit/s a batch delays

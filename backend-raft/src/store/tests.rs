@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use election_embedded::state_machine::{Command, Replica, State};
 use openraft::StorageError;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftStateMachine};
@@ -20,7 +21,6 @@ use tempfile::TempDir;
 use self::faulty_disk::Disk;
 use super::{Change, LogStore, Store, StoreError};
 use crate::raft_adapter::StateMachineAdapter;
-use crate::state_machine::{Command, Replica, State};
 use crate::types::{CommittedLeaderId, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
 struct Builder;
@@ -72,7 +72,7 @@ fn entry(index: u64, bytes: usize) -> Entry {
 
 fn entry_of(index: u64, value: Vec<u8>) -> Entry {
     let command = Command::Campaign {
-        candidacy: crate::state_machine::CandidacyId { session: 1, number: index },
+        candidacy: election_embedded::state_machine::CandidacyId { session: 1, number: index },
         floor: 0,
         election: "e".into(),
         id: "c".into(),

@@ -18,6 +18,7 @@ use std::io;
 use std::sync::Arc;
 
 use election_embedded::data_dir::{DataFile, Directory};
+use election_embedded::state_machine::Incarnation;
 use openraft::entry::RaftEntry;
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,6 @@ use serde::{Deserialize, Serialize};
 use super::checksum;
 use super::error::StoreError;
 use super::snapshot::SNAPSHOT;
-use crate::state_machine::Incarnation;
 use crate::types::{Entry, LogId, NodeId, Vote};
 
 /// The file of the log.

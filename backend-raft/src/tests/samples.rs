@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use election_embedded::state_machine::Command;
 use election_embedded::testing::commands;
 use openraft::entry::RaftEntry;
 use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
@@ -13,7 +14,6 @@ use openraft::vote::RaftLeaderId;
 use openraft::{BasicNode, EntryPayload, Membership};
 
 use crate::raft_messages::{RaftRequest, RaftResponse, SnapshotChunk, TransferLeader};
-use crate::state_machine::Command;
 use crate::store::Change;
 use crate::types::{CommittedLeaderId, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use election_raft::{RaftAdmin, Role, Transport};
+use election_raft::{Admin, Role, Transport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::{Cluster, eventually, secured, soon};
 
 /// An administrator of the group.
-pub(crate) fn admin(cluster: &Cluster) -> RaftAdmin {
+pub(crate) fn admin(cluster: &Cluster) -> Admin {
     let config = cluster.client_config();
     let config = match &config.transport {
         Transport::Tls(_) => secured(config, &cluster.authority().admin("ops", "election")),
         _ => config,
     };
-    RaftAdmin::new(&config).unwrap()
+    config.admin().unwrap()
 }
 
 /// Waits until the group is healthy and `node` has `role`, or with `None` is no member.
-pub(crate) async fn wait_for_role(admin: &RaftAdmin, node: u64, role: Option<Role>) {
+pub(crate) async fn wait_for_role(admin: &Admin, node: u64, role: Option<Role>) {
     eventually("the role", async || {
         let status = admin.status().await;
         let found = status.members.iter().find(|member| member.id == node).map(|member| member.role);
@@ -30,7 +30,7 @@ pub(crate) async fn wait_for_role(admin: &RaftAdmin, node: u64, role: Option<Rol
 
 /// Waits until the commit index stops moving, and returns it. (A new group first records its members' data
 /// directories.)
-pub(crate) async fn wait_until_idle(admin: &RaftAdmin) -> u64 {
+pub(crate) async fn wait_until_idle(admin: &Admin) -> u64 {
     soon("a quiet group", async {
         let mut before = 0;
         loop {
@@ -48,7 +48,7 @@ pub(crate) async fn wait_until_idle(admin: &RaftAdmin) -> u64 {
 
 /// Removes a member, retrying while another change is in progress. That can happen even after a join is complete: the
 /// new node repeats its join request if the Raft leader died before responding.
-pub(crate) async fn remove_member(admin: &RaftAdmin, node: u64) -> Vec<(u64, String)> {
+pub(crate) async fn remove_member(admin: &Admin, node: u64) -> Vec<(u64, String)> {
     eventually("the removal", async || match admin.remove_member(node, false).await {
         Err(error) if error.to_string().contains("retry when it is done") => None,
         answer => Some(answer.unwrap()),

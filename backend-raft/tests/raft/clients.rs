@@ -7,13 +7,13 @@ use crate::common::{Cluster, PATIENCE, TTL, candidate, elapsed, eventually, next
 
 use election_core::clock::Instant;
 use election_core::{Coordinator, ElectionName, FencingToken, Kind, Loss};
-use election_raft::{Profile, RaftAdmin, RaftConfig, RaftCoordinator, RaftMember, Role};
+use election_raft::{Admin, Profile, RaftConfig, RaftCoordinator, RaftMember, Role};
 use futures::StreamExt;
 use testkit::ports::Port;
 use tokio::runtime::Builder;
 
 /// Waits until `election` has `length` candidates.
-async fn wait_for_queue(admin: &RaftAdmin, election: &ElectionName, length: usize) {
+async fn wait_for_queue(admin: &Admin, election: &ElectionName, length: usize) {
     eventually("the queue", async || (admin.queue(election).await.unwrap().len() == length).then_some(()))
         .await;
 }

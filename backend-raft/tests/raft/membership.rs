@@ -7,7 +7,7 @@ use crate::common::workloads::{Contenders, MonitoredLeadership};
 use crate::common::{Cluster, TTL, candidate, eventually, is_raft_leader, soon, win};
 
 use election_core::{Coordinator, Kind, LeaderEvent};
-use election_raft::{RaftAdmin, RaftConfig, RaftCoordinator, Role};
+use election_raft::{RaftConfig, RaftCoordinator, Role};
 use futures::StreamExt;
 use testkit::proxy::{Direction, Proxy};
 
@@ -107,7 +107,7 @@ async fn a_member_is_added_replaced_and_removed_and_no_leadership_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_change_over_tls_and_a_client_may_not_change_them() {
     let cluster = Cluster::start_secure("profile=wan");
-    let client = RaftAdmin::new(&cluster.client_config()).unwrap();
+    let client = cluster.client_config().admin().unwrap();
     for error in [
         soon("refused", client.remove_member(1, true)).await.unwrap_err(),
         soon("refused", client.add_member(4, "127.0.0.1:1", None)).await.unwrap_err(),

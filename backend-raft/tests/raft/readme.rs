@@ -7,7 +7,7 @@ use crate::common::{Cluster, secured, soon};
 use election_embedded::testing::certificates::Files;
 
 use election_core::{Candidate, Coordinator, ElectionName};
-use election_raft::{RaftAdmin, RaftConfig, RaftCoordinator};
+use election_raft::{RaftConfig, RaftCoordinator};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_certificates_of_the_readme_form_a_group() {
@@ -42,7 +42,7 @@ async fn the_certificates_of_the_readme_form_a_group() {
     let client = soon("a client", RaftCoordinator::connect(client)).await.unwrap();
     let elector = client.elector("billing").unwrap();
     let leadership = soon("won", elector.campaign(Candidate::new("one").unwrap())).await.unwrap();
-    let (admin, election) = (RaftAdmin::new(&config("ops")).unwrap(), ElectionName::new("billing").unwrap());
+    let (admin, election) = (config("ops").admin().unwrap(), ElectionName::new("billing").unwrap());
     let queue = soon("the queue", admin.queue(&election)).await.unwrap();
     assert!(soon("removed", admin.remove(&election, &queue[0])).await.unwrap());
     soon("to be deposed", leadership.lost()).await;

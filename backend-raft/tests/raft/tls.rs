@@ -6,7 +6,7 @@ use crate::common::{self, Cluster, candidate, next_leader, secured, soon};
 use election_embedded::testing::certificates::{Authority, EXPIRED, Files, VALID};
 
 use election_core::{Coordinator, ElectionName, Kind, LeaderEvent};
-use election_raft::{RaftAdmin, RaftConfig, RaftCoordinator};
+use election_raft::{RaftConfig, RaftCoordinator};
 use futures::StreamExt;
 use testkit::ports::Port;
 
@@ -48,7 +48,7 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
     let lead = async || soon("won", client.elector("e").unwrap().campaign(candidate("one"))).await.unwrap();
     let leadership = lead().await;
     let authority = cluster.authority();
-    let admin = |files: &Files| RaftAdmin::new(&secured(cluster.client_config(), files)).unwrap();
+    let admin = |files: &Files| secured(cluster.client_config(), files).admin().unwrap();
 
     // A client may not even remove its own record this way, only through its session.
     for who in ["one", "other"] {

@@ -149,7 +149,7 @@ impl Group {
         #[cfg(feature = "paxos")]
         if self.backend == Backend::Paxos {
             let config = election::paxos::PaxosConfig::from_url(&self.url(ttl))?;
-            let status = election::paxos::PaxosAdmin::new(&config)?.status().await;
+            let status = config.admin()?.status().await;
             // Callers stop the leader next. That would cost the majority while a restarted member has no seat yet.
             let all_seated = status.members.iter().all(|member| status.is_ready(member.id));
             return Ok((status.leader.filter(|_| all_seated), status.committed));
@@ -157,7 +157,7 @@ impl Group {
         #[cfg(feature = "raft")]
         {
             let config = election_raft::RaftConfig::from_url(&self.url(ttl))?;
-            let status = election_raft::RaftAdmin::new(&config)?.status().await;
+            let status = config.admin()?.status().await;
             Ok((status.leader, status.committed))
         }
         #[cfg(not(feature = "raft"))]

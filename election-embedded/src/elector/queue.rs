@@ -9,7 +9,7 @@ use crate::network::{ClusterClient, Request, Response};
 use crate::state_machine::QueueEntry;
 
 /// Reads the queue of an election page by page, the leader first. Each page may take up to `timeout`.
-pub async fn read_queue(
+pub(crate) async fn read_queue(
     client: &ClusterClient,
     election: &ElectionName,
     timeout: Duration,

@@ -23,11 +23,11 @@ use crate::spawn;
 const STREAM_BUFFER: usize = 4096;
 
 /// A response, and the items that follow it if the request opened a stream.
-pub(super) type Reply = (Response, Subscription);
+pub(crate) type Reply = (Response, Subscription);
 
 /// The items of a stream. Dropping it cancels the stream on the server.
 #[derive(Default)]
-pub struct Subscription(pub(super) Option<BoxStream<'static, Item>>);
+pub(crate) struct Subscription(pub(crate) Option<BoxStream<'static, Item>>);
 
 impl Subscription {
     /// The next item; `None` once the stream has ended, for whatever reason. Cancel safe.
@@ -62,7 +62,7 @@ impl Pending {
 }
 
 /// One connection to one node. It closes when it is dropped.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     frames: mpsc::Sender<Bytes>,
     pending: Arc<Pending>,
     next_id: AtomicU64,
@@ -72,7 +72,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Spawns the tasks that read and write a socket whose handshake is complete.
-    pub(super) fn start(reader: FrameReader, writer: FrameWriter, sender: Sender) -> io::Result<Arc<Self>> {
+    pub(crate) fn start(reader: FrameReader, writer: FrameWriter, sender: Sender) -> io::Result<Arc<Self>> {
         let (frames, queue) = mpsc::channel(frame::SEND_QUEUE);
         let writing = spawn(writer.run(queue, frame::encode(&ClientMessage::Ping)?, sender).map(drop));
         let pending = Arc::new(Pending(Mutex::new(Ok(HashMap::new()))));
@@ -96,12 +96,12 @@ impl Connection {
         }))
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.frames.is_closed() || self.pending.lock().is_err()
     }
 
     /// Closes the connection, and fails its pending requests.
-    pub(super) fn close(&self, why: String) {
+    pub(crate) fn close(&self, why: String) {
         self.pending.close(why);
         self.stop.cancel();
     }
@@ -116,7 +116,7 @@ impl Connection {
     ///
     /// # Cancel safety
     /// Dropping the future discards the response. The request may still take effect.
-    pub(super) async fn send(self: &Arc<Self>, request: Request) -> Result<Reply, CallError> {
+    pub(crate) async fn send(self: &Arc<Self>, request: Request) -> Result<Reply, CallError> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let is_stream = request.is_stream();
         let frame = frame::encode(&ClientMessage::Call { id, request })?;

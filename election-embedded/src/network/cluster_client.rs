@@ -1,5 +1,8 @@
 //! [`ClusterClient`]: sends requests to the group leader. It finds that leader, follows redirects, and retries.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,17 +22,16 @@ use super::client_connection::{Reply, Subscription};
 use super::error::{CallError, ClusterError};
 use super::limits;
 use super::member_list::{Clients, MemberList};
-use super::protocol::{Failure, HandshakeError, Item, Request, Response, Status};
-use super::server::Answer;
+use super::protocol::{Answer, Failure, HandshakeError, Item, Request, Response, Status};
 use super::tls::Security;
 use crate::state_machine::{Command, Member, NodeId};
 
 /// Campaigns in flight per process; withdrawals have the same limit. A node would not accept more from one principal.
-pub(super) const MAX_WRITES: usize = limits::QUOTA_WRITES;
+const MAX_WRITES: usize = limits::QUOTA_WRITES;
 /// A request with a value counts against `MAX_WRITES` once for every `BYTES_PER_WRITE` bytes of the value, rounded up.
 const BYTES_PER_WRITE: usize = 2048;
 /// Reads in flight per process, including observations that are being opened.
-pub(super) const MAX_READS: usize = 256;
+const MAX_READS: usize = 256;
 // Campaigns, withdrawals and reads together must not fill a connection: renewals must always find a free slot.
 const _: () = assert!(2 * MAX_WRITES + MAX_READS < limits::MAX_IN_FLIGHT);
 
@@ -110,7 +112,7 @@ impl ClusterClient {
     }
 
     /// Like [`call`](Self::call). Sets `maybe_applied` if an earlier attempt may have taken effect.
-    pub async fn call_tracking_retries(
+    pub(crate) async fn call_tracking_retries(
         &self,
         request: Request,
         within: Duration,
@@ -123,7 +125,11 @@ impl ClusterClient {
     ///
     /// The stream ends when another request finds a new leader, because it may hang on the old one. It also ends when
     /// the seeds turn out to belong to two clusters.
-    pub async fn stream(&self, request: Request, within: Duration) -> Result<Subscription, ClusterError> {
+    pub(crate) async fn stream(
+        &self,
+        request: Request,
+        within: Duration,
+    ) -> Result<Subscription, ClusterError> {
         let (_, Subscription(items)) = self.send(request, within, &mut false).await?;
         let mut leader = self.leader.subscribe();
         // Two clusters may have been found while the request was in flight, before we subscribed.
@@ -318,13 +324,13 @@ impl ClusterClient {
     }
 
     /// Makes later requests start with another member. Call it when the presumed leader is slow.
-    pub fn suspect_leader(&self) {
+    pub(crate) fn suspect_leader(&self) {
         let guess = self.leader_guess.load(Ordering::Relaxed);
         self.replace_guess(guess, self.members.after(guess));
     }
 
     /// Raises the watermark (the highest log position seen) to a position that a stream or a read has reported.
-    pub fn observe_position(&self, position: u64) {
+    pub(crate) fn observe_position(&self, position: u64) {
         self.watermark.raise(position);
     }
 
@@ -344,7 +350,7 @@ impl ClusterClient {
     }
 
     /// Keeps the member list up to date. Never returns.
-    pub async fn follow_members(&self) {
+    pub(crate) async fn follow_members(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
         loop {
             if let Ok(mut items) = self.stream(Request::WatchMembers, WATCH_MEMBERS_TIMEOUT).await {
@@ -360,7 +366,7 @@ impl ClusterClient {
     /// Checks that all seeds belong to one cluster, since two clusters would elect two leaders in each election.
     /// Returns when every seed has answered once. A process with a local member skips this check, because the members
     /// compare their lists: on Raft when they form the cluster, on Paxos in every handshake, this client's too.
-    pub async fn verify_single_cluster(&self) {
+    pub(crate) async fn verify_single_cluster(&self) {
         let mut pending =
             if self.local.is_some() { Clients::new() } else { self.members.temporary_seed_clients() };
         // By member id: its address, and the seed that first reported it. Within one cluster an id never changes its
@@ -399,12 +405,12 @@ impl ClusterClient {
     }
 
     /// Waits briefly for the first round of [`verify_single_cluster`](Self::verify_single_cluster).
-    pub async fn wait_verified(&self) {
+    pub(crate) async fn wait_verified(&self) {
         timeout(VERIFY_TIMEOUT, self.verified.cancelled()).await.ok();
     }
 
     /// Fails if the seeds are known to belong to two clusters.
-    pub fn check_single_cluster(&self) -> Result<(), ClusterError> {
+    pub(crate) fn check_single_cluster(&self) -> Result<(), ClusterError> {
         let error = |why: &Arc<str>| Err(self.error(Duration::ZERO, CallError::TwoClusters(why.clone())));
         self.two_clusters.get().map_or(Ok(()), error)
     }
@@ -475,13 +481,13 @@ fn is_less_informative(error: &CallError, than: &CallError) -> bool {
 /// and was recreated. Fencing tokens are log positions, so they would then go backwards. Such responses are rejected
 /// until the operator raises the epoch, which forms the high bits of every position.
 #[derive(Debug, Default)]
-pub(super) struct Watermark {
+struct Watermark {
     highest: AtomicU64,
     logged: AtomicBool,
 }
 
 impl Watermark {
-    pub(super) fn get(&self) -> u64 {
+    fn get(&self) -> u64 {
         self.highest.load(Ordering::SeqCst)
     }
 
@@ -490,7 +496,7 @@ impl Watermark {
     }
 
     /// Checks the position of a response against the watermark from `before` its request was sent.
-    pub(super) fn check(&self, before: u64, position: u64) -> Result<(), CallError> {
+    fn check(&self, before: u64, position: u64) -> Result<(), CallError> {
         if position < before {
             let error = CallError::ClusterRecreated { before, now: position };
             if !self.logged.swap(true, Ordering::Relaxed) {

@@ -125,13 +125,13 @@ impl ClusterError {
     /// Whether the session must be given up. Either the cluster says that it belongs to another client (this process's
     /// certificate has changed, or a recreated cluster has reused the id), or there are two clusters, each of which
     /// could elect a leader.
-    pub fn is_session_rejected(&self) -> bool {
+    pub(crate) fn is_session_rejected(&self) -> bool {
         matches!(self.last, CallError::Failure(Failure::Forbidden { .. }) | CallError::TwoClusters(_))
     }
 
     /// Whether an error that looks like misconfiguration is likely to pass, because the same configuration worked
     /// before. In Kubernetes, for example, restarted members may swap IP addresses before DNS catches up.
-    pub fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         let wrong_peer = matches!(
             self.last,
             CallError::Refused(
@@ -145,7 +145,7 @@ impl ClusterError {
     }
 
     /// Whether the request exceeded a limit of the node.
-    pub fn is_limit(&self) -> bool {
+    pub(crate) fn is_limit(&self) -> bool {
         matches!(self.last, CallError::Failure(Failure::LimitExceeded { .. }))
     }
 }

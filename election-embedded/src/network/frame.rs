@@ -20,14 +20,14 @@ use crate::host::Socket;
 /// The size of the length prefix.
 const HEADER: usize = size_of::<u32>();
 /// The capacity of a connection's send queue, in frames.
-pub(super) const SEND_QUEUE: usize = 1024;
+pub(crate) const SEND_QUEUE: usize = 1024;
 /// Small frames are batched into writes of up to this many bytes.
 const BATCH_BYTES: usize = 16 * 1024;
 /// An idle connection sends a keepalive this often.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The error for a peer that violates the protocol.
-pub(super) fn invalid(why: impl Into<String>) -> io::Error {
+pub(crate) fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
 }
 
 /// The length of a message's frame, without encoding it.
-pub(super) fn length(message: &impl Serialize) -> io::Result<usize> {
+pub(crate) fn length(message: &impl Serialize) -> io::Result<usize> {
     let length = postcard::serialize_with_flavor(message, Size::default()).map_err(io::Error::other)?;
     Ok(HEADER + length)
 }
@@ -60,12 +60,12 @@ pub(crate) fn split(socket: Socket, max_length: usize) -> (FrameReader, FrameWri
 pub(crate) struct FrameReader(FramedRead<ReadHalf<Socket>, LengthDelimitedCodec>);
 
 impl FrameReader {
-    pub(super) fn set_max_length(&mut self, max_length: usize) {
+    pub(crate) fn set_max_length(&mut self, max_length: usize) {
         self.0.decoder_mut().set_max_frame_length(max_length);
     }
 
     /// The next frame, which must be complete `within` this time. `None` at the end of the stream.
-    pub(super) async fn next_frame(&mut self, within: Duration) -> io::Result<Option<BytesMut>> {
+    pub(crate) async fn next_frame(&mut self, within: Duration) -> io::Result<Option<BytesMut>> {
         let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "read timed out: the peer is silent");
         timeout(within, self.0.next()).await.map_err(silent)?.transpose().map_err(|error| {
             match error.get_ref().is_some_and(|inner| inner.is::<LengthDelimitedCodecError>()) {
@@ -83,7 +83,7 @@ impl FrameReader {
     }
 
     /// Discards all input until the peer closes the connection.
-    pub(super) async fn drain(&mut self) {
+    pub(crate) async fn drain(&mut self) {
         tokio::io::copy(self.0.get_mut(), &mut tokio::io::sink()).await.ok();
     }
 }
@@ -92,7 +92,7 @@ pub(crate) struct FrameWriter(WriteHalf<Socket>);
 
 impl FrameWriter {
     /// Writes and flushes encoded frames.
-    pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if bytes.is_empty() {
             return Ok(());
         }
@@ -105,13 +105,13 @@ impl FrameWriter {
         timeout(WRITE_TIMEOUT, write).await.map_err(stalled)?
     }
 
-    pub(super) async fn shutdown(&mut self) -> io::Result<()> {
+    pub(crate) async fn shutdown(&mut self) -> io::Result<()> {
         self.0.shutdown().await
     }
 
     /// Writes the frames of `queue` in batches until it is closed, and `keepalive` when idle. `opened_by` is the side
     /// that opened the connection.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         mut self,
         mut queue: mpsc::Receiver<Bytes>,
         keepalive: Bytes,

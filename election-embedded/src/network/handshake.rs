@@ -26,7 +26,7 @@ const LINGER: Duration = Duration::from_millis(500);
 const PING_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A socket after the TLS handshake, if there was one.
-pub(super) struct Transport {
+pub(crate) struct Transport {
     pub reader: FrameReader,
     pub writer: FrameWriter,
     /// `None` without TLS.
@@ -40,12 +40,12 @@ impl Transport {
     }
 
     /// Completes the handshake on the server.
-    pub(super) async fn welcome(&mut self, boot: BootInfo) -> io::Result<()> {
+    pub(crate) async fn welcome(&mut self, boot: BootInfo) -> io::Result<()> {
         self.writer.write(&frame::encode(&HandshakeResult::Ok(Welcome { boot }))?).await
     }
 
     /// Tells the peer why it is rejected, and returns the error to log.
-    pub(super) async fn reject(mut self, error: HandshakeError) -> io::Error {
+    pub(crate) async fn reject(mut self, error: HandshakeError) -> io::Error {
         let logged = io::Error::new(io::ErrorKind::PermissionDenied, error.to_string());
         let send = async {
             self.writer.write(&frame::encode(&HandshakeResult::Err(error))?).await?;
@@ -60,7 +60,7 @@ impl Transport {
 }
 
 /// The client side. Returns the server's [`BootInfo`].
-pub(super) async fn connect(
+pub(crate) async fn connect(
     socket: Socket,
     hello: &Hello,
     security: &Security,
@@ -105,7 +105,7 @@ async fn keep_pinging(writer: &mut FrameWriter, ping: bytes::Bytes) -> Infallibl
 /// The server side, up to the peer's `Hello`. The caller then calls [`Transport::welcome`] or [`Transport::reject`].
 ///
 /// Also returns the peer's principal or, if its certificate has no identity in this cluster, the names in it.
-pub(super) async fn accept(
+pub(crate) async fn accept(
     socket: Socket,
     from: IpAddr,
     security: &Security,

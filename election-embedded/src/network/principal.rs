@@ -32,7 +32,7 @@ impl Principal {
     }
 
     /// Whether it may remove other clients' candidacies and sessions. Without TLS every peer may.
-    pub fn is_admin(&self) -> bool {
+    pub(crate) fn is_admin(&self) -> bool {
         match self {
             Self::Certificate(Identity::Node(_) | Identity::Admin(_)) | Self::Address(_) => true,
             Self::Certificate(Identity::Client(_)) => false,
@@ -48,7 +48,7 @@ impl Principal {
     }
 
     /// Whether it may act as member `id`.
-    pub fn is_node(&self, id: NodeId) -> bool {
+    pub(crate) fn is_node(&self, id: NodeId) -> bool {
         match self {
             Self::Certificate(identity) => *identity == Identity::Node(id),
             Self::Address(_) => true,

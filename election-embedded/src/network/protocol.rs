@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
 
@@ -160,7 +161,7 @@ pub enum Request {
 
 impl Request {
     /// Whether it opens a stream.
-    pub(super) fn is_stream(&self) -> bool {
+    pub(crate) fn is_stream(&self) -> bool {
         matches!(self, Self::WatchSession { .. } | Self::Observe { .. } | Self::WatchMembers)
     }
 }
@@ -188,7 +189,7 @@ impl SessionKey {
     }
 
     /// The key's bytes.
-    pub fn to_bytes(self) -> [u8; 16] {
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
 }
@@ -532,4 +533,12 @@ pub enum Failure {
     /// The caller was removed or replaced after it connected.
     #[error(transparent)]
     Removed(HandshakeError),
+}
+
+/// A member's answer to a request, before it is put into messages.
+pub enum Answer {
+    /// A single response.
+    Once(Result<Response, Failure>),
+    /// A stream of items.
+    Stream(BoxStream<'static, Item>),
 }

@@ -24,7 +24,7 @@ use crate::metrics;
 use crate::state_machine::NodeId;
 
 /// How often an open connection revalidates its certificates.
-pub(super) const REVALIDATE_INTERVAL: Duration = Duration::from_secs(3);
+pub(crate) const REVALIDATE_INTERVAL: Duration = Duration::from_secs(3);
 /// A successful validation is cached for this long, unless the files change. With thousands of connections, verifying
 /// signatures would otherwise cost more than the requests.
 const VALIDATION_CACHE: Duration = Duration::from_secs(300);
@@ -220,7 +220,7 @@ impl PeerCertificates {
         self.revalidate_at(config, UnixTime::now())
     }
 
-    pub(super) fn revalidate_at(&mut self, config: Arc<TlsConfig>, now: UnixTime) -> Verdict {
+    pub(crate) fn revalidate_at(&mut self, config: Arc<TlsConfig>, now: UnixTime) -> Verdict {
         let replaced = !Arc::ptr_eq(&config, &self.config);
         if !replaced && now < self.cached_until {
             return Verdict::Valid;

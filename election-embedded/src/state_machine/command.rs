@@ -112,7 +112,7 @@ pub enum Command {
 }
 
 /// The shortest and the longest TTL of a session, in milliseconds.
-pub const TTL_BOUNDS_MS: std::ops::RangeInclusive<u64> = 20..=3_600_000;
+pub(crate) const TTL_BOUNDS_MS: std::ops::RangeInclusive<u64> = 20..=3_600_000;
 
 impl Command {
     /// Validates the command's arguments. Called before it is proposed, to keep garbage out of the log, and again when
@@ -232,7 +232,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// The `limit` label of the metric that counts refusals.
-    pub fn metric_label(self) -> &'static str {
+    pub(crate) fn metric_label(self) -> &'static str {
         match self {
             Self::Sessions => "sessions",
             Self::ClientSessions => "client_sessions",

@@ -78,7 +78,7 @@ impl MemberIds {
     }
 
     /// An id that was never used.
-    pub fn free(&self) -> NodeId {
+    pub(crate) fn free(&self) -> NodeId {
         self.0.keys().next_back().map_or(1, |last| last.saturating_add(1))
     }
 }

@@ -97,7 +97,7 @@ impl State {
     }
 
     /// Up to `limit` elections whose names sort after `after`.
-    pub fn summaries(&self, after: &str, limit: usize) -> Vec<ElectionSummary> {
+    pub(crate) fn summaries(&self, after: &str, limit: usize) -> Vec<ElectionSummary> {
         let from = (Bound::Excluded(after), Bound::Unbounded);
         let summary = |(name, queue): (&Arc<str>, &Arc<Queue>)| ElectionSummary {
             election: name.to_string(),
@@ -108,12 +108,12 @@ impl State {
     }
 
     /// Every session and its TTL in milliseconds.
-    pub fn sessions(&self) -> impl Iterator<Item = (SessionId, u64)> + '_ {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = (SessionId, u64)> + '_ {
         self.sessions.iter().map(|(id, session)| (*id, session.ttl_ms))
     }
 
     /// A session's nonce.
-    pub fn nonce(&self, id: SessionId) -> Option<u128> {
+    pub(crate) fn nonce(&self, id: SessionId) -> Option<u128> {
         self.sessions.get(&id).map(|session| session.nonce)
     }
 

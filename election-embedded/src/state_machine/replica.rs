@@ -185,14 +185,17 @@ impl Replica {
     }
 
     /// Waits until the earliest deadline may have changed.
-    pub async fn deadlines_changed(&self) {
+    pub(crate) async fn deadlines_changed(&self) {
         self.changed.notified().await;
     }
 
     /// Watches a session: first its state, then its changes. The state may already include some of those changes. The
     /// stream ends when the session ends, when this node steps down as group leader, or when the stream's reader lags.
     /// `None` if this node does not serve as group leader.
-    pub fn watch_session(&self, session: SessionId) -> Option<impl Stream<Item = SessionEvent> + use<>> {
+    pub(crate) fn watch_session(
+        &self,
+        session: SessionId,
+    ) -> Option<impl Stream<Item = SessionEvent> + use<>> {
         let mut inner = self.lock();
         inner.leading.as_ref()?;
         // Register no watcher for an unknown session. It would never fire, and clients can invent ids.
@@ -225,7 +228,7 @@ impl Replica {
     }
 
     /// Watches an election. `None` if this node does not serve as group leader.
-    pub fn watch_election(&self, election: &str) -> Option<watch::Receiver<View>> {
+    pub(crate) fn watch_election(&self, election: &str) -> Option<watch::Receiver<View>> {
         let mut guard = self.lock();
         let inner = &mut *guard;
         inner.leading.as_ref()?;
@@ -244,7 +247,7 @@ impl Replica {
     }
 
     /// See [`State::has_leftovers`].
-    pub fn has_leftovers(&self) -> bool {
+    pub(crate) fn has_leftovers(&self) -> bool {
         self.lock().state.has_leftovers()
     }
 
@@ -259,7 +262,7 @@ impl Replica {
     }
 
     /// An election's state in this replica. It may be stale unless a quorum has just confirmed this group leader.
-    pub fn view(&self, election: &str) -> View {
+    pub(crate) fn view(&self, election: &str) -> View {
         let inner = self.lock();
         View { at: inner.at(), leader: inner.state.leader(election) }
     }
@@ -286,7 +289,7 @@ impl Replica {
     }
 
     /// Up to `limit` elections whose names sort after `after`.
-    pub fn summaries(&self, after: &str, limit: usize) -> Vec<ElectionSummary> {
+    pub(crate) fn summaries(&self, after: &str, limit: usize) -> Vec<ElectionSummary> {
         self.lock().state.summaries(after, limit)
     }
 
@@ -296,7 +299,7 @@ impl Replica {
     }
 
     /// A session's nonce, if this replica knows the session.
-    pub fn nonce(&self, session: SessionId) -> Option<u128> {
+    pub(crate) fn nonce(&self, session: SessionId) -> Option<u128> {
         self.lock().state.nonce(session)
     }
 

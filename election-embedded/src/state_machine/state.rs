@@ -30,7 +30,7 @@ pub const INDEX_BITS: u32 = 44;
 pub const MAX_EPOCH: u64 = (1 << (63 - INDEX_BITS)) - 1;
 
 /// The low bits of a session's nonce hold the digest of its key. The high bits identify its client.
-pub const KEY_BITS: u32 = 80;
+pub(crate) const KEY_BITS: u32 = 80;
 
 /// Sessions and elections.
 ///
@@ -183,7 +183,7 @@ impl State {
     }
 
     /// The epoch of a position.
-    pub fn epoch_of(position: u64) -> u64 {
+    pub(crate) fn epoch_of(position: u64) -> u64 {
         position >> INDEX_BITS
     }
 
@@ -271,7 +271,7 @@ impl State {
 
     /// Whether ended sessions still have candidacies. If so, the group leader continues the clean-up by proposing an
     /// empty `ExpireSessions`.
-    pub fn has_leftovers(&self) -> bool {
+    pub(crate) fn has_leftovers(&self) -> bool {
         !self.ended.is_empty()
     }
 

@@ -41,7 +41,7 @@ pub enum SessionEvent {
 
 impl SessionEvent {
     /// The log position that the event carries, if any. A token is one: that of the entry that granted it.
-    pub fn at(&self) -> Option<u64> {
+    pub(crate) fn at(&self) -> Option<u64> {
         match self {
             Self::State { at, .. } | Self::Granted { token: at, .. } => Some(*at),
             Self::Deposed { .. } | Self::Gone => None,

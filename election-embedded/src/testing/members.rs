@@ -7,9 +7,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::boot;
 use crate::network::{
-    Answer, BootInfo, ConnectionInfo, ConnectionLimiter, ConnectionLimits, Failure, Handler, HandshakeError,
-    Hello, Principal, Request, Response, Security, ServerContext, serve,
+    Answer, BootInfo, Failure, HandshakeError, Hello, Principal, Request, Response, Security,
 };
+use crate::server::{ConnectionInfo, ConnectionLimiter, ConnectionLimits, Handler, ServerContext, serve};
 
 const ANYWHERE: &str = "127.0.0.1:0";
 

@@ -13,10 +13,10 @@ use anyhow::Context;
 use anyhow::{Result, bail};
 use async_trait::async_trait;
 #[cfg(feature = "raft")]
-use election::paxos::{PaxosAdmin, PaxosConfig};
+use election::paxos::PaxosConfig;
 use election_core::{ElectionName, conformance::Needs};
 #[cfg(feature = "raft")]
-use election_raft::{Admin, CandidateRecord, MemberStatus, Profile, RaftAdmin, RaftConfig};
+use election_raft::{Admin, CandidateRecord, MemberStatus, Profile, RaftConfig};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use crate::{READY_WITHIN, Record, server::Node, until};
@@ -383,9 +383,9 @@ pub(crate) fn raft_takeover(ttl: Duration) -> Duration {
 #[cfg(feature = "raft")]
 pub(crate) fn embedded_admin(url: &str) -> Result<Admin> {
     Ok(if url.starts_with("paxos") {
-        Admin::clone(&*PaxosAdmin::new(&PaxosConfig::from_url(url)?)?)
+        PaxosConfig::from_url(url)?.admin()?
     } else {
-        Admin::clone(&*RaftAdmin::new(&RaftConfig::from_url(url)?)?)
+        RaftConfig::from_url(url)?.admin()?
     })
 }
 
@@ -489,16 +489,12 @@ impl Service for RaftService {
     }
 
     async fn delete(&self, election: &ElectionName, record: &Record) -> Result<bool> {
-        let (session, number) = record.key.split_once('/').context("malformed record key")?;
-        let place = CandidateRecord {
-            session: session.parse()?,
-            number: number.parse()?,
-            id: String::new(),
-            token: None,
-        };
+        let queue = self.admin.queue(election).await?;
+        let place = queue.iter().find(|place| record.key == format!("{}/{}", place.session, place.number));
+        let place = place.with_context(|| format!("{} was removed before", record.key))?;
         // The admin client retries, so `false` may mean that an earlier attempt succeeded.
         anyhow::ensure!(
-            self.admin.remove(election, &place).await?,
+            self.admin.remove(election, place).await?,
             "{} was removed, now or before",
             record.key
         );

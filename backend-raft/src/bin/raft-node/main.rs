@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use cli::{Arguments, Command, MemberAddress};
 use election_core::{ElectionName, Error, Kind};
-use election_raft::{RaftAdmin, RaftConfig};
+use election_raft::{Admin, RaftConfig};
 
 const SUCCESS: u8 = 0;
 /// Exit code of a permanent failure.
@@ -44,8 +44,8 @@ fn config(url: &str) -> election_core::Result<RaftConfig> {
     Ok(config)
 }
 
-fn admin(url: &str) -> election_core::Result<RaftAdmin> {
-    RaftAdmin::new(&config(url)?)
+fn admin(url: &str) -> election_core::Result<Admin> {
+    config(url)?.admin()
 }
 
 async fn administer(command: Command) -> Exit {

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_embedded::network::{
+    Answer, Failure, Identity, LocalNode, MembershipChange, Principal, Request, Response, Sender, SessionKey,
+};
+use election_embedded::server::{ConnectionInfo, Handler};
+use election_embedded::state_machine::{CandidacyId, Command, Outcome, Refusal};
 use futures::{StreamExt, TryStreamExt, stream};
 use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{BasicNode, ChangeMembers};
 
 use super::{TIMEOUT, ask, campaign, open, single_node, write, written};
-use crate::network::{
-    Answer, ConnectionInfo, Failure, Handler, Identity, LocalNode, MembershipChange, Principal, Request,
-    Response, Sender, SessionKey,
-};
 use crate::node::Node;
 use crate::raft_messages::{self, RaftRequest, SnapshotChunk, TransferLeader};
-use crate::state_machine::{CandidacyId, Command, Outcome, Refusal};
 use crate::types::{SnapshotMeta, Vote};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use election_embedded::network::Status;
+use election_embedded::state_machine::Member;
 use futures::FutureExt;
 use openraft::RaftMetrics;
 use openraft::async_runtime::WatchSender;
 use openraft::type_config::TypeConfigExt;
 
-use crate::network::Status;
 use crate::node::bootstrap::{applied_membership, expected_address, list_conflict};
-use crate::state_machine::Member;
 use crate::tests::samples::log_id;
 use crate::types::{Membership, NodeId, TypeConfig};
 

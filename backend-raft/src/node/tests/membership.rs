@@ -4,6 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
 use std::time::Duration;
 
+use election_embedded::network::{
+    Answer, Failure, HandshakeError, Hello, Item, LocalNode, MembershipChange, Principal, Request, Response,
+    Security, Sender, SessionKey,
+};
+use election_embedded::server::Handler;
+use election_embedded::state_machine::{Command, SessionEvent};
 use futures::future::try_join_all;
 use futures::{FutureExt, StreamExt};
 use openraft::async_runtime::WatchReceiver;
@@ -12,12 +18,7 @@ use testkit::ports::Port;
 
 use super::{TIMEOUT, ask, single_node, start_serving};
 use crate::config::{Join, NodeConfig, RaftConfig};
-use crate::network::{
-    Answer, Failure, Handler, HandshakeError, Hello, Item, LocalNode, MembershipChange, Principal, Request,
-    Response, Security, Sender, SessionKey,
-};
 use crate::node::Node;
-use crate::state_machine::{Command, SessionEvent};
 use crate::store::tests::faulty_disk::Disk;
 use election_embedded::testing::members as testing;
 

@@ -5,15 +5,15 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use election_embedded::network::{Answer, Failure, LocalNode, Request, Response, Security, SessionKey};
+use election_embedded::state_machine::{CandidacyId, Outcome};
 use futures::{FutureExt, StreamExt};
 use testkit::ports::Port;
 
 use super::{TIMEOUT, campaign, reopen, start_on, start_serving};
 use crate::config::{Join, NodeConfig, Profile, RaftConfig};
-use crate::network::{Answer, Failure, LocalNode, Request, Response, Security, SessionKey};
 use crate::node::Node;
 use crate::node::supervisor::{RESTART_DELAY, Supervisor};
-use crate::state_machine::{CandidacyId, Outcome};
 use crate::store::tests::faulty_disk::Disk;
 
 async fn call(member: &Arc<dyn LocalNode>, request: Request) -> Result<Response, Failure> {

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use election_core::{ElectionName, Error, Kind};
-use election_embedded::admin::Admin;
-use election_paxos::PaxosAdmin;
-use election_raft::RaftAdmin;
+use election_embedded::Admin;
 use history::{Effect, Fault, Phase};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -23,19 +21,16 @@ pub(super) async fn run(
     recorder: &Recorder,
     mut rng: StdRng,
 ) -> Result<(), Error> {
-    let (admin, raft): (Admin, _) = match config {
-        Engine::Raft { config, .. } => {
-            RaftAdmin::new(config).map(|raft| (Admin::clone(&raft), Some(raft)))?
-        }
-        Engine::Paxos(config) => (Admin::clone(&*PaxosAdmin::new(config)?), None),
+    let admin = match config {
+        Engine::Raft { config, .. } => config.admin()?,
+        Engine::Paxos(config) => config.admin()?,
     };
     let mut stop = shared.stop.clone();
     let work = async {
         loop {
             match shared.tasks.next().await {
                 Task::Remove(member) => {
-                    let raft = raft.as_ref().expect("only a Raft group changes its members");
-                    until_done(recorder, &mut rng, || raft.remove_member(member, false)).await?;
+                    until_done(recorder, &mut rng, || admin.remove_member(member, false)).await?;
                 }
                 Task::Delete(election) => delete(&admin, &election, shared, recorder, &mut rng).await?,
             }

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use election_core::clock::Instant;
 
-use super::limits::Quota;
-use super::principal::Principal;
-use super::protocol::{HandshakeError, Sender};
+use super::quota::Quota;
 use crate::metrics;
+use crate::network::{HandshakeError, Principal, Sender};
 use crate::state_machine::NodeId;
 
 /// Warnings about connections per second. A flood must not fill the disk.

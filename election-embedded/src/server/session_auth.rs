@@ -12,13 +12,13 @@ const KEY_MASK: u128 = (1 << KEY_BITS) - 1;
 /// Its high bits identify the client, for the per-client quotas.
 ///
 /// With TLS the digest covers the client's certificate name, so a stolen key is useless on its own.
-pub fn nonce(key: SessionKey, principal: &Principal) -> u128 {
+pub(crate) fn nonce(key: SessionKey, principal: &Principal) -> u128 {
     let opener = digest(b"opener", &[principal.to_string().as_bytes()]);
     opener << KEY_BITS | key_digest(key, principal)
 }
 
 /// Whether `principal` with `key` owns the session that has this nonce.
-pub fn is_owner(key: SessionKey, principal: &Principal, nonce: u128) -> bool {
+pub(crate) fn is_owner(key: SessionKey, principal: &Principal, nonce: u128) -> bool {
     key_digest(key, principal) == nonce & KEY_MASK
 }
 

@@ -1,6 +1,5 @@
-//! Tests of the transport, mostly over in-memory pipes.
+//! Tests of the server and its clients' connections, mostly over in-memory pipes.
 
-mod cluster_client;
 mod connection;
 mod limits;
 
@@ -14,16 +13,16 @@ use futures::{StreamExt, stream};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
-use super::client_connection::Connection;
-use super::handshake::{self, Transport};
-use super::protocol::{ClientMessage, HandshakeResult, ServerMessage};
-use super::server::serve_connection;
-use super::{
-    Answer, BootInfo, CallError, ConnectionInfo, ConnectionLimiter, ConnectionLimits, Failure, Handler,
-    HandshakeError, Hello, Item, Principal, Request, Response, Security, Sender, ServerContext, SessionKey,
-    frame,
-};
+use super::connections::serve_connection;
+use super::{ConnectionInfo, ConnectionLimiter, ConnectionLimits, Handler, ServerContext};
 use crate::host::Socket;
+use crate::network::client_connection::Connection;
+use crate::network::handshake::{self, Transport};
+use crate::network::protocol::{ClientMessage, HandshakeResult, ServerMessage};
+use crate::network::{
+    Answer, BootInfo, CallError, Failure, HandshakeError, Hello, Item, Principal, Request, Response,
+    Security, Sender, SessionKey, frame,
+};
 use crate::state_machine::{LeaderRecord, View};
 
 /// The timeout for anything that must happen eventually.

@@ -1,4 +1,4 @@
-//! The server: accepts connections, admits requests within the [`limits`], and passes them to a [`Handler`].
+//! Accepts connections, admits requests within the [`limits`], and passes them to a [`Handler`].
 
 use std::collections::HashMap;
 use std::io;
@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::consume_budget;
@@ -17,16 +16,17 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::connection_limits::{ConnectionLimiter, ConnectionPermit};
-use super::frame::{self, FrameReader};
-use super::handshake::{self, Transport};
-use super::limits::{self, Quota};
-use super::principal::{Identity, Principal};
-use super::protocol::{
-    BootInfo, ClientMessage, Failure, HandshakeError, Hello, Item, Request, Response, Sender, ServerMessage,
-};
-use super::tls::{PeerCertificates, REVALIDATE_INTERVAL, Security, Verdict};
+use super::quota::Quota;
 use crate::host::{Listener, Socket};
 use crate::metrics;
+use crate::network::frame::{self, FrameReader};
+use crate::network::handshake::{self, Transport};
+use crate::network::protocol::{ClientMessage, ServerMessage};
+use crate::network::tls::{PeerCertificates, REVALIDATE_INTERVAL, Verdict};
+use crate::network::{
+    Answer, BootInfo, Failure, HandshakeError, Hello, Identity, Principal, Request, Response, Security,
+    Sender, limits,
+};
 use crate::state_machine::{Command, NodeId};
 
 /// How long a closing connection gets to flush its send queue.
@@ -79,14 +79,6 @@ pub fn authenticate(
     Ok(origin)
 }
 
-/// The result of handling a request.
-pub enum Answer {
-    /// A single response.
-    Once(Result<Response, Failure>),
-    /// A stream of items.
-    Stream(BoxStream<'static, Item>),
-}
-
 /// The authenticated peer of a connection.
 #[derive(Debug, Clone)]
 pub struct ConnectionInfo {
@@ -95,7 +87,7 @@ pub struct ConnectionInfo {
     /// Its authenticated name.
     pub principal: Principal,
     /// Shared with the principal's other connections.
-    pub quota: Arc<Quota>,
+    pub(super) quota: Arc<Quota>,
 }
 
 impl ConnectionInfo {

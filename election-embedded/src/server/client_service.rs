@@ -11,12 +11,14 @@ use futures::{FutureExt, StreamExt, stream};
 use tokio::runtime::Handle;
 use tokio::sync::{AcquireError, Mutex, Semaphore};
 
+use super::connections::ConnectionInfo;
+use super::read_index::ReadIndex;
+use super::session_auth;
 use crate::engine::Engine;
+use crate::metrics;
 use crate::network::limits::{MAX_PENDING_WRITES, QUOTA_WRITES};
-use crate::network::{Answer, ConnectionInfo, Failure, Item, Request, Response, SessionKey};
-use crate::read_index::ReadIndex;
+use crate::network::{Answer, Failure, Item, Request, Response, SessionKey};
 use crate::state_machine::{Command, MemberState, Outcome, Refusal, Replica, SessionId};
-use crate::{metrics, session_auth};
 
 /// Elections per page.
 const ELECTIONS_PAGE: usize = 1000;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::sync::mpsc;
 
-use crate::network::cluster_client::{MAX_READS, MAX_WRITES, Watermark};
+use super::{MAX_READS, MAX_WRITES, Watermark};
 use crate::network::{
     CallError, ClusterClient, Failure, HandshakeError, Request, Response, Security, Status,
 };

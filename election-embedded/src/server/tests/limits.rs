@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::network::limits::*;
-use crate::network::server::{SMALL_FRAME, SendQueue};
+use crate::server::connections::{SMALL_FRAME, SendQueue};
 
 /// Sends `request` `times` times on each connection, and returns when all are in flight.
 async fn flood(

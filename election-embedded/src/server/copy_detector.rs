@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::protocol::{BootInfo, HandshakeError};
+use crate::network::{BootInfo, HandshakeError};
 use crate::state_machine::NodeId;
 
 #[derive(Debug, Clone, Copy)]

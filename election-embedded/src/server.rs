@@ -1,0 +1,29 @@
+//! The server side of elections: what every member runs, whatever its engine.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `connections` | accepts connections, admits requests, and calls the engine's [`Handler`] |
+//! | `connection_limits`, `quota` | keep one client from taking the others' connections and memory |
+//! | `copy_detector` | refuses a member that runs on a copy of a data directory |
+//! | `client_service` | authorises and serves the clients' requests |
+//! | `session_auth` | decides who owns a session |
+//! | `read_index` | proves renewals and reads, with one quorum round per batch |
+//! | `expiry` | ends the sessions that were not renewed |
+
+mod client_service;
+mod connection_limits;
+mod connections;
+mod copy_detector;
+mod expiry;
+mod quota;
+mod read_index;
+mod session_auth;
+#[cfg(test)]
+mod tests;
+
+pub use client_service::ClientService;
+pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
+pub use connections::{ConnectionInfo, Handler, ServerContext, authenticate, serve};
+pub use copy_detector::CopyDetector;
+pub use expiry::expire_sessions;
+pub use read_index::ReadIndex;
