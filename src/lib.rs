@@ -77,7 +77,7 @@ pub use election_zk as zk;
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 ///
 /// The URL parameters are described in `postgres::Config`, `kubernetes::Config`, `etcd::Config`, `zk::Config`,
-/// `raft::RaftConfig::from_url` and `paxos::PaxosConfig::from_url`.
+/// `raft::Config` and `paxos::Config`.
 /// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
 /// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`. They also accept
 /// [`session_file`](mod@session_file), with which a takeover after a crash does not wait for the TTL.
@@ -96,9 +96,9 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
     let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
     match scheme {
         #[cfg(feature = "raft")]
-        "raft" | "rafts" => Ok(election_raft::connect(url).await?),
+        "raft" | "rafts" => Ok(raft::RaftCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "paxos")]
-        "paxos" | "paxos+tls" => Ok(election_paxos::connect(url).await?),
+        "paxos" | "paxos+tls" => Ok(paxos::PaxosCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "etcd")]
         "etcd" | "etcds" => Ok(etcd::EtcdCoordinator::connect(url.parse()?).await?),
         #[cfg(feature = "zk")]
@@ -140,9 +140,9 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
 pub async fn end_session(url: &str, handle: &str) -> Result<()> {
     match url.split_once("://").map_or("", |(scheme, _)| scheme) {
         #[cfg(feature = "raft")]
-        "raft" | "rafts" => election_raft::end_session(url, handle).await,
+        "raft" | "rafts" => raft::RaftCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "paxos")]
-        "paxos" | "paxos+tls" => election_paxos::end_session(url, handle).await,
+        "paxos" | "paxos+tls" => paxos::PaxosCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "etcd")]
         "etcd" | "etcds" => etcd::EtcdCoordinator::end_session(url.parse()?, handle).await,
         #[cfg(feature = "zk")]

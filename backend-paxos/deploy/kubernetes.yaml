@@ -69,7 +69,7 @@ spec:
                 matchLabels: { app: billing }
       containers:
         - name: billing
-          # Your service. It connects to ELECTION_URL, and answers /ready with PaxosCoordinator::is_ready.
+          # Your service. It connects to ELECTION_URL, and answers /ready with coordinator.backend().is_ready().
           image: registry.example.org/billing:1.0
           env:
             - name: NODE

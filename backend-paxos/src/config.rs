@@ -1,15 +1,14 @@
-//! [`PaxosConfig`]: members, timings and transport, their URL and their validation.
+//! [`Config`]: members, timings and TLS, their URL and their validation.
 
+use std::str::FromStr;
 use std::time::Duration;
 
-use election_core::backend::url;
-use election_core::session_file::SessionFile;
-use election_core::{Error, Result, Timing};
+use election_core::backend::url::Url;
+use election_core::{Error, Result, SessionOptions, TlsOptions};
 use election_embedded::admin::{Admin, admin};
-use election_embedded::config::{Group, Schemes, Transport, session_timing, validate_session};
-use election_embedded::network::Security;
+use election_embedded::config::{Group, Schemes, node_parameter};
 use election_embedded::state_machine::{INDEX_BITS, MAX_EPOCH, Member};
-use election_embedded::url::{GroupUrl, number};
+use serde::{Deserialize, Deserializer};
 
 /// The longest TTL of a session, and therefore how long members wait before they found a group: at the first start,
 /// and after a majority has restarted.
@@ -20,28 +19,40 @@ pub const MAX_TTL: Duration = Duration::from_secs(5);
 
 /// The name of this backend in errors and logs.
 pub(crate) const BACKEND: &str = "paxos";
-const SCHEMES: Schemes = Schemes { plain: "paxos", tls: "paxos+tls" };
+const SCHEMES: Schemes = Schemes { plain: BACKEND, tls: "paxos+tls" };
 
-/// Separates the two parts of [`PaxosConfig::cluster_and_list`].
+/// Separates the two parts of [`Config::cluster_and_list`].
 pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 
-/// The parameters, for the message about an unknown one.
-const KNOWN: &str = "node, listen, epoch, cluster, heartbeat, ttl, drift, margin, timeout, ca, cert, key, plaintext, session_file";
-
-/// The configuration of a member or client of a Paxos group.
+/// The settings of a member or client of a Paxos group. Parse them from a URL, deserialise them from a URL or a map of
+/// its parameters, or change the default.
+///
+/// `paxos+tls://h1:7001,h2:7001,h3:7001?…` uses mutual TLS, and `paxos://…` does not encrypt.
+///
+/// | URL | field | default |
+/// | --- | --- | --- |
+/// | `h1:7001,4@h4:7001` | [`servers`](Self::servers) | none |
+/// | `cluster=billing` | [`cluster`](Self::cluster) | `election` |
+/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | required with TLS |
+/// | `plaintext=yes` | [`plaintext`](Self::plaintext) | `no` |
+/// | `node=1` | [`NodeConfig::id`] | none: a client |
+/// | `listen=0.0.0.0:7001` | [`NodeConfig::listen`] | its address in the list |
+/// | `epoch=1` | [`NodeConfig::epoch`] | `0` |
+/// | `heartbeat=30ms` | [`heartbeat`](Self::heartbeat) | 30 ms |
+/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 600 ms, a timeout of 10 s |
 ///
 /// ```
-/// use election_paxos::PaxosConfig;
-/// let config = PaxosConfig::from_url("paxos://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003?node=1&ttl=1s")?;
-/// assert_eq!(config.members.len(), 3);
+/// let config: election_paxos::Config = "paxos://127.0.0.1:7001,127.0.0.1:7002?node=1&ttl=1s".parse()?;
+/// assert_eq!(config.servers.len(), 2);
 /// assert_eq!(config.node.unwrap().id, 1);
 /// # Ok::<(), election_core::Error>(())
 /// ```
-#[derive(Debug, Clone, PartialEq)]
-pub struct PaxosConfig {
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Config {
     /// Every member as `host:port` or `id@host:port`. Without an id, a member's id is its position in the list, from 1.
     /// All members must list the same ids with the same addresses, spelled alike.
-    pub members: Vec<String>,
+    pub servers: Vec<String>,
     /// The group's name. Processes that carry another one are refused.
     pub cluster: String,
     /// The member that this process embeds; without it the process is a client.
@@ -49,22 +60,21 @@ pub struct PaxosConfig {
     /// The time between two heartbeats of the proposer: 2 ms to 500 ms, and longer than a round trip. The others take
     /// over after three missed ones, or at once if its connections close. It must be the same on every member.
     pub heartbeat: Duration,
-    /// The timings of this process's session. The TTL is at most [`MAX_TTL`].
-    pub session: Timing,
-    /// How long `connect` waits for the group before it continues in the background, and how long a campaign waits for
-    /// a session.
-    pub timeout: Duration,
-    /// Whether connections are encrypted, and how.
-    pub transport: Transport,
-    /// Where the session is kept, so that a supervisor can end it when this process has died: see
-    /// [`session_file`](election_core::session_file).
-    pub session_file: Option<SessionFile>,
+    /// The TTL of the session, in whole milliseconds and at most [`MAX_TTL`], and the other settings that all backends have.
+    pub session: SessionOptions,
+    /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use an authority that is dedicated to this
+    /// group. New ones are in use within seconds, also on open connections; replace each file by a rename.
+    pub tls: Option<TlsOptions>,
+    /// Without TLS, allows addresses other than loopback, and logs a warning. Any process that can reach a member's port
+    /// can then read everything, vote, and end any leadership, so use it only on a trusted network.
+    pub plaintext: bool,
 }
 
 /// The member that a process embeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeConfig {
-    /// The member's id in [`PaxosConfig::members`]. Never run two processes under one id at the same time.
+    /// The member's id in [`Config::servers`]. Never run two processes under one id at the same time.
     pub id: u64,
     /// The address to listen on, if it differs from the member's address in the list (behind a NAT, for example).
     pub listen: Option<String>,
@@ -85,80 +95,58 @@ impl NodeConfig {
     }
 }
 
-impl PaxosConfig {
-    /// The configuration of a client, with the default timings. Set [`node`](Self::node) to make it a member.
-    pub fn new(members: impl IntoIterator<Item = impl Into<String>>) -> Self {
+/// A client without servers.
+impl Default for Config {
+    fn default() -> Self {
         Self {
-            members: members.into_iter().map(Into::into).collect(),
+            servers: Vec::new(),
             cluster: "election".into(),
             node: None,
             heartbeat: Duration::from_millis(30),
-            session: session_timing(Duration::from_millis(600)),
-            // Longer than a founding, so that the first campaign in a new group does not fail.
-            timeout: MAX_TTL * 2,
-            transport: Transport::default(),
-            session_file: None,
+            // The timeout is longer than a founding, so that the first campaign in a new group does not fail.
+            session: SessionOptions::new(Duration::from_millis(600), MAX_TTL * 2),
+            tls: None,
+            plaintext: false,
         }
     }
+}
 
-    /// Reads `paxos+tls://HOST:PORT,…` (mutual TLS) or `paxos://HOST:PORT,…` (not encrypted) with these parameters:
-    ///
-    /// | parameter | meaning | default |
-    /// | --- | --- | --- |
-    /// | `node` | id of this process's member: its position in the list, from 1, or 4 for `4@h4:7001` | none: a client |
-    /// | `listen` | where it listens | its address in the list |
-    /// | `epoch` | see [`NodeConfig::epoch`] | `0` |
-    /// | `cluster` | the group's name | `election` |
-    /// | `heartbeat` | see [`heartbeat`](Self::heartbeat) | `30ms` |
-    /// | `ttl` | the session's TTL, at most [`MAX_TTL`] | `600ms` |
-    /// | `drift` | how much slower our clock may run than the members', as a fraction | `0.01` |
-    /// | `margin` | also taken off a session's validity, to leave time to act after a check | a hundredth of the TTL |
-    /// | `timeout` | how long connecting waits for the group before it continues in the background | `10s` |
-    /// | `session_file` | see [`session_file`](Self::session_file) | none |
-    /// | `ca`, `cert`, `key` | files in PEM form, see [`TlsFiles`](crate::TlsFiles) | required with `paxos+tls://` |
-    /// | `plaintext` | `yes`: `paxos://` beyond loopback, see [`Transport::Plaintext`] | `no` |
-    ///
-    /// # Errors
-    /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig), naming the parameter and what it may be.
-    pub fn from_url(text: &str) -> Result<Self> {
-        Self::parse(text).map_err(|error| error.with_backend(BACKEND))
+impl FromStr for Config {
+    type Err = Error;
+
+    fn from_str(url: &str) -> Result<Self> {
+        let config = SCHEMES.syntax().parse(url, Self::read)?;
+        config.validate().map(|()| config)
     }
+}
 
-    fn parse(text: &str) -> Result<Self> {
-        let read = GroupUrl::parse(text, SCHEMES, &["listen", "epoch"])?;
-        let mut config = Self::new(&read.members);
-        config.node = read.node.map(NodeConfig::new);
-        for (key, value) in read.of_member.iter().chain(&read.others) {
-            match (*key, &mut config.node) {
-                ("listen", Some(node)) => node.listen = Some(value.clone()),
-                ("epoch", Some(node)) => node.epoch = number(key, value)?,
-                ("heartbeat", _) => config.heartbeat = url::duration(key, value)?,
-                _ => return invalid(format!("{text:?} has the parameter {key:?}: known are {KNOWN}")),
-            }
-        }
-        config.session = read.session(config.session.ttl);
-        config.cluster = read.cluster.unwrap_or(config.cluster);
-        config.timeout = read.timeout.unwrap_or(config.timeout);
-        config.transport = read.transport;
-        config.session_file = read.session_file;
-        config.validate()?;
+impl<'de> Deserialize<'de> for Config {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        SCHEMES.syntax().deserialize(deserializer)
+    }
+}
+
+impl Config {
+    fn read(url: &mut Url<'_>) -> Result<Self> {
+        let id = url.take("node")?;
+        let listen = node_parameter(url, id, "listen")?;
+        let epoch = node_parameter(url, id, "epoch")?.unwrap_or_default();
+        let node = id.map(|id| NodeConfig { id, listen, epoch });
+        let mut config = Self { servers: url.servers(), node, tls: url.tls()?, ..Self::default() };
+        url.read_session(&mut config.session)?;
+        url.read("cluster", &mut config.cluster)?;
+        url.read("plaintext", &mut config.plaintext)?;
+        url.read("heartbeat", &mut config.heartbeat)?;
         Ok(config)
     }
 
-    /// Sets the TTL of sessions, in whole milliseconds, and the timings that follow from it. The drift bound stays.
-    #[must_use]
-    pub fn with_ttl(mut self, ttl: Duration) -> Self {
-        self.session = session_timing(ttl).with_drift(self.session.drift);
-        self
-    }
-
-    /// Checks the configuration.
+    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig); the message names the field, its value, the
     /// limit and what to do.
     pub fn validate(&self) -> Result<()> {
-        let Self { heartbeat, session: Timing { ttl, .. }, .. } = *self;
+        let Self { heartbeat, session: SessionOptions { ttl, .. }, .. } = *self;
         if ttl > MAX_TTL {
             return invalid(format!(
                 "ttl is {ttl:?}: give at most {MAX_TTL:?}, or use Raft for longer sessions"
@@ -171,32 +159,33 @@ impl PaxosConfig {
         if let Some(NodeConfig { epoch, .. }) = self.node.as_ref().filter(|node| node.epoch > MAX_EPOCH / 2) {
             return invalid(format!("epoch is {epoch}: give at most {}", MAX_EPOCH / 2));
         }
-        let check = || {
-            self.group().validate_members()?;
-            validate_session(&self.session, self.timeout)?;
-            self.group().validate_transport()
-        };
-        check().map_err(|error| error.with_backend(BACKEND))
+        self.group().validate().map_err(|error| error.with_backend(BACKEND))
     }
 
     /// Creates an administrative client of the group. It sends nothing yet.
     ///
     /// # Errors
-    /// `InvalidConfig` as [`validate`](Self::validate), or if a certificate file is invalid.
-    pub fn admin(&self) -> Result<Admin> {
+    /// `InvalidConfig` as [`validate`](Self::validate), or if a certificate cannot be used.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads the certificates.
+    pub async fn admin(&self) -> Result<Admin> {
         self.validate()?;
-        admin(BACKEND, self.group(), self.timeout)
+        admin(self.group()).await
     }
 
     /// The part that every embedded backend has.
     pub(crate) fn group(&self) -> Group<'_> {
         Group {
-            schemes: SCHEMES,
-            members: &self.members,
+            schemes: &SCHEMES,
+            servers: &self.servers,
             cluster: &self.cluster,
             node: self.node.as_ref().map(|node| node.id),
             listen: self.node.as_ref().and_then(|node| node.listen.as_deref()),
-            transport: &self.transport,
+            session: &self.session,
+            tls: self.tls.as_ref(),
+            plaintext: self.plaintext,
+            election_timeout: self.quorum_timeout(),
         }
     }
 
@@ -222,18 +211,9 @@ impl PaxosConfig {
         )
     }
 
-    pub(crate) fn security(&self) -> Result<Security> {
-        self.group().security().map_err(|error| error.with_backend(BACKEND))
-    }
-
     /// How long a proposer or a founder goes on without a majority.
     pub(crate) fn quorum_timeout(&self) -> Duration {
-        self.heartbeat * 10
-    }
-
-    /// How long a client waits for one member before it tries the next.
-    pub(crate) fn attempt_timeout(&self) -> Duration {
-        self.session.attempt_timeout.max(self.quorum_timeout())
+        self.heartbeat.saturating_mul(10)
     }
 
     /// How long a request may wait inside a member.

@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use crate::acceptor::Acceptor;
-use crate::config::{NodeConfig, PaxosConfig};
+use crate::config::{Config, NodeConfig};
 use crate::messages::{self, Message, Reply, Request};
 
 /// How long one message may take. Suspicion and stepping down have timeouts of their own, so this one can be long.
@@ -31,7 +31,7 @@ pub(crate) struct Context {
     pub(crate) id: NodeId,
     /// All seats.
     pub(crate) ids: Vec<NodeId>,
-    pub(crate) config: PaxosConfig,
+    pub(crate) config: Config,
     /// Identifies this process in handshakes.
     pub(crate) boot: BootInfo,
     pub(crate) replica: Replica,
@@ -42,7 +42,7 @@ pub(crate) struct Context {
 
 impl Context {
     /// Must be called on the member's runtime.
-    pub(crate) fn new(config: PaxosConfig, own: &NodeConfig, security: &Security) -> Self {
+    pub(crate) fn new(config: Config, own: &NodeConfig, security: &Security) -> Self {
         let id = own.id;
         let list = config.group().by_id();
         let replica = Replica::default();

@@ -19,7 +19,7 @@
 //! // Members differ only in `node` and the certificate. Without `node` the process is a client.
 //! let url = "paxos+tls://h1:7001,h2:7001,h3:7001?node=1\
 //!            &ca=/etc/billing/ca.pem&cert=/etc/billing/node-1.pem&key=/etc/billing/node-1.key";
-//! let coordinator = election_paxos::connect(url).await?;
+//! let coordinator = election_paxos::PaxosCoordinator::connect(url.parse()?).await?;
 //! let elector = coordinator.elector("billing")?;
 //! let leadership = elector.campaign(Candidate::new("worker-1")?).await?;
 //! println!("leading under token {}", leadership.token());
@@ -31,10 +31,10 @@
 //! simulation checks safety from them.
 
 mod acceptor;
+mod backend;
 mod clock;
 mod config;
 mod context;
-mod coordinator;
 mod engine;
 mod founding;
 mod member;
@@ -47,41 +47,12 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 
-pub use config::{MAX_TTL, NodeConfig, PaxosConfig};
-pub use coordinator::PaxosCoordinator;
-pub use election_embedded::config::Transport;
-pub use election_embedded::network::TlsFiles;
+pub use backend::{Paxos, PaxosCoordinator};
+pub use config::{Config, MAX_TTL, NodeConfig};
 pub use election_embedded::{
-    Admin, CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Progress, Role,
+    Admin, CandidateRecord, ElectionStatus, Embedded, GroupStatus, MemberStatus, Progress, Role,
 };
-pub use member::PaxosMember;
-
-/// Connects to the group at a URL, as a member or as a client. [`PaxosConfig::from_url`] lists the parameters.
-///
-/// # Errors
-/// As [`PaxosConfig::from_url`] and [`PaxosCoordinator::connect`].
-///
-/// # Cancel safety
-/// Dropping the future stops what was started.
-pub async fn connect(url: &str) -> election_core::Result<std::sync::Arc<PaxosCoordinator>> {
-    Ok(std::sync::Arc::new(PaxosCoordinator::connect(PaxosConfig::from_url(url)?).await?))
-}
-
-/// Ends the session that a [session file](election_core::session_file) names, unless it has already ended.
-///
-/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
-///
-/// It starts no member, even if `url` names one. The other members must have a quorum.
-///
-/// # Errors
-/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
-/// then expires with its TTL.
-///
-/// # Cancel safety
-/// Cancel safe: the session ends now or with its TTL.
-pub async fn end_session(url: &str, handle: &str) -> election_core::Result<()> {
-    Box::pin(coordinator::end_session(PaxosConfig::from_url(url)?, handle)).await
-}
+pub use member::Member;
 
 /// The README's Rust blocks are doc tests.
 #[cfg(doctest)]

@@ -1,4 +1,4 @@
-//! [`PaxosMember`]: starts and stops one member of the group.
+//! [`Member`]: starts and stops one member of the group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use election_embedded::host::{MemberRuntime, host};
 use election_embedded::network::{LocalNode, Security};
 use election_embedded::server::{ConnectionLimiter, ConnectionLimits, ServerContext, serve};
 use election_embedded::spawn;
-use tokio::sync::oneshot;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::config::{BACKEND, MAX_TTL, NodeConfig, PaxosConfig, invalid};
+use crate::config::{BACKEND, Config, MAX_TTL, NodeConfig, invalid};
 use crate::context::Context;
 use crate::engine::PaxosEngine;
 use crate::service::PaxosService;
@@ -26,42 +26,44 @@ const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// In a process that also campaigns, use [`PaxosCoordinator`](crate::PaxosCoordinator), which embeds a member. Dropping
 /// the member stops it. If it was the proposer, another one takes over as soon as the connections close.
-pub struct PaxosMember {
+pub struct Member {
     pub(crate) service: Arc<PaxosService>,
+    /// Why it cannot listen, and never will.
+    failure: watch::Receiver<Option<Error>>,
     stop: DropGuard,
     task: JoinHandle<()>,
     /// Declared last, so that it is dropped last.
     _runtime: MemberRuntime,
 }
 
-impl PaxosMember {
-    /// Starts the member that [`PaxosConfig::node`] describes, without waiting for the others. If its name does not
+impl Member {
+    /// Starts the member that [`Config::node`] describes, without waiting for the others. If its name does not
     /// resolve, its address is not assigned or its port is in use, it logs why and keeps trying, after
-    /// [`PaxosConfig::timeout`] in the background.
+    /// [`SessionOptions::timeout`](election_core::SessionOptions::timeout) in the background.
     ///
     /// # Errors
     /// `InvalidConfig` if the configuration or a certificate file is invalid, or if it may not listen at its address.
     ///
     /// # Cancel safety
     /// Dropping the future stops what was started.
-    pub async fn start(config: &PaxosConfig) -> Result<Self> {
+    pub async fn start(config: &Config) -> Result<Self> {
         config.validate()?;
         let Some(own) = &config.node else {
             return invalid("node is missing: give the id of the member to start".into());
         };
-        Self::start_with(config.clone(), own.clone(), config.security()?).await
+        Self::start_with(config.clone(), own.clone(), config.group().security().await?).await
     }
 
-    pub(crate) async fn start_with(config: PaxosConfig, own: NodeConfig, security: Security) -> Result<Self> {
+    pub(crate) async fn start_with(config: Config, own: NodeConfig, security: Security) -> Result<Self> {
         let failed = |error: std::io::Error| {
             let why = format!("cannot start the member: {error}");
             Error::new(Kind::Unavailable, Operation::Connect).with_backend(BACKEND).with_message(why)
         };
         let runtime = host().member_runtime("paxos").map_err(failed)?;
         let stop = CancellationToken::new();
-        let (refused, listening) = oneshot::channel();
+        let (refused, mut failure) = watch::channel(None);
         let guard = stop.clone().drop_guard();
-        let within = config.timeout;
+        let within = config.session.timeout;
         let start = async move {
             let ctx = Arc::new(Context::new(config, &own, &security));
             let engine = Arc::new(PaxosEngine::new(ctx.clone()));
@@ -70,10 +72,27 @@ impl PaxosMember {
             (service, spawn(async move { stop.run_until_cancelled(running).await.unwrap_or_default() }))
         };
         let (service, task) = runtime.run(start).await.map_err(failed)?;
-        match timeout(within, listening).await {
-            Ok(Ok(why)) => invalid(why),
-            _ => Ok(Self { service, stop: guard, task, _runtime: runtime }),
+        if let Ok(Ok(error)) = timeout(within, failure.wait_for(Option::is_some)).await
+            && let Some(error) = error.clone()
+        {
+            return Err(error);
         }
+        Ok(Self { service, failure, stop: guard, task, _runtime: runtime })
+    }
+
+    /// Completes with the reason if the member stops by itself, and with `None` once it listens or is stopped.
+    pub(crate) fn failure(&self) -> impl Future<Output = Option<Error>> + use<> {
+        let mut failure = self.failure.clone();
+        async move { failure.wait_for(Option::is_some).await.ok()?.clone() }
+    }
+
+    /// Waits until the member has stopped by itself, and returns the reason.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it holds no state.
+    pub async fn failed(&self) -> Error {
+        let Some(error) = self.failure().await else { return std::future::pending().await };
+        error
     }
 
     /// The id of the proposer that this member follows; `None` if there is none, or if this member has no seat yet.
@@ -112,15 +131,14 @@ async fn run(
     service: Arc<PaxosService>,
     engine: Arc<PaxosEngine>,
     security: Security,
-    refused: oneshot::Sender<String>,
+    refused: watch::Sender<Option<Error>>,
 ) {
     let ctx = service.ctx.clone();
     let listener = match ctx.config.group().listen().await {
         Ok(listener) => listener,
         Err(error) => {
-            if let Err(error) = refused.send(error.to_string()) {
-                tracing::error!(error, "the member has failed permanently: this process goes on as a client");
-            }
+            tracing::error!(%error, "the member has failed permanently");
+            refused.send_replace(Some(Error::invalid_config(error.to_string()).with_backend(BACKEND)));
             return;
         }
     };
@@ -154,8 +172,8 @@ async fn report_gauges(service: &PaxosService, limiter: &ConnectionLimiter) {
     }
 }
 
-impl std::fmt::Debug for PaxosMember {
+impl std::fmt::Debug for Member {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PaxosMember").field("leader", &self.leader()).finish()
+        f.debug_struct("Member").field("leader", &self.leader()).finish()
     }
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_embedded::Engine;
-use election_embedded::network::{Failure, HandshakeError, Hello, Identity, Principal, Sender};
+use election_embedded::network::{Failure, HandshakeError, Hello, Identity, Principal, Security, Sender};
 use election_embedded::server::Handler;
 use election_embedded::state_machine::{Command, Replica, State};
 use tokio::sync::oneshot;
 
 use crate::acceptor::Acceptor;
-use crate::config::{MAX_TTL, NodeConfig, PaxosConfig};
+use crate::config::{Config, MAX_TTL, NodeConfig};
 use crate::context::Context;
 use crate::engine::PaxosEngine;
 use crate::messages::{Answer, Ballot, Batch, Chosen, FoundingId, Index, Proposal, Request, Seats};
@@ -154,8 +154,8 @@ fn an_accepted_batch_belongs_to_its_instance_and_ballot() {
 
 /// The only member of a group, with its seat.
 fn alone() -> Arc<Context> {
-    let config = PaxosConfig::new(["127.0.0.1:1"]);
-    let ctx = Context::new(config.clone(), &NodeConfig::new(1), &config.security().unwrap());
+    let config = "paxos://127.0.0.1:1".parse::<Config>().unwrap();
+    let ctx = Context::new(config.clone(), &NodeConfig::new(1), &Security::Plaintext);
     seat(&mut ctx.acceptor(), Instant::now());
     Arc::new(ctx)
 }
@@ -201,7 +201,7 @@ async fn a_member_refuses_a_ttl_that_a_founding_would_not_wait_for() {
 async fn an_id_outside_the_list_is_refused_in_the_handshake() {
     let ctx = alone();
     let engine = Arc::new(PaxosEngine::new(ctx.clone()));
-    let service = PaxosService::new(ctx.clone(), engine, &ctx.config.security().unwrap());
+    let service = PaxosService::new(ctx.clone(), engine, &Security::Plaintext);
     for id in [1, 9] {
         let member = Hello::new(&ctx.config.cluster_and_list(), Sender::Member { id, boot: ctx.boot }, 1);
         let client = Hello::new(&ctx.config.cluster, Sender::Client, 1);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use election_paxos::{PaxosConfig, PaxosMember};
+use election_paxos::{Config, Member};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use testkit::{ports::Port, until};
 
@@ -17,8 +17,7 @@ async fn they_show_a_founding_and_a_member_that_is_down() -> Result<()> {
     let ports = [Port::lease()?, Port::lease()?, Port::lease()?];
     let list = ports.iter().map(|port| port.address().to_string()).collect::<Vec<_>>().join(",");
     let start = async |id: u64| {
-        PaxosMember::start(&PaxosConfig::from_url(&format!("paxos://{list}?heartbeat=200ms&node={id}"))?)
-            .await
+        Member::start(&format!("paxos://{list}?heartbeat=200ms&node={id}").parse::<Config>()?).await
     };
     let _founders = (start(1).await?, start(2).await?);
     shows("election_paxos_foundings_total 1").await?;

@@ -1,62 +1,81 @@
-//! [`RaftConfig`]: members, timings and transport, and their validation.
+//! [`Config`]: members, timings and TLS, and their validation.
 
 #[cfg(test)]
 mod tests;
-mod url;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
-use election_core::session_file::SessionFile;
-use election_core::{Error, Result, Timing};
+use election_core::backend::url::Url;
+use election_core::{Error, Result, SessionOptions, Timing, TlsOptions};
 use election_embedded::admin::{Admin, admin};
-pub use election_embedded::config::Transport;
-use election_embedded::config::{Group, MAX_WAIT, Schemes, session_timing, validate_session};
-use election_embedded::network::{Security, TlsFiles};
+use election_embedded::config::{Group, Schemes, node_parameter};
 use election_embedded::state_machine::{MAX_EPOCH, NodeId};
+use serde::{Deserialize, Deserializer};
 
 /// The name of this backend in errors and logs.
 pub(crate) const BACKEND: &str = "raft";
-const SCHEMES: Schemes = Schemes { plain: "raft", tls: "rafts" };
+const SCHEMES: Schemes = Schemes { plain: BACKEND, tls: "rafts" };
 
-/// The configuration of a member or client of a Raft group.
+/// A longer election timeout is a mistake in units, and could overflow openraft's arithmetic.
+const MAX_ELECTION: Duration = Duration::from_secs(3600);
+
+/// The settings of a member or client of a Raft group. Parse them from a URL, deserialise them from a URL or a map of
+/// its parameters, or change the default.
+///
+/// `rafts://h1:7001,h2:7001,h3:7001?…` uses mutual TLS, and `raft://…` does not encrypt.
+///
+/// | URL | field | default |
+/// | --- | --- | --- |
+/// | `h1:7001,4@h4:7001` | [`servers`](Self::servers) | none |
+/// | `cluster=billing` | [`cluster`](Self::cluster) | `election` |
+/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | required with TLS |
+/// | `plaintext=yes` | [`plaintext`](Self::plaintext) | `no` |
+/// | `node=1` | [`NodeConfig::id`] | none: a client |
+/// | `listen=0.0.0.0:7001` | [`NodeConfig::listen`] | its address in the list |
+/// | `epoch=1` | [`NodeConfig::epoch`] | `0` |
+/// | `data=/var/lib/billing` | [`NodeConfig::data`] | required with `node` |
+/// | `join=yes`, `join=yes&replaces=2`, `join=wait` | [`NodeConfig::join`] | `no` |
+/// | `snapshot_every`, `keep_entries` | [`NodeConfig::snapshot_every`], [`NodeConfig::keep_entries`] | 10000, 1000 |
+/// | `profile=lan`, `profile=wan` | [`with_profile`](Self::with_profile) | `default` |
+/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 5 s |
 ///
 /// ```
-/// use election_raft::RaftConfig;
-/// let config = RaftConfig::from_url("raft://127.0.0.1:7001,127.0.0.1:7002?node=1&data=/var/lib/x&profile=lan")?;
-/// assert_eq!(config.members.len(), 2);
-/// assert_eq!(config.node.as_ref().unwrap().id, 1);
+/// let config: election_raft::Config = "raft://127.0.0.1:7001,127.0.0.1:7002?node=1&data=/var/lib/x&profile=lan".parse()?;
+/// assert_eq!(config.servers.len(), 2);
+/// assert_eq!(config.node.unwrap().id, 1);
 /// # Ok::<(), election_core::Error>(())
 /// ```
-#[derive(Debug, Clone, PartialEq)]
-pub struct RaftConfig {
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Config {
     /// Every member as `host:port` or `id@host:port`. Without an id, a member's id is its position in the list, from 1.
     /// After a membership change it is enough that one entry is still a member: it reports the others.
-    pub members: Vec<String>,
+    pub servers: Vec<String>,
     /// The group's name. Processes and data directories that carry another cluster name are refused.
     pub cluster: String,
     /// The member that this process embeds; without it the process is a client.
     pub node: Option<NodeConfig>,
     /// Raft's timings. They must be the same on every member.
     pub raft: RaftTiming,
-    /// The timings of this process's session.
-    pub session: Timing,
-    /// How long `connect` waits for the group before it continues in the background, and how long a campaign waits for
-    /// a session.
-    pub timeout: Duration,
-    /// Whether connections are encrypted, and how.
-    pub transport: Transport,
-    /// Where the session is kept, so that a supervisor can end it when this process has died: see
-    /// [`session_file`](election_core::session_file).
-    pub session_file: Option<SessionFile>,
+    /// The TTL of the session, in whole milliseconds, and the other settings that all backends have.
+    pub session: SessionOptions,
+    /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use an authority that is dedicated to this
+    /// group. New ones are in use within seconds, also on open connections; replace each file by a rename.
+    pub tls: Option<TlsOptions>,
+    /// Without TLS, allows addresses other than loopback, and logs a warning. Any process that can reach a member's port
+    /// can then read everything, vote, and end any leadership, so use it only on a trusted network.
+    pub plaintext: bool,
 }
 
 /// The member that a process embeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeConfig {
-    /// The member's id in [`RaftConfig::members`].
-    pub id: NodeId,
+    /// The member's id in [`Config::servers`].
+    pub id: u64,
     /// The data directory. It is tied to the id: a member that loses it must join under a new id.
     pub data: PathBuf,
     /// The address to listen on, if it differs from the member's address in the list (behind a NAT, for example).
@@ -74,21 +93,23 @@ pub struct NodeConfig {
 
 /// How a member with an empty data directory enters its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Join {
     /// Forms a new group with the other listed members, once all of them are up and none has data. The default.
     #[default]
     Form,
-    /// Asks the existing group to add it.
+    /// Asks the existing group to add it: `join=yes`.
     Ask,
-    /// Like `Ask`, and replaces the member with this id in the same step.
-    Replace(NodeId),
-    /// Waits for an administrator to add it.
+    /// Like `Ask`, and replaces the member with this id in the same step: `join=yes&replaces=ID`.
+    Replace(u64),
+    /// Waits for an administrator to add it: `join=wait`.
     Wait,
 }
 
 impl NodeConfig {
     /// A member with the default snapshot policy: every 10,000 entries, keeping 1,000.
-    pub fn new(id: NodeId, data: impl Into<PathBuf>) -> Self {
+    #[must_use]
+    pub fn new(id: u64, data: impl Into<PathBuf>) -> Self {
         let join = Join::default();
         Self {
             id,
@@ -104,6 +125,7 @@ impl NodeConfig {
 
 /// The timings of Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RaftTiming {
     /// The time between two heartbeats of the Raft leader.
     pub heartbeat: Duration,
@@ -119,6 +141,7 @@ pub struct RaftTiming {
 
 /// A named set of timings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[non_exhaustive]
 pub enum Profile {
     /// One rack or one availability zone: heartbeat 10 ms, election timeout 20–40 ms, session TTL 100 ms. A crash of
     /// the Raft leader ends every leadership.
@@ -159,59 +182,58 @@ impl Profile {
     }
 }
 
-impl RaftConfig {
-    /// The configuration of a client, with the timings of the default profile. Set [`node`](Self::node) to make it a
-    /// member.
-    pub fn new(members: impl IntoIterator<Item = impl Into<String>>) -> Self {
+/// A client without servers, with the timings of the default profile.
+impl Default for Config {
+    fn default() -> Self {
         Self {
-            members: members.into_iter().map(Into::into).collect(),
+            servers: Vec::new(),
             cluster: "election".into(),
             node: None,
             raft: Profile::Default.raft(),
-            session: session_timing(Profile::Default.ttl()),
-            timeout: Duration::from_secs(5),
-            transport: Transport::default(),
-            session_file: None,
+            session: SessionOptions::new(Profile::Default.ttl(), Duration::from_secs(5)),
+            tls: None,
+            plaintext: false,
         }
     }
+}
 
-    /// Makes the process a member: it embeds `node`.
-    #[must_use]
-    pub fn with_node(mut self, node: NodeConfig) -> Self {
-        self.node = Some(node);
-        self
+impl FromStr for Config {
+    type Err = Error;
+
+    fn from_str(url: &str) -> Result<Self> {
+        let config = SCHEMES.syntax().parse(url, Self::read)?;
+        config.validate().map(|()| config)
+    }
+}
+
+impl<'de> Deserialize<'de> for Config {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        SCHEMES.syntax().deserialize(deserializer)
+    }
+}
+
+impl Config {
+    fn read(url: &mut Url<'_>) -> Result<Self> {
+        let config =
+            Self { servers: url.servers(), node: read_node(url)?, tls: url.tls()?, ..Self::default() };
+        // Before `ttl`, which overrides the profile's.
+        let mut config = config.with_profile(match url.take::<String>("profile")?.as_deref() {
+            Some("lan") => Profile::Lan,
+            Some("default") | None => Profile::Default,
+            Some("wan") => Profile::Wan,
+            Some(other) => return invalid(format!("profile is {other:?}: give lan, default or wan")),
+        });
+        url.read_session(&mut config.session)?;
+        url.read("cluster", &mut config.cluster)?;
+        url.read("plaintext", &mut config.plaintext)?;
+        Ok(config)
     }
 
-    /// Sets the timings to those of `profile`. The drift bound stays.
+    /// Sets the timings of Raft, and the TTL, to those of `profile`.
     #[must_use]
     pub fn with_profile(mut self, profile: Profile) -> Self {
         self.raft = profile.raft();
-        self.with_ttl(profile.ttl())
-    }
-
-    /// Sets the TTL of sessions, in whole milliseconds, and the timings that follow from it. The drift bound stays.
-    #[must_use]
-    pub fn with_ttl(mut self, ttl: Duration) -> Self {
-        self.session = session_timing(ttl).with_drift(self.session.drift);
-        self
-    }
-
-    /// Uses mutual TLS with these PEM files.
-    #[must_use]
-    pub fn with_tls(
-        mut self,
-        ca: impl Into<PathBuf>,
-        cert: impl Into<PathBuf>,
-        key: impl Into<PathBuf>,
-    ) -> Self {
-        self.transport = Transport::Tls(TlsFiles { ca: ca.into(), cert: cert.into(), key: key.into() });
-        self
-    }
-
-    /// Allows unencrypted connections to any address: see [`Transport::Plaintext`].
-    #[must_use]
-    pub fn with_plaintext(mut self) -> Self {
-        self.transport = Transport::Plaintext;
+        self.session.ttl = profile.ttl();
         self
     }
 
@@ -219,7 +241,8 @@ impl RaftConfig {
     /// the next renewal, one renewal interval after the last.
     #[must_use]
     pub fn validity_at_crash(&self) -> Duration {
-        self.session.validity().saturating_sub(self.session.renew_every)
+        let timing = self.group().timing();
+        timing.validity().saturating_sub(timing.renew_every)
     }
 
     /// Whether sessions are long enough to outlast a [failover](RaftTiming::failover) of the Raft leader. If not, a
@@ -227,8 +250,8 @@ impl RaftConfig {
     /// trade-off: shorter sessions replace a crashed leader sooner.
     ///
     /// ```
-    /// use election_raft::{Profile, RaftConfig};
-    /// let config = RaftConfig::new(["[::1]:7001"]);
+    /// use election_raft::{Config, Profile};
+    /// let config = Config::default();
     /// assert!(config.survives_failover());
     /// assert!(config.clone().with_profile(Profile::Wan).survives_failover());
     /// assert!(!config.with_profile(Profile::Lan).survives_failover());
@@ -240,7 +263,7 @@ impl RaftConfig {
 
     /// [`survives_failover`](Self::survives_failover) as a sentence for the log.
     pub(crate) fn failover_summary(&self) -> String {
-        let Timing { ttl, renew_every, .. } = self.session;
+        let Timing { ttl, renew_every, .. } = self.group().timing();
         let left = self.validity_at_crash();
         let failover = self.raft.failover();
         let (verb, advice) = if self.survives_failover() {
@@ -257,21 +280,27 @@ impl RaftConfig {
     /// Creates an administrative client of the group. It sends nothing yet.
     ///
     /// # Errors
-    /// `InvalidConfig` as [`validate`](Self::validate), or if a certificate file is invalid.
-    pub fn admin(&self) -> Result<Admin> {
+    /// `InvalidConfig` as [`validate`](Self::validate), or if a certificate cannot be used.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads the certificates.
+    pub async fn admin(&self) -> Result<Admin> {
         self.validate()?;
-        admin(BACKEND, self.group(), self.timeout)
+        admin(self.group()).await
     }
 
     /// The part that every embedded backend has.
     pub(crate) fn group(&self) -> Group<'_> {
         Group {
-            schemes: SCHEMES,
-            members: &self.members,
+            schemes: &SCHEMES,
+            servers: &self.servers,
             cluster: &self.cluster,
             node: self.node.as_ref().map(|node| node.id),
             listen: self.node.as_ref().and_then(|node| node.listen.as_deref()),
-            transport: &self.transport,
+            session: &self.session,
+            tls: self.tls.as_ref(),
+            plaintext: self.plaintext,
+            election_timeout: self.raft.election_max.saturating_mul(2),
         }
     }
 
@@ -280,25 +309,20 @@ impl RaftConfig {
         self.group().by_id()
     }
 
-    /// Checks the configuration.
+    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
     /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig); the message names the field, its value, the
     /// limit and what to do.
     pub fn validate(&self) -> Result<()> {
-        let check = || {
-            self.group().validate_members()?;
-            self.validate_node()?;
-            self.raft.validate()?;
-            validate_session(&self.session, self.timeout)?;
-            self.group().validate_transport()
-        };
-        check().map_err(|error| error.with_backend(BACKEND))
+        self.validate_node()?;
+        self.raft.validate()?;
+        self.group().validate().map_err(|error| error.with_backend(BACKEND))
     }
 
     fn validate_node(&self) -> Result<()> {
         let Some(node) = &self.node else { return Ok(()) };
-        if node.join != Join::Form && self.members.len() == 1 {
+        if node.join != Join::Form && self.servers.len() == 1 {
             return invalid(
                 "join is given with a list of this member alone: list a member of the group, too".into(),
             );
@@ -319,11 +343,6 @@ impl RaftConfig {
             return invalid("snapshot_every is 0: give a number of log entries, 10000 if in doubt".into());
         }
         Ok(())
-    }
-
-    /// Loads the TLS files, or warns if unencrypted traffic can leave this machine.
-    pub(crate) fn security(&self) -> Result<Security> {
-        self.group().security().map_err(|error| error.with_backend(BACKEND))
     }
 }
 
@@ -353,11 +372,33 @@ impl RaftTiming {
                  election_min, so that split votes are rare"
             ));
         }
-        if election_max > MAX_WAIT {
-            return invalid(format!("election_max is {election_max:?}: give at most {MAX_WAIT:?}"));
+        if election_max > MAX_ELECTION {
+            return invalid(format!("election_max is {election_max:?}: give at most {MAX_ELECTION:?}"));
         }
         Ok(())
     }
+}
+
+fn read_node(url: &mut Url<'_>) -> Result<Option<NodeConfig>> {
+    let id = url.take("node")?;
+    let data: PathBuf = node_parameter(url, id, "data")?.unwrap_or_default();
+    let mut node = NodeConfig::new(id.unwrap_or_default(), data);
+    node.listen = node_parameter(url, id, "listen")?;
+    node.epoch = node_parameter(url, id, "epoch")?.unwrap_or(node.epoch);
+    node.snapshot_every = node_parameter(url, id, "snapshot_every")?.unwrap_or(node.snapshot_every);
+    node.keep_entries = node_parameter(url, id, "keep_entries")?.unwrap_or(node.keep_entries);
+    let join: Option<String> = node_parameter(url, id, "join")?;
+    node.join = match (join.as_deref().unwrap_or("no"), node_parameter(url, id, "replaces")?) {
+        ("no" | "false", None) => Join::Form,
+        ("yes" | "true", None) => Join::Ask,
+        ("yes" | "true", Some(old)) => Join::Replace(old),
+        ("wait", None) => Join::Wait,
+        (other, None) => return invalid(format!("join is {other:?}: give yes, wait or no")),
+        (_, Some(old)) => {
+            return invalid(format!("replaces is {old} without join=yes: give both, or neither"));
+        }
+    };
+    Ok(id.map(|_| node))
 }
 
 pub(crate) fn invalid<T>(message: String) -> Result<T> {

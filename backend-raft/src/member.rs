@@ -1,31 +1,32 @@
-//! [`RaftMember`]: a member of the group without a coordinator.
+//! [`Member`]: a member of the group without a coordinator.
 
 use election_core::Result;
 
-use crate::config::{RaftConfig, invalid};
+use crate::config::{Config, invalid};
 use crate::node::Node;
 
 /// A member of the group that does not campaign: it only votes, stores the state and answers requests.
 ///
 /// In a process that also campaigns, use [`RaftCoordinator`](crate::RaftCoordinator), which embeds a member. Dropping
 /// the member stops it at once, as a crash would; [`shutdown`](Self::shutdown) transfers the Raft leadership first.
-pub struct RaftMember(Node);
+pub struct Member(Node);
 
-impl RaftMember {
-    /// Starts the member that [`RaftConfig::node`] describes, without waiting for the other members. It does wait, and
+impl Member {
+    /// Starts the member that [`Config::node`] describes, without waiting for the other members. It does wait, and
     /// logs why, until it can listen: until its name resolves, its address is assigned and its port is free.
     ///
     /// # Errors
-    /// The same as [`RaftCoordinator::connect`](crate::RaftCoordinator::connect) for a member.
+    /// `InvalidConfig` if a setting or a certificate cannot be used, or if the data directory belongs to another group or
+    /// member. `PermissionDenied` if the process may not read its data.
     ///
     /// # Cancel safety
     /// Dropping the future stops what was started.
-    pub async fn start(config: &RaftConfig) -> Result<Self> {
+    pub async fn start(config: &Config) -> Result<Self> {
         config.validate()?;
         let Some(own) = &config.node else {
             return invalid("node is missing: give the id of the member to start".into());
         };
-        Ok(Self(Node::start(config.clone(), own.clone(), config.security()?).await?))
+        Ok(Self(Node::start(config.clone(), own.clone(), config.group().security().await?).await?))
     }
 
     /// The id of the Raft leader, as far as this member knows.
@@ -60,8 +61,8 @@ impl RaftMember {
     }
 }
 
-impl std::fmt::Debug for RaftMember {
+impl std::fmt::Debug for Member {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftMember").field("leader", &self.leader()).finish()
+        f.debug_struct("Member").field("leader", &self.leader()).finish()
     }
 }

@@ -40,8 +40,8 @@ use election_embedded::state_machine::Replica;
 use election_embedded::{blocking, spawn};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use openraft::SnapshotPolicy;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Config, SnapshotPolicy};
 use rand::RngExt;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -51,7 +51,7 @@ use self::context::NodeContext;
 use self::engine::RaftEngine;
 use self::membership::MembershipChanger;
 use self::raft_service::RaftService;
-use crate::config::{Join, NodeConfig, RaftConfig, RaftTiming};
+use crate::config::{Config, Join, NodeConfig, RaftTiming};
 use crate::error::NodeError;
 use crate::raft_adapter::{Raft, StateMachineAdapter};
 use crate::raft_network::{Peers, PeersConfig};
@@ -75,7 +75,7 @@ impl Node {
     ///
     /// Boxed, so that the future is compiled once, here, and not in every crate that awaits it.
     pub(crate) fn start(
-        config: RaftConfig,
+        config: Config,
         own: NodeConfig,
         security: Security,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
@@ -86,7 +86,7 @@ impl Node {
     /// commits, which shows that it is not an older copy.
     fn restart(
         min_commits: Option<u64>,
-        config: RaftConfig,
+        config: Config,
         own: NodeConfig,
         security: Security,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
@@ -109,7 +109,7 @@ impl Node {
 
     /// Starts Raft and the node's tasks on the current runtime.
     async fn run(
-        config: &RaftConfig,
+        config: &Config,
         own: &NodeConfig,
         security: &Security,
         listener: Listener,
@@ -204,11 +204,7 @@ impl Node {
     }
 }
 
-async fn open_store(
-    min_commits: Option<u64>,
-    config: &RaftConfig,
-    own: &NodeConfig,
-) -> Result<Store, NodeError> {
+async fn open_store(min_commits: Option<u64>, config: &Config, own: &NodeConfig) -> Result<Store, NodeError> {
     let failed = |error| NodeError::Store(Arc::new(error));
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
@@ -230,7 +226,7 @@ async fn open_store(
 
 /// Wires openraft to the store, the network and a new replica.
 async fn start_raft(
-    config: &RaftConfig,
+    config: &Config,
     own: &NodeConfig,
     security: &Security,
     store: Store,
@@ -278,10 +274,10 @@ async fn start_raft(
     })
 }
 
-fn openraft_config(config: &RaftConfig, own: &NodeConfig) -> Result<Config, NodeError> {
+fn openraft_config(config: &Config, own: &NodeConfig) -> Result<openraft::Config, NodeError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let RaftTiming { heartbeat, election_min, election_max } = config.raft;
-    let settings = Config {
+    let settings = openraft::Config {
         cluster_name: config.cluster.clone(),
         heartbeat_interval: millis(heartbeat),
         election_timeout_min: millis(election_min),
@@ -304,7 +300,7 @@ fn openraft_config(config: &RaftConfig, own: &NodeConfig) -> Result<Config, Node
         max_payload_entries: 2048,
         // Larger than the number of writes in flight, or the Raft core would block while a slow entry is applied.
         state_machine_channel_size: Some(2 * limits::MAX_PENDING_WRITES as u64),
-        ..Config::default()
+        ..openraft::Config::default()
     };
     settings.validate().map_err(NodeError::stopped)
 }

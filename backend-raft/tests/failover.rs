@@ -109,7 +109,7 @@ fn raft_leader_ends(parameters: &str, end: impl Fn(&mut Cluster, u64) -> bool) -
 fn profile() -> (String, election_raft::RaftTiming) {
     let name = env_or("PROFILE", "wan".to_owned());
     let url = format!("raft://127.0.0.1:1?profile={name}");
-    (format!("profile={name}"), election_raft::RaftConfig::from_url(&url).unwrap().raft)
+    (format!("profile={name}"), url.parse::<election_raft::Config>().unwrap().raft)
 }
 
 /// A trial counts only if the failover was as fast as the profile promises. A slower one means that the machine is

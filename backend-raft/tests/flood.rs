@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use common::raw_client::{self, Hello, Request, Sender, Up};
 use common::workloads::MonitoredLeadership;
-use common::{Cluster, proc_field, secured, soon};
+use common::{Cluster, WithTtl, proc_field, secured, soon};
 
 use election_core::{Candidate, Coordinator, Elector};
 use election_raft::RaftCoordinator;
@@ -264,7 +264,7 @@ async fn term(elector: &dyn Elector) {
 
 /// A well-behaved client that leads and resigns in a loop, and knows its rate without a flood.
 struct Neighbour {
-    client: RaftCoordinator,
+    client: Arc<RaftCoordinator>,
     baseline: f64,
 }
 

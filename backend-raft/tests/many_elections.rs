@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use common::admin::admin;
-use common::{Cluster, candidate, elapsed, soon};
+use common::{Cluster, WithTtl, candidate, elapsed, soon};
 use election_core::clock::Instant;
 use election_core::{Coordinator, Elector, ElectorExt, LeaderEvent};
-use election_raft::{RaftConfig, RaftCoordinator};
+use election_raft::{Config, RaftCoordinator};
 use futures::StreamExt;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
@@ -70,7 +70,7 @@ async fn lead(elector: Arc<dyn Elector>, counts: Arc<Counts>, stop: watch::Recei
     }
 }
 
-async fn lead_many(cluster: &mut Cluster, process: RaftCoordinator) {
+async fn lead_many(cluster: &mut Cluster, process: Arc<RaftCoordinator>) {
     let electors: Vec<_> = (0..ELECTIONS).map(|i| process.elector(&format!("burst-{i}")).unwrap()).collect();
     let (counts, (stop, stopped)) = (Arc::new(Counts::default()), watch::channel(false));
     let mut all = JoinSet::new();
@@ -105,7 +105,7 @@ async fn lead_many(cluster: &mut Cluster, process: RaftCoordinator) {
     stop.send(true).unwrap();
     soon("to resign", async { while all.join_next().await.is_some() {} }).await;
     println!("they are given back after {:?}", elapsed(start));
-    assert_eq!(soon("the status", admin(cluster).status()).await.elections, 0);
+    assert_eq!(soon("the status", admin(cluster).await.status()).await.elections, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,7 +121,7 @@ async fn a_member_leads_ten_thousand_elections_at_once() {
     let _alone = ALONE.lock().await;
     let mut cluster = Cluster::prepare("profile=wan");
     (2..=3).for_each(|id| cluster.start_node(id));
-    let config = RaftConfig::from_url(&cluster.url(1, &cluster.data(1))).unwrap().with_ttl(TTL);
+    let config = cluster.url(1, &cluster.data(1)).parse::<Config>().unwrap().with_ttl(TTL);
     let member = soon("a member", RaftCoordinator::connect(config)).await.unwrap();
     lead_many(&mut cluster, member).await;
 }

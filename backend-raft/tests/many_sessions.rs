@@ -8,13 +8,14 @@
 mod common;
 
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use common::{Cluster, PATIENCE, elapsed, env_or, soon};
 
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator, Leadership};
-use election_raft::{RaftConfig, RaftCoordinator};
+use election_raft::{Config, RaftCoordinator};
 use futures::{StreamExt, stream};
 use testkit::process::LineProcess;
 
@@ -48,7 +49,7 @@ async fn no_session_of_many_clients_lapses() {
         line(child, "held").await;
     }
     let all = (share * PROCESSES) as u64;
-    let status = cluster.client_config().admin().unwrap().status().await;
+    let status = cluster.client_config().admin().await.unwrap().status().await;
     assert_eq!((status.sessions, status.elections), (all, all));
 
     // Hold them undisturbed, and then across a change of the Raft leader.
@@ -78,8 +79,8 @@ async fn a_process_of_clients() {
     let open = |i: usize| {
         let url = &url;
         async move {
-            let mut config = RaftConfig::from_url(url).unwrap();
-            config.timeout = Duration::from_secs(30);
+            let mut config = url.parse::<Config>().unwrap();
+            config.session.timeout = Duration::from_secs(30);
             let client = soon("a session", RaftCoordinator::connect(config)).await.unwrap();
             let name = format!("many-{}-{i}", std::process::id());
             let elector = client.elector(&name).unwrap();
@@ -87,7 +88,7 @@ async fn a_process_of_clients() {
             (client, leadership)
         }
     };
-    let held: Vec<(RaftCoordinator, Leadership)> =
+    let held: Vec<(Arc<RaftCoordinator>, Leadership)> =
         stream::iter((0..share).map(open)).buffer_unordered(AT_ONCE).collect().await;
     let opened = elapsed(begun);
     println!("\nheld {share}");
@@ -96,7 +97,7 @@ async fn a_process_of_clients() {
         std::io::stdin().read_line(&mut String::new()).unwrap();
         told.send(()).unwrap();
     });
-    let ttl = RaftConfig::from_url(&url).unwrap().session.ttl;
+    let ttl = url.parse::<Config>().unwrap().session.ttl;
     let mut least = ttl;
     while stop.try_recv().is_err() {
         for (_, leadership) in &held {

@@ -150,12 +150,13 @@ struct MemberReport {
 
 type MemberReports = BTreeMap<u64, MemberReport>;
 
-/// Creates a client for a validated `group`. Sends nothing yet. `timeout` limits each request.
-pub fn admin(backend: &'static str, group: Group<'_>, timeout: Duration) -> Result<Admin> {
-    let security = group.security().map_err(|error| error.with_backend(backend))?;
+/// Creates a client for a validated `group`. Sends nothing yet.
+pub async fn admin(group: Group<'_>) -> Result<Admin> {
+    let timeout = group.session.timeout;
     // Leaves time to try three members. No leadership waits on these requests, so attempts can be long.
-    let group = ClusterClient::new(group.cluster, &group.by_id(), None, timeout / 3, &security);
-    Ok(Admin { backend, group: Arc::new(group), timeout })
+    let client =
+        ClusterClient::new(group.cluster, &group.by_id(), None, timeout / 3, &group.security().await?);
+    Ok(Admin { backend: group.schemes.plain, group: Arc::new(client), timeout })
 }
 
 impl Admin {

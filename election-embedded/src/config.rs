@@ -1,35 +1,21 @@
-//! The part of the configuration that every embedded backend has: members, transport and session timings.
+//! [`Group`]: the settings that every embedded backend has, and their validation.
 //!
 //! Errors are `InvalidConfig`, and the caller adds its backend's name.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::log_due;
+use election_core::backend::url::{Address, Parameter, Syntax, Url};
 use election_core::clock::Instant;
-use election_core::{Error, Kind, Operation, Result, Timing};
+use election_core::{Error, Result, SessionOptions, Timing, TlsOptions};
 
 use crate::host::{Listener, host};
-use crate::network::{Credentials, Security, TlsFiles};
+use crate::network::{Certificates, Security};
 use crate::state_machine::{NodeId, TTL_BOUNDS_MS};
-
-/// How connections to and between members are protected.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Transport {
-    /// No encryption. Every address must be a loopback address. The default.
-    #[default]
-    Loopback,
-    /// No encryption, on any address (`plaintext=yes`). Anyone who can reach a member's port can read everything, vote,
-    /// and end any leadership, so use it only on a trusted network. Logs a warning.
-    Plaintext,
-    /// Mutual TLS 1.3 (`rafts://`, `paxos+tls://`).
-    Tls(TlsFiles),
-}
-
-/// Upper bound for timeouts. Anything longer is a mistake in units, and could overflow an engine's arithmetic.
-pub const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// How long a previous process of this member, just killed or shut down, may take to release the port and the data
 /// directory.
@@ -50,147 +36,187 @@ pub struct ListenError {
 /// A backend's URL schemes, without `://`.
 #[derive(Debug, Clone, Copy)]
 pub struct Schemes {
-    /// Not encrypted.
+    /// Not encrypted. It is also the backend's name.
     pub plain: &'static str,
     /// With TLS.
     pub tls: &'static str,
 }
 
+impl Schemes {
+    /// The syntax of the backend's URLs.
+    pub const fn syntax(&'static self) -> Syntax {
+        Syntax::new(self.plain, std::slice::from_ref(&self.plain)).with_tls_scheme(self.tls)
+    }
+}
+
 /// A group and this process's place in it, borrowed from a backend's configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Group<'a> {
-    /// For messages.
-    pub schemes: Schemes,
+    /// The backend's schemes.
+    pub schemes: &'static Schemes,
     /// Every member as `host:port` or `id@host:port`.
-    pub members: &'a [String],
+    pub servers: &'a [String],
     /// The group's name.
     pub cluster: &'a str,
     /// The id of the member that this process embeds.
     pub node: Option<NodeId>,
     /// Where that member listens, if not at its address in the list.
     pub listen: Option<&'a str>,
-    /// How connections are protected.
-    pub transport: &'a Transport,
+    /// The settings of this process's session.
+    pub session: &'a SessionOptions,
+    /// The certificates for mutual TLS.
+    pub tls: Option<&'a TlsOptions>,
+    /// Whether unencrypted traffic may leave this machine.
+    pub plaintext: bool,
+    /// How long the engine may take to replace a group leader that has failed.
+    pub election_timeout: Duration,
 }
 
 impl Group<'_> {
     /// The members by id. Call it after validation: a malformed id falls back to the position in the list.
     pub fn by_id(&self) -> BTreeMap<NodeId, String> {
-        let named = (1..).zip(self.members);
+        let named = (1..).zip(self.servers);
         named
             .map(|(position, member)| split(position, member).unwrap_or((position, member)))
             .map(|(id, at)| (id, at.into()))
             .collect()
     }
 
+    /// The timings of a session: a renewal every TTL/5, and TTL/4 for an attempt.
+    ///
+    /// Renewals are more frequent than on other backends, because what is left of a session must outlast a failover of
+    /// the group. They are cheap: they write nothing, and concurrent ones share a quorum round.
+    pub fn timing(&self) -> Timing {
+        let ttl = self.session.ttl;
+        let mut timing = Timing::for_ttl(ttl);
+        timing.renew_every = ttl / 5;
+        self.session.adjust(timing)
+    }
+
+    /// Checks all of these settings. It reads no file.
+    pub fn validate(&self) -> Result<()> {
+        self.validate_members()?;
+        self.validate_session()?;
+        self.validate_transport()
+    }
+
+    fn address(&self, text: &str) -> Result<Address> {
+        self.schemes.syntax().address(text)
+    }
+
     /// Checks the member list, the cluster name, and the id and address of the own member.
-    pub fn validate_members(&self) -> Result<()> {
-        if self.members.is_empty() {
-            return invalid(format!(
-                "members is empty: give host:port of every member, as in {}://h1:7001,h2:7001",
-                self.schemes.plain
-            ));
+    fn validate_members(&self) -> Result<()> {
+        let count = self.servers.len();
+        if count > 9 {
+            return invalid(format!("servers has {count} entries, the limit is 9: use 3 or 5"));
         }
-        if self.members.len() > 9 {
-            return invalid(format!(
-                "members has {} entries, the limit is 9: use 3 or 5",
-                self.members.len()
-            ));
-        }
-        let mut seen: BTreeMap<NodeId, &str> = BTreeMap::new();
-        for (position, member) in (1..).zip(self.members) {
+        let mut seen: BTreeMap<NodeId, String> = BTreeMap::new();
+        for (position, member) in (1..).zip(self.servers) {
             let Some((id, address)) = split(position, member) else {
-                return invalid(format!("members has {member:?}: give id@host:port, as in 4@10.0.0.1:7001"));
-            };
-            if !has_port(address) {
-                return invalid(format!("members has {member:?}: give host:port, as in 10.0.0.1:7001"));
-            }
-            if seen.values().any(|known| *known == address) {
-                return invalid(format!("members has {member:?} twice: give every member its own address"));
-            }
-            if seen.insert(id, address).is_some() {
+                // Not quoted: what stands before the '@' may be a password that is meant for another backend.
                 return invalid(format!(
-                    "members has the id {id} twice, the second time in {member:?} (a member without an id has its \
+                    "server {position} has an invalid id: give id@host:port, as in 4@10.0.0.1:7001"
+                ));
+            };
+            if seen.values().any(|known| known == address) {
+                return invalid(format!("servers has {member:?} twice: give every member its own address"));
+            }
+            if seen.insert(id, address.into()).is_some() {
+                return invalid(format!(
+                    "servers has the id {id} twice, the second time in {member:?} (a member without an id has its \
                      position in the list): write the ids of all, as in 1@h1:7001,3@h3:7001"
                 ));
             }
         }
+        self.schemes.syntax().addresses(&Vec::from_iter(seen.values().cloned()))?;
         if self.cluster.is_empty() || self.cluster.len() > 128 {
             let bytes = self.cluster.len();
             return invalid(format!("cluster has {bytes} bytes: give a name of 1 to 128 bytes"));
         }
-        let Some(id) = self.node else { return Ok(()) };
-        if let Some(listen) = self.listen.filter(|listen| !has_port(listen)) {
+        if let Some(listen) = self.listen.filter(|listen| self.address(listen).is_err()) {
             return invalid(format!("listen is {listen:?}: give host:port, as in 0.0.0.0:7001"));
         }
-        if !self.by_id().contains_key(&id) {
+        match self.node {
+            Some(id) if !seen.contains_key(&id) => invalid(format!(
+                "node is {id}, which is not in the list: give this member's position in it, 1 to {count}, or write its \
+                 id there, as in {id}@host:port"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    fn validate_session(&self) -> Result<()> {
+        self.session.validate()?;
+        let ttl = self.session.ttl;
+        // The group truncates the TTL to milliseconds, so it could expire the session before this process's deadline.
+        if !ttl.subsec_nanos().is_multiple_of(1_000_000) {
+            return invalid(format!("ttl is {ttl:?}: give whole milliseconds"));
+        }
+        let ttl = ttl.as_millis();
+        let bounds = TTL_BOUNDS_MS;
+        if !u64::try_from(ttl).is_ok_and(|ttl| bounds.contains(&ttl)) {
+            return invalid(format!("ttl is {ttl} ms: give {} to {} ms", bounds.start(), bounds.end()));
+        }
+        self.timing().validate(0)
+    }
+
+    fn non_loopback_address(&self) -> Option<String> {
+        let mut addresses = self.by_id().into_values().chain(self.listen.map(Into::into));
+        addresses.find(|address| !self.address(address).is_ok_and(|address| is_loopback(&address.host)))
+    }
+
+    /// Checks that the transport fits the addresses, and has what it needs.
+    fn validate_transport(&self) -> Result<()> {
+        let Schemes { plain, tls } = self.schemes;
+        let Some(options) = self.tls else {
+            return match self.non_loopback_address() {
+                Some(address) if !self.plaintext => invalid(format!(
+                    "{address:?} is not a loopback address, and {plain}:// does not encrypt: give \
+                     {tls}://…?ca=FILE&cert=FILE&key=FILE, or plaintext=yes on a trusted network"
+                )),
+                _ => Ok(()),
+            };
+        };
+        if self.plaintext {
             return invalid(format!(
-                "node is {id}, which is not in the list: give this member's position in it, 1 to {}, or write its id \
-                 there, as in {id}@host:port",
-                self.members.len()
+                "plaintext=yes is for {plain}://: take it out, or give {plain}:// for {tls}://"
+            ));
+        }
+        for (name, credential) in [("ca", &options.ca), ("cert", &options.cert), ("key", &options.key)] {
+            if credential.is_none() {
+                return invalid(format!("{name} is missing: {tls}:// needs {name}=FILE, in PEM form"));
+            }
+        }
+        let label = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+        let cluster = self.cluster;
+        if cluster.len() > 63
+            || !cluster.chars().all(label)
+            || cluster.starts_with('-')
+            || cluster.ends_with('-')
+        {
+            return invalid(format!(
+                "cluster is {cluster:?}: with TLS it is a part of the names in certificates; give 1 to 63 of a-z, 0-9 \
+                 and '-'"
             ));
         }
         Ok(())
     }
 
-    fn non_loopback_address(&self) -> Option<&str> {
-        let bare = |address: &str| address.rsplit('@').next().is_some_and(is_loopback);
-        self.members.iter().map(String::as_str).chain(self.listen).find(|address| !bare(address))
-    }
-
-    /// Checks that the transport fits the addresses, and has what it needs.
-    pub fn validate_transport(&self) -> Result<()> {
-        let Schemes { plain, tls } = self.schemes;
-        match self.transport {
-            Transport::Loopback => match self.non_loopback_address() {
-                None => Ok(()),
-                Some(address) => invalid(format!(
-                    "{address:?} is not a loopback address, and {plain}:// does not encrypt: give \
-                     {tls}://…?ca=FILE&cert=FILE&key=FILE, or plaintext=yes on a trusted network"
-                )),
-            },
-            Transport::Plaintext => Ok(()),
-            Transport::Tls(files) => {
-                for (name, file) in [("ca", &files.ca), ("cert", &files.cert), ("key", &files.key)] {
-                    if file.as_os_str().is_empty() {
-                        return invalid(format!(
-                            "{name} is missing: {tls}:// needs {name}=FILE, in PEM form"
-                        ));
-                    }
-                }
-                let label = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-                let cluster = self.cluster;
-                if cluster.len() > 63
-                    || !cluster.chars().all(label)
-                    || cluster.starts_with('-')
-                    || cluster.ends_with('-')
-                {
-                    return invalid(format!(
-                        "cluster is {cluster:?}: with TLS it is a part of the names in certificates; give 1 to \
-                         63 of a-z, 0-9 and '-'"
-                    ));
-                }
-                Ok(())
-            }
+    /// Checks the certificates, or warns if unencrypted traffic can leave this machine.
+    pub async fn security(&self) -> Result<Security> {
+        let Schemes { plain: backend, tls } = self.schemes;
+        if let Some(options) = self.tls {
+            let certificates = Certificates::load(options, self.cluster, self.node).await;
+            return Ok(Security::Tls(Arc::new(certificates.map_err(|error| error.with_backend(backend))?)));
         }
-    }
-
-    /// Loads the TLS files, or warns if unencrypted traffic can leave this machine.
-    pub fn security(&self) -> Result<Security> {
-        let Transport::Tls(files) = self.transport else {
-            if let Some(address) = self.non_loopback_address() {
-                tracing::warn!(
-                                   %address,
-                                   "PLAINTEXT: nothing between this process and the group is encrypted, and anyone who can \
-                                    reach a member's port can end any leadership; use {}:// unless the network is trusted",
-                self.schemes.tls
-                               );
-            }
-            return Ok(Security::Plaintext);
-        };
-        let credentials = Credentials::load(files.clone(), self.cluster, self.node)
-            .map_err(|why| Error::new(Kind::InvalidConfig, Operation::Connect).with_message(why))?;
-        Ok(Security::Tls(Arc::new(credentials)))
+        if let Some(address) = self.non_loopback_address() {
+            tracing::warn!(
+                %address,
+                "PLAINTEXT: nothing between this process and the group is encrypted, and anyone who can reach a \
+                 member's port can end any leadership; use {tls}:// unless the network is trusted"
+            );
+        }
+        Ok(Security::Plaintext)
     }
 
     /// Binds the own member's address, and checks that the other members can reach it.
@@ -198,13 +224,13 @@ impl Group<'_> {
         let members = self.by_id();
         let listed = self.node.and_then(|id| members.get(&id));
         let address = self.listen.or(listed.map(String::as_str)).unwrap_or_default();
-        let host = host_of(address);
-        let port = address.rsplit(':').next().unwrap_or_default();
         let failed = |error| ListenError { address: address.into(), error };
+        let Address { host, port, .. } = self.address(address).map_err(|error| failed(error.reason()))?;
         let listener = bind(address, port).await.map_err(|error| failed(error.to_string()))?;
         // Debian, for one, maps the host's own name to a loopback address in /etc/hosts.
-        let resolved_to_loopback = listener.is_loopback && !is_loopback(address);
-        let has_remote_members = members.values().any(|other| host_of(other) != host);
+        let resolved_to_loopback = listener.is_loopback && !is_loopback(&host);
+        let has_remote_members =
+            members.values().flat_map(|other| self.address(other)).any(|other| other.host != host);
         if self.listen.is_none() && resolved_to_loopback && has_remote_members {
             return Err(failed(format!(
                 "on this host {host} is a loopback address, which the other members cannot reach: give \
@@ -215,9 +241,23 @@ impl Group<'_> {
     }
 }
 
+/// Takes a parameter that describes the member `node`, and refuses it in a client's URL.
+pub fn node_parameter<T: Parameter>(
+    url: &mut Url<'_>,
+    node: Option<NodeId>,
+    name: &'static str,
+) -> Result<Option<T>> {
+    match url.take(name)? {
+        Some(_) if node.is_none() => {
+            invalid(format!("{name} is given without node: give node, this member's id"))
+        }
+        value => Ok(value),
+    }
+}
+
 /// Retries errors that can be transient, especially after a reboot: the name does not resolve yet, the address is not
 /// assigned yet, or another process still holds the port.
-async fn bind(address: &str, port: &str) -> io::Result<Listener> {
+async fn bind(address: &str, port: u16) -> io::Result<Listener> {
     let slow_from = Instant::now() + RELEASE_TIMEOUT;
     loop {
         let error = match host().listen(address).await {
@@ -238,53 +278,10 @@ async fn bind(address: &str, port: &str) -> io::Result<Listener> {
     }
 }
 
-/// Checks the timings of a session, and how long connecting may take.
-pub fn validate_session(session: &Timing, timeout: Duration) -> Result<()> {
-    session.validate(0)?;
-    let ttl = session.ttl;
-    // The group truncates the TTL to milliseconds, so it could expire the session before this process's deadline.
-    if !ttl.subsec_nanos().is_multiple_of(1_000_000) {
-        return invalid(format!("ttl is {ttl:?}: give whole milliseconds"));
-    }
-    let ttl = ttl.as_millis();
-    let bounds = TTL_BOUNDS_MS;
-    if !u64::try_from(ttl).is_ok_and(|ttl| bounds.contains(&ttl)) {
-        return invalid(format!("ttl is {ttl} ms: give {} to {} ms", bounds.start(), bounds.end()));
-    }
-    if timeout.is_zero() {
-        return invalid("timeout is 0: give the time that connecting may take, some seconds".into());
-    }
-    if timeout > MAX_WAIT {
-        return invalid(format!("timeout is {timeout:?}: give at most {MAX_WAIT:?}"));
-    }
-    Ok(())
-}
-
-/// The session timings for a TTL: a renewal every TTL/5, and TTL/4 for an attempt.
-///
-/// Renewals are more frequent than on other backends, because what is left of a session must outlast a failover of the group.
-/// They are cheap: they write nothing, and concurrent ones share a quorum round.
-pub fn session_timing(ttl: Duration) -> Timing {
-    Timing { renew_every: ttl / 5, ..Timing::for_ttl(ttl) }
-}
-
-/// The host of `host:port`, without brackets.
-fn host_of(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_start_matches('[').trim_end_matches(']')
-}
-
-/// Whether `host:port` is a loopback address.
-fn is_loopback(address: &str) -> bool {
-    let host = host_of(address);
+fn is_loopback(host: &str) -> bool {
     // `localhost` is reserved for loopback (RFC 6761). Any other name may resolve to anything.
     host.eq_ignore_ascii_case("localhost")
-        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
-fn has_port(address: &str) -> bool {
-    let Some((host, port)) = address.rsplit_once(':') else { return false };
-    !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
+        || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// Splits `[id@]host:port`. Returns `None` if the id is not a positive number.
@@ -295,6 +292,6 @@ fn split(position: NodeId, member: &str) -> Option<(NodeId, &str)> {
     }
 }
 
-pub(crate) fn invalid<T>(message: String) -> Result<T> {
+fn invalid<T>(message: String) -> Result<T> {
     Err(Error::invalid_config(message))
 }

@@ -20,9 +20,3 @@ pub trait Engine: Send + Sync {
     /// The leader of the group, if it is known and is another member.
     fn leader(&self) -> Option<NodeId>;
 }
-
-/// Identifies an embedded backend to the [client side](crate::elector).
-pub trait Backend: Send + Sync + 'static {
-    /// The backend's name in errors and logs.
-    const NAME: &'static str;
-}

@@ -48,7 +48,7 @@ fn kind(error: &CallError) -> Kind {
 }
 
 /// Converts a failed request to the cluster.
-pub fn group(error: &ClusterError, operation: Operation) -> Error {
+pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
     let kind = if error.is_transient() { Kind::Unavailable } else { kind(&error.last) };
     Error::new(kind, operation).with_message(error.to_string())
 }
@@ -76,7 +76,7 @@ pub(crate) fn refusal(refusal: Refusal, operation: Operation) -> Error {
 }
 
 /// A response of the wrong type, which is a bug.
-pub fn unexpected(operation: Operation, what: impl std::fmt::Debug) -> Error {
+pub(crate) fn unexpected(operation: Operation, what: impl std::fmt::Debug) -> Error {
     Error::new(Kind::Unexpected, operation).with_message(format!("unexpected answer {what:?}"))
 }
 

@@ -17,7 +17,7 @@
 //! | `server` | the server side: admits, authorises and serves requests, proves renewals, and expires sessions |
 //! | `network` | between the two: protocol, TLS, and the clients of a member and of a group |
 //! | `admin` | the administrator's client |
-//! | `config`, `url` | members, transport and session timings |
+//! | `config` | the settings that both backends have, and their validation |
 //! | `host`, `data_dir` | threads, sockets and files: the operating system's, or the simulation's |
 //!
 //! The *group leader* is the member that leads the group: the Raft leader, or the Paxos proposer.
@@ -35,8 +35,7 @@ pub mod data_dir;
 #[doc(hidden)]
 pub mod elector;
 mod engine;
-#[doc(hidden)]
-pub mod error;
+mod error;
 #[cfg(test)]
 mod format_tests;
 #[doc(hidden)]
@@ -52,16 +51,16 @@ pub mod state_machine;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod testing;
-#[doc(hidden)]
-pub mod url;
 
 use futures::FutureExt;
 use tokio::task::JoinHandle;
 
 #[doc(inline)]
 pub use admin::{Admin, CandidateRecord, ElectionStatus, GroupStatus, MemberStatus, Progress, Role};
+#[doc(inline)]
+pub use elector::Embedded;
 #[doc(hidden)]
-pub use engine::{Backend, Engine};
+pub use engine::Engine;
 
 /// Spawns a task on the current runtime. It is boxed, so that tokio's task code is compiled once rather than per task
 /// type.

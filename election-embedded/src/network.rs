@@ -27,7 +27,7 @@ mod connect;
 mod error;
 pub(crate) mod frame;
 pub(crate) mod handshake;
-pub(crate) mod limits;
+pub mod limits;
 mod member_list;
 mod principal;
 pub mod protocol;
@@ -41,4 +41,5 @@ pub use protocol::{
     Answer, BootInfo, Failure, HandshakeError, Hello, Item, MembershipChange, Request, Response, Sender,
     SessionKey, Status,
 };
-pub use tls::{Credentials, Security, TlsFiles};
+pub(crate) use tls::Certificates;
+pub use tls::Security;

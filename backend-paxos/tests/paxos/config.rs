@@ -3,19 +3,26 @@
 use std::time::Duration;
 
 use election_core::Kind;
-use election_paxos::{MAX_TTL, NodeConfig, PaxosConfig, Transport};
+use election_paxos::{Config, MAX_TTL};
 
 #[test]
 fn a_full_url_is_read() {
     let url = "paxos://h1:1,4@h2:2?node=4&listen=0.0.0.0:2&epoch=3&cluster=c&heartbeat=100ms&ttl=5s&drift=0.02\
                &margin=10ms&timeout=2m&plaintext=yes";
-    let config = PaxosConfig::from_url(url).unwrap();
-    assert_eq!(config.members, ["h1:1", "4@h2:2"]);
-    assert_eq!(config.node, Some(NodeConfig { id: 4, listen: Some("0.0.0.0:2".into()), epoch: 3 }));
-    assert_eq!((&*config.cluster, config.transport), ("c", Transport::Plaintext));
-    assert_eq!((config.heartbeat, config.timeout), (Duration::from_millis(100), Duration::from_secs(120)));
+    let config = url.parse::<Config>().unwrap();
+    assert_eq!(config.servers, ["h1:1", "4@h2:2"]);
+    let node = config.node.unwrap();
+    assert_eq!((node.id, node.listen.as_deref(), node.epoch), (4, Some("0.0.0.0:2"), 3));
+    assert_eq!((&*config.cluster, config.plaintext), ("c", true));
+    assert_eq!(
+        (config.heartbeat, config.session.timeout),
+        (Duration::from_millis(100), Duration::from_secs(120))
+    );
     let session = config.session;
-    assert_eq!((session.ttl, session.drift, session.margin), (MAX_TTL, 0.02, Duration::from_millis(10)));
+    assert_eq!(
+        (session.ttl, session.drift, session.margin),
+        (MAX_TTL, 0.02, Some(Duration::from_millis(10)))
+    );
 }
 
 #[test]
@@ -27,13 +34,13 @@ fn a_bad_url_is_refused_with_a_remedy() {
         ("paxos://[::1]:1?node=1&epoch=300000", "epoch is 300000: give at most 262143"),
         ("paxos://[::1]:1?epoch=1", "epoch is given without node"),
         ("paxos://[::1]:1?node=2", "node is 2, which is not in the list"),
-        ("paxos://[::1]:1?node=1&data=/var/lib/x", "has the parameter \"data\": known are node, "),
+        ("paxos://[::1]:1?node=1&data=/var/lib/x", "unknown parameter \"data\": known are node, "),
         ("paxos://[::1]:1?ca=ca.pem", "give paxos+tls:// instead of paxos://"),
         ("paxos://h1:1", "paxos:// does not encrypt: give paxos+tls://"),
-        ("paxos://", "as in paxos://h1:7001"),
+        ("paxos://", "as in paxos://host1:port"),
         ("raft://[::1]:1", "does not begin with paxos:// or paxos+tls://"),
     ] {
-        let error = PaxosConfig::from_url(url).unwrap_err();
+        let error = url.parse::<Config>().unwrap_err();
         assert_eq!(error.kind(), Kind::InvalidConfig, "{url}");
         assert!(
             error.to_string().starts_with("paxos: ") && error.to_string().contains(says),

@@ -1,6 +1,6 @@
 //! The manifest in `deploy/`.
 
-use election_paxos::PaxosConfig;
+use election_paxos::Config;
 use saphyr::{LoadableYamlNode, Yaml};
 
 #[test]
@@ -29,8 +29,8 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group_and_have_no_volume(
     let addresses: Vec<_> =
         ordinals.clone().map(|ordinal| format!("{name}-{ordinal}.{domain}:{port}")).collect();
     for (id, ordinal) in (1..).zip(ordinals) {
-        let config = PaxosConfig::from_url(&url.replace("$(NODE)", &ordinal.to_string())).unwrap();
-        assert_eq!(config.members, addresses);
+        let config = url.replace("$(NODE)", &ordinal.to_string()).parse::<Config>().unwrap();
+        assert_eq!(config.servers, addresses);
         let own = config.node.unwrap();
         assert_eq!((own.id, own.listen), (id, Some(format!("0.0.0.0:{port}"))));
     }

@@ -10,7 +10,7 @@ use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
 use election_embedded::network::{
     CallError, ClusterClient, Failure, Request, Response, Security, SessionKey,
 };
-use election_paxos::{MAX_TTL, PaxosConfig, PaxosCoordinator, PaxosMember};
+use election_paxos::{Config, MAX_TTL, Member, PaxosCoordinator};
 use tempfile::NamedTempFile;
 use testkit::ports::Port;
 use testkit::until;
@@ -36,7 +36,7 @@ async fn logged(text: &str) -> Result<()> {
 }
 
 struct Group {
-    members: BTreeMap<u64, PaxosMember>,
+    members: BTreeMap<u64, Member>,
     ports: Vec<Port>,
 }
 
@@ -61,14 +61,14 @@ impl Group {
     }
 
     /// With timings for a busy machine.
-    fn config(&self, parameters: &str) -> Result<PaxosConfig> {
+    fn config(&self, parameters: &str) -> Result<Config> {
         let url =
             format!("paxos://{}?ttl=5s&heartbeat=100ms&timeout=30s{parameters}", self.addresses().join(","));
-        Ok(PaxosConfig::from_url(&url)?)
+        Ok(url.parse::<Config>()?)
     }
 
     async fn start(&mut self, id: u64) -> Result<()> {
-        self.members.insert(id, PaxosMember::start(&self.config(&format!("&node={id}"))?).await?);
+        self.members.insert(id, Member::start(&self.config(&format!("&node={id}"))?).await?);
         Ok(())
     }
 
@@ -86,7 +86,7 @@ impl Group {
         Ok(proposer)
     }
 
-    async fn client(&self) -> Result<PaxosCoordinator> {
+    async fn client(&self) -> Result<Arc<PaxosCoordinator>> {
         Ok(PaxosCoordinator::connect(self.config("")?).await?)
     }
 }
@@ -111,7 +111,7 @@ async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_i
     let embedded = PaxosCoordinator::connect(group.config("&node=2")?).await?;
     let leadership = lead(&embedded, "e", Candidate::new("a")?).await?;
     assert!(Instant::now() >= started + MAX_TTL);
-    until("readiness", PATIENCE, || async { Ok(embedded.is_ready().await.then_some(())) }).await?;
+    until("readiness", PATIENCE, || async { Ok(embedded.backend().is_ready().await.then_some(())) }).await?;
     group.start(1).await?;
     group.ready().await?;
     // Only the latecomer's vote makes a majority now.
@@ -119,7 +119,7 @@ async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_i
     lead(&embedded, "other", Candidate::new("a")?).await?.resign().await?;
     leadership.check()?;
     group.stop(1).await?;
-    assert!(!embedded.is_ready().await);
+    assert!(!embedded.backend().is_ready().await);
     Ok(())
 }
 
@@ -157,7 +157,7 @@ async fn five_members_survive_the_loss_of_two_proposers_with_their_leaderships()
     }
     let later = lead(&client, "other", Candidate::new("a")?).await?;
     assert!(later.token() > leadership.check()?);
-    let admin = group.config("")?.admin()?;
+    let admin = group.config("")?.admin().await?;
     assert_eq!(admin.elections().await?.len(), 2);
     Ok(())
 }
@@ -212,15 +212,15 @@ async fn members_with_different_lists_refuse_each_other() -> Result<()> {
     let mut group = Group::of(3)?;
     group.start(1).await?;
     let mut shorter = group.config("&node=2")?;
-    shorter.members.pop();
-    let _member = PaxosMember::start(&shorter).await?;
+    shorter.servers.pop();
+    let _member = Member::start(&shorter).await?;
     logged("stop all members, and start them with one list").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_under_one_id_is_reported_and_gets_no_seat() -> Result<()> {
     let (group, elsewhere) = (Group::founded(3).await?, Port::lease()?);
-    let twin = PaxosMember::start(&group.config(&format!("&node=3&listen={}", elsewhere.address()))?).await?;
+    let twin = Member::start(&group.config(&format!("&node=3&listen={}", elsewhere.address()))?).await?;
     logged("two processes run as one member").await?;
     group.ready().await?;
     assert_eq!(twin.leader(), None);
@@ -231,8 +231,8 @@ async fn a_second_process_under_one_id_is_reported_and_gets_no_seat() -> Result<
 async fn a_member_with_a_wrong_address_is_not_served_by_the_other_group() -> Result<()> {
     let (other, own) = (Group::founded(1).await?, Group::of(3)?);
     let mut config = own.config("&node=2")?;
-    config.members[0] = other.addresses().remove(0);
-    config.timeout = Duration::from_secs(3);
+    config.servers[0] = other.addresses().remove(0);
+    config.session.timeout = Duration::from_secs(3);
     let astray = PaxosCoordinator::connect(config).await?;
     assert!(astray.elector("e")?.campaign(Candidate::new("a")?).await.is_err());
     assert_eq!(astray.session_id(), None);
@@ -325,7 +325,7 @@ async fn a_proposer_finishes_a_slow_transfer_that_its_majority_needs() -> Result
     group.start(2).await?;
     group.ready().await?;
     let mut link = slow_link(&group.ports[2], &behind).await?;
-    let third = PaxosMember::start(&group.config(&format!("&node=3&listen={}", behind.address()))?).await?;
+    let third = Member::start(&group.config(&format!("&node=3&listen={}", behind.address()))?).await?;
     timeout(PATIENCE, third.ready()).await?;
     link.shutdown().await;
     let (client, mut leaderships) = (group.client().await?, Vec::new());
@@ -337,7 +337,22 @@ async fn a_proposer_finishes_a_slow_transfer_that_its_majority_needs() -> Result
     group.stop(follower).await?;
     let _link = slow_link(&group.ports[2], &behind).await?;
     timeout(PATIENCE, third.ready()).await?;
-    let later = lead(&group.client().await?, "other", Candidate::new("a")?).await?;
+    let later = lead(&*group.client().await?, "other", Candidate::new("a")?).await?;
     assert!(later.token().get() - leaderships[0].token().get() < 1 << 20, "a new group was founded");
+    Ok(())
+}
+
+/// `127.1` stands for a name that resolves to a loopback address, which the member finds out only when it can bind.
+#[tokio::test]
+async fn a_member_that_fails_after_connecting_reports_why() -> Result<()> {
+    let port = Port::lease()?;
+    let previous = TcpListener::bind(port.address()).await?;
+    let url =
+        format!("paxos://127.1:{},192.0.2.1:7001?node=1&plaintext=yes&timeout=100ms", port.address().port());
+    let coordinator = PaxosCoordinator::connect(url.parse()?).await?;
+    drop(previous);
+    let error = timeout(PATIENCE, coordinator.backend().member_failed()).await?;
+    assert!(error.to_string().contains("127.1 is a loopback address"), "{error}");
+    assert!(!coordinator.backend().is_ready().await);
     Ok(())
 }

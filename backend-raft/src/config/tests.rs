@@ -8,6 +8,18 @@ use testkit::config_strategies::{duration, url};
 
 use super::*;
 
+impl Config {
+    /// The default settings for a client of `servers`.
+    pub(crate) fn new(servers: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { servers: servers.into_iter().map(Into::into).collect(), ..Self::default() }
+    }
+
+    fn with_ttl(mut self, ttl: Duration) -> Self {
+        self.session.ttl = ttl;
+        self
+    }
+}
+
 const PARAMETERS: &str = "node|data|listen|cluster|profile|ttl|timeout|snapshot_every|keep_entries";
 
 proptest! {
@@ -18,14 +30,14 @@ proptest! {
         ttl in duration(), timeout in duration(), heartbeat in duration(), election_min in duration(),
         election_max in duration(), id in any::<u64>(),
     ) {
-        let mut config = RaftConfig::new(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]).with_ttl(ttl);
-        config = config.with_node(NodeConfig::new(id % 5, "/data"));
-        config.timeout = timeout;
+        let mut config = Config::new(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]).with_ttl(ttl);
+        config.node = Some(NodeConfig::new(id % 5, "/data"));
+        config.session.timeout = timeout;
         config.raft = RaftTiming { heartbeat, election_min, election_max };
         match config.validate() {
             Ok(()) => {
                 prop_assert!((1..=3).contains(&(id % 5)));
-                let timing = config.session;
+                let timing = config.group().timing();
                 prop_assert!(timing.validity().as_secs_f64() / (1.0 - timing.drift) <= ttl.as_secs_f64() * (1.0 + 1e-9));
                 prop_assert!(timing.validity() >= timing.renew_every + timing.attempt_timeout * 2);
                 // Two heartbeats fit into the shortest election timeout, and timeouts can be randomized.
@@ -38,7 +50,7 @@ proptest! {
 
     #[test]
     fn parsing_never_panics(text in url("raft", PARAMETERS)) {
-        if let Err(error) = RaftConfig::from_url(&text) {
+        if let Err(error) = text.parse::<Config>() {
             prop_assert_eq!(error.kind(), Kind::InvalidConfig);
         }
     }
@@ -50,17 +62,17 @@ proptest! {
     ) {
         let members: Vec<String> = members.into_iter().collect();
         let url = format!("raft://{}?plaintext=yes&ttl={ttl}ms&timeout={timeout}ms&cluster={cluster}", members.join(","));
-        let read = RaftConfig::from_url(&url).unwrap();
-        prop_assert_eq!(read.members, members);
+        let read = url.parse::<Config>().unwrap();
+        prop_assert_eq!(read.servers, members);
         prop_assert_eq!(read.session.ttl, Duration::from_millis(ttl));
-        prop_assert_eq!(read.timeout, Duration::from_millis(timeout));
+        prop_assert_eq!(read.session.timeout, Duration::from_millis(timeout));
         prop_assert_eq!(read.cluster, cluster);
     }
 }
 
 #[test]
 fn a_ttl_with_fractional_milliseconds_is_refused() {
-    let config = |micros| RaftConfig::new(["127.0.0.1:7001"]).with_ttl(Duration::from_micros(micros));
+    let config = |micros| Config::new(["127.0.0.1:7001"]).with_ttl(Duration::from_micros(micros));
     config(20_000).validate().unwrap();
     let error = config(20_999).validate().unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig);
@@ -69,9 +81,9 @@ fn a_ttl_with_fractional_milliseconds_is_refused() {
 
 #[test]
 fn a_drift_bound_is_read_and_changes_the_renewals() {
-    let config = |drift| RaftConfig::from_url(&format!("raft://[::1]:1?drift={drift}&ttl=2s&profile=wan"));
-    let usual = config("0.01").unwrap().session;
-    let large = config("0.35").unwrap().session;
+    let config = |drift| format!("raft://[::1]:1?drift={drift}&ttl=2s&profile=wan").parse::<Config>();
+    let usual = config("0.01").unwrap().group().timing();
+    let large = config("0.35").unwrap().group().timing();
     assert_eq!(large.drift, 0.35);
     assert!(large.renew_every < usual.renew_every);
     for bad in ["1.5", "much"] {
@@ -83,21 +95,21 @@ fn a_drift_bound_is_read_and_changes_the_renewals() {
 fn a_full_url_is_read() {
     let url = "raft://h1:1,h2:2,h3:3?ttl=1s&node=2&data=%2Fvar%2Flib%2Fx&profile=lan&cluster=c&listen=0.0.0.0:2\
                    &snapshot_every=50&keep_entries=5&timeout=2m&plaintext=yes";
-    let config = RaftConfig::from_url(url).unwrap();
-    assert_eq!(config.members, ["h1:1", "h2:2", "h3:3"]);
+    let config = url.parse::<Config>().unwrap();
+    assert_eq!(config.servers, ["h1:1", "h2:2", "h3:3"]);
     assert_eq!(config.session.ttl, Duration::from_secs(1));
     assert_eq!(config.raft, Profile::Lan.raft());
     let node = config.node.unwrap();
     assert_eq!((node.id, node.data.to_str()), (2, Some("/var/lib/x")));
     assert_eq!((node.snapshot_every, node.keep_entries), (50, 5));
-    assert_eq!(config.timeout, Duration::from_secs(120));
-    assert_eq!(config.transport, Transport::Plaintext);
+    assert_eq!(config.session.timeout, Duration::from_secs(120));
+    assert!(config.plaintext && config.tls.is_none());
 }
 
 #[test]
 fn member_ids_default_to_the_position_in_the_list() {
     let url = "raft://127.0.0.1:1,4@127.0.0.1:2,127.0.0.1:3?node=4&data=x&join=yes&replaces=2";
-    let config = RaftConfig::from_url(url).unwrap();
+    let config = url.parse::<Config>().unwrap();
     let ids: Vec<_> = config.by_id().into_iter().collect();
     let address = |port| format!("127.0.0.1:{port}");
     assert_eq!(ids, [(1, address(1)), (3, address(3)), (4, address(2))]);
@@ -107,22 +119,38 @@ fn member_ids_default_to_the_position_in_the_list() {
 #[test]
 fn tls_files_are_percent_decoded() {
     let url = "rafts://h1:1?ca=/c.pem&cert=%2Fx%20y+.pem&key=/k.pem";
-    let files = TlsFiles { ca: "/c.pem".into(), cert: "/x y+.pem".into(), key: "/k.pem".into() };
-    let config = RaftConfig::from_url(url).unwrap();
-    assert_eq!(config.transport, Transport::Tls(files));
-    assert_eq!(config, RaftConfig::new(["h1:1"]).with_tls("/c.pem", "/x y+.pem", "/k.pem"));
+    let tls = url.parse::<Config>().unwrap().tls.unwrap();
+    assert_eq!(
+        [tls.ca, tls.cert, tls.key].map(|file| file.unwrap().to_string()),
+        ["/c.pem", "/x y+.pem", "/k.pem"]
+    );
+}
+
+#[test]
+fn a_config_is_deserialised_from_a_url_or_a_map() {
+    let url = serde_json::json!("rafts://h1:1,4@h4:2?node=4&data=/x&profile=wan&ttl=2s&ca=a&cert=b&key=c");
+    let map = serde_json::json!({
+        "servers": ["h1:1", "4@h4:2"], "node": 4, "data": "/x", "profile": "wan", "ttl": "2s", "ca": "a", "cert": "b", "key": "c"
+    });
+    for settings in [url, map] {
+        let config: Config = serde_json::from_value(settings).unwrap();
+        assert_eq!(config.servers, ["h1:1", "4@h4:2"]);
+        assert_eq!(config.node, Some(NodeConfig::new(4, "/x")));
+        assert_eq!((config.raft, config.session.ttl), (Profile::Wan.raft(), Duration::from_secs(2)));
+        assert!(config.tls.is_some());
+    }
 }
 
 #[test]
 fn plaintext_needs_no_opt_in_on_loopback() {
     for url in ["raft://127.0.0.1:1,localhost:2,[::1]:3,127.9.9.9:4", "raft://10.0.0.1:1?plaintext=yes"] {
-        RaftConfig::from_url(url).unwrap();
+        url.parse::<Config>().unwrap();
     }
 }
 
 #[test]
 fn a_url_without_a_node_is_a_client() {
-    assert_eq!(RaftConfig::from_url("raft://[::1]:1").unwrap().node, None);
+    assert_eq!("raft://[::1]:1".parse::<Config>().unwrap().node, None);
 }
 
 #[test]
@@ -133,14 +161,14 @@ fn errors_name_the_invalid_parameter() {
         ("raft://127.0.0.1:1,[fe80::1]:2", "\"[fe80::1]:2\" is not a loopback address"),
         ("raft://127.0.0.1:1?node=1&data=x&listen=0.0.0.0:1", "\"0.0.0.0:1\" is not a loopback address"),
         ("raft://localhost.evil.org:1", "plaintext=yes on a trusted network"),
-        ("raft://h1:1?plaintext=true", "plaintext is \"true\": give yes or no"),
+        ("raft://h1:1?plaintext=maybe", "plaintext is \"maybe\": give yes or no"),
         ("raft://h1:1?ca=x", "give rafts:// instead of raft://"),
         ("rafts://h1:1?plaintext=yes", "plaintext=yes is for raft://"),
         ("rafts://h1:1", "ca is missing"),
         ("rafts://h1:1?ca=x&key=z", "cert is missing"),
         ("rafts://h1:1?ca=x&cert=y", "key is missing"),
         ("rafts://h1:1?ca=x&cert=y&key=z&cluster=a.b", "cluster is \"a.b\": with TLS"),
-        ("raft://", "members is empty"),
+        ("raft://", "no server is given"),
         ("raft://h1", "give host:port"),
         ("raft://h1:0", "give host:port"),
         ("raft://h1:1,h1:1", "twice"),
@@ -149,7 +177,7 @@ fn errors_name_the_invalid_parameter() {
         ("raft://7@[::1]:1?node=1&data=x", "node is 1, which is not in the list"),
         ("raft://x@[::1]:1", "give id@host:port"),
         ("raft://0@[::1]:1", "give id@host:port"),
-        ("raft://[::1]:1,1@[::1]:2", "members has the id 1 twice"),
+        ("raft://[::1]:1,1@[::1]:2", "servers has the id 1 twice"),
         ("raft://3@[::1]:1,4@[::1]:1", "twice: give every member its own address"),
         ("raft://4@10.0.0.1:1", "is not a loopback address"),
         ("raft://[::1]:1?node=1&data=x&join=yes", "list a member of the group, too"),
@@ -166,7 +194,7 @@ fn errors_name_the_invalid_parameter() {
         ("raft://h1:1?cluster=", "cluster has 0 bytes"),
         ("raft://h1:1?node=1&data=x&snapshot_every=0", "snapshot_every is 0"),
     ] {
-        let error = RaftConfig::from_url(url).unwrap_err().to_string();
+        let error = url.parse::<Config>().unwrap_err().to_string();
         assert!(error.starts_with("raft: ") && error.contains(says), "{url}: {error}");
     }
 }
@@ -174,13 +202,13 @@ fn errors_name_the_invalid_parameter() {
 #[test]
 fn every_profile_is_valid() {
     for profile in [Profile::Lan, Profile::Default, Profile::Wan] {
-        RaftConfig::new(["[::1]:1"]).with_profile(profile).validate().unwrap();
+        Config::new(["[::1]:1"]).with_profile(profile).validate().unwrap();
     }
 }
 
 #[test]
 fn default_and_wan_sessions_survive_a_failover_and_lan_sessions_do_not() {
-    let config = |profile| RaftConfig::new(["[::1]:1"]).with_profile(profile);
+    let config = |profile| Config::new(["[::1]:1"]).with_profile(profile);
     for profile in [Profile::Default, Profile::Wan] {
         assert!(config(profile).survives_failover(), "{}", config(profile).failover_summary());
     }
@@ -204,7 +232,9 @@ fn a_failover_of_raft_and_a_session_fit_into_a_second() {
 fn session_timings_are_valid_for_every_ttl_and_drift() {
     for millis in [20, 100, 500, 5_000, 86_400_000] {
         for drift in [0.0, 0.01, 0.3] {
-            session_timing(Duration::from_millis(millis)).with_drift(drift).validate(0).unwrap();
+            let mut config = Config::new(["[::1]:1"]).with_ttl(Duration::from_millis(millis));
+            config.session.drift = drift;
+            config.validate().unwrap();
         }
     }
 }

@@ -29,7 +29,7 @@ use openraft::{BasicNode, RaftMetrics};
 use tokio::time::sleep;
 
 use super::context::{NodeContext, comma_separated};
-use crate::config::{Join, RaftConfig};
+use crate::config::{Config, Join};
 use crate::error::NodeError;
 use crate::raft_network::fetch_status;
 use crate::types::{Membership, NodeId, TypeConfig};
@@ -47,7 +47,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// is about to form a group probes the others once before `start` returns, so that a wrong member list fails the start.
 pub(super) async fn start(
     ctx: Arc<NodeContext>,
-    config: &RaftConfig,
+    config: &Config,
     join: Join,
     security: &Security,
 ) -> Result<BoxFuture<'static, Result<(), NodeError>>, NodeError> {

@@ -13,7 +13,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Node;
 use super::raft_service::RaftService;
-use crate::config::{NodeConfig, RaftConfig};
+use crate::config::{Config, NodeConfig};
 use crate::error::NodeError;
 use crate::types::NodeId;
 
@@ -40,12 +40,12 @@ pub(crate) struct Supervisor {
 impl Supervisor {
     /// Like [`Node::start`], but a start that is slow or fails transiently continues in the background.
     pub(crate) async fn start(
-        config: RaftConfig,
+        config: Config,
         own: NodeConfig,
         security: Security,
     ) -> Result<Self, NodeError> {
         let id = own.id;
-        let timeout = config.timeout;
+        let timeout = config.session.timeout;
         let start = move |commits| Node::restart(commits, config.clone(), own.clone(), security.clone());
         Self::start_with(id, timeout, Box::new(start)).await
     }

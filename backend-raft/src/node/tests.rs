@@ -19,7 +19,7 @@ use futures::future::try_join_all;
 use tokio::net::TcpListener;
 
 use super::Node;
-use crate::config::{NodeConfig, Profile, RaftConfig};
+use crate::config::{Config, NodeConfig, Profile};
 use crate::error::NodeError;
 use crate::raft_messages::{RaftRequest, encode};
 use crate::store::Store;
@@ -52,7 +52,7 @@ async fn start_on(store: Store, dir: &std::path::Path, profile: Profile) -> Node
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let own = NodeConfig::new(1, dir);
-    let mut config = RaftConfig::new([address]).with_profile(profile);
+    let mut config = Config::new([address]).with_profile(profile);
     // Writes time out after 4 × `election_max`. By default that is half a second, which a busy disk can exceed.
     config.raft.election_max = config.raft.election_max.max(Duration::from_secs(1));
     config.cluster = "test".into();
@@ -138,7 +138,7 @@ async fn a_raft_leader_whose_disk_hangs_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let listeners = try_join_all([(); 3].map(|()| TcpListener::bind("127.0.0.1:0"))).await.unwrap();
     let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string());
-    let mut config = RaftConfig::new(addresses.collect::<Vec<_>>());
+    let mut config = Config::new(addresses.collect::<Vec<_>>());
     config.cluster = "test".into();
     let mut nodes = Vec::new();
     let mut disks = Vec::new();
@@ -176,7 +176,7 @@ async fn a_raft_leader_whose_disk_hangs_is_replaced() {
 async fn a_name_that_resolves_to_loopback_fails_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let port = testkit::ports::Port::lease().unwrap().address().port();
-    let mut config = RaftConfig::new([format!("127.1:{port}"), "h2.example.org:7001".into()]);
+    let mut config = Config::new([format!("127.1:{port}"), "h2.example.org:7001".into()]);
     config.cluster = "test".into();
     let own = NodeConfig::new(1, dir.path());
     let error = Node::start(config, own, Security::Plaintext).await.err().unwrap();
@@ -190,7 +190,7 @@ async fn a_start_that_is_dropped_leaves_nothing_running() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = testkit::ports::Port::lease().unwrap();
     let address = port.address().to_string();
-    let mut config = RaftConfig::new([address.clone(), silent.local_addr().unwrap().to_string()]);
+    let mut config = Config::new([address.clone(), silent.local_addr().unwrap().to_string()]);
     config.cluster = "test".into();
     let own = NodeConfig::new(1, dir.path());
     let _asked = tokio::select! {

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::config::RaftConfig;
+use crate::config::Config;
 use crate::store::checksum;
 use crate::tests::samples;
 
@@ -51,15 +51,15 @@ proptest! {
         query in "((node|data|listen|ttl|patience|ca|cert|key|plaintext|cluster|profile|x)=[^&#]{0,12}&?){0,5}",
         rest in "\\PC{0,20}",
     ) {
-        RaftConfig::from_url(&format!("{scheme}://{hosts}?{query}{rest}")).ok();
-        RaftConfig::from_url(&rest).ok();
+        format!("{scheme}://{hosts}?{query}{rest}").parse::<Config>().ok();
+        rest.parse::<Config>().ok();
     }
 
     #[test]
     fn a_url_with_one_wrong_character_does_not_panic(at in 0..120usize, by in any::<char>()) {
         let good = "rafts://127.0.0.1:7001,[::1]:7002,h3:7003?node=1&data=%2Fvar%2Flib&profile=lan&ttl=400ms&ca=a&cert=b&key=c";
-        prop_assert!(RaftConfig::from_url(good).is_ok());
+        prop_assert!(good.parse::<Config>().is_ok());
         let corrupt: String = good.chars().enumerate().map(|(place, c)| if place == at { by } else { c }).collect();
-        RaftConfig::from_url(&corrupt).ok();
+        corrupt.parse::<Config>().ok();
     }
 }

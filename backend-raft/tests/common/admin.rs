@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use election_raft::{Admin, Role, Transport};
+use election_raft::{Admin, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::{Cluster, eventually, secured, soon};
 
 /// An administrator of the group.
-pub(crate) fn admin(cluster: &Cluster) -> Admin {
+pub(crate) async fn admin(cluster: &Cluster) -> Admin {
     let config = cluster.client_config();
-    let config = match &config.transport {
-        Transport::Tls(_) => secured(config, &cluster.authority().admin("ops", "election")),
-        _ => config,
+    let config = match &config.tls {
+        Some(_) => secured(config, &cluster.authority().admin("ops", "election")),
+        None => config,
     };
-    config.admin().unwrap()
+    config.admin().await.unwrap()
 }
 
 /// Waits until the group is healthy and `node` has `role`, or with `None` is no member.

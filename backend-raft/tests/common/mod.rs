@@ -14,12 +14,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator, Elector, Leader, LeaderEvent, LeaderEvents, Leadership};
-use election_raft::{Profile, RaftConfig, RaftCoordinator};
+use election_raft::{Config, Profile, RaftCoordinator};
 use futures::StreamExt;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -116,8 +117,27 @@ pub(crate) fn proc_field(pid: u32, file: &str, name: &str) -> u64 {
 }
 
 /// `config` with TLS and these certificates.
-pub(crate) fn secured(config: RaftConfig, files: &Files) -> RaftConfig {
-    config.with_tls(&files.ca, &files.cert, &files.key)
+pub(crate) fn secured(mut config: Config, files: &Files) -> Config {
+    config.tls = Some(files.options());
+    config
+}
+
+/// The default settings for a client of `servers`.
+pub(crate) fn config_of(servers: impl IntoIterator<Item = impl Into<String>>) -> Config {
+    let mut config = Config::default();
+    config.servers = servers.into_iter().map(Into::into).collect();
+    config
+}
+
+pub(crate) trait WithTtl {
+    fn with_ttl(self, ttl: Duration) -> Self;
+}
+
+impl WithTtl for Config {
+    fn with_ttl(mut self, ttl: Duration) -> Self {
+        self.session.ttl = ttl;
+        self
+    }
 }
 
 /// Copies a data directory that no process uses.
@@ -467,10 +487,10 @@ impl Cluster {
     }
 
     /// A client's configuration.
-    pub(crate) fn client_config(&self) -> RaftConfig {
-        let mut config = RaftConfig::new(self.members.clone()).with_profile(Profile::Wan);
+    pub(crate) fn client_config(&self) -> Config {
+        let mut config = config_of(self.members.clone()).with_profile(Profile::Wan);
         // Long enough that no request is retried, even on a busy machine.
-        config.timeout = PATIENCE / 4;
+        config.session.timeout = PATIENCE / 4;
         match &self.authority {
             None => config,
             Some(authority) => secured(config, &authority.client("test", "election")),
@@ -478,7 +498,7 @@ impl Cluster {
     }
 
     /// A client whose session lives for `ttl`.
-    pub(crate) async fn client(&self, ttl: Duration) -> RaftCoordinator {
+    pub(crate) async fn client(&self, ttl: Duration) -> Arc<RaftCoordinator> {
         soon("a client", RaftCoordinator::connect(self.client_config().with_ttl(ttl))).await.unwrap()
     }
 

@@ -77,7 +77,11 @@ pub(crate) async fn work() {
     let (url, election) = job.split_once(' ').unwrap();
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
-    let elector = election_raft::connect(url).await.unwrap().elector(election).unwrap();
+    let elector = election_raft::RaftCoordinator::connect(url.parse().unwrap())
+        .await
+        .unwrap()
+        .elector(election)
+        .unwrap();
     loop {
         let Ok(leadership) = elector.campaign(candidate(&std::process::id().to_string())).await else {
             tokio::time::sleep(Duration::from_millis(5)).await;

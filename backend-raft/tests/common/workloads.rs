@@ -16,7 +16,7 @@ use super::{Cluster, TTL, candidate, eventually, soon};
 pub(crate) struct MonitoredLeadership {
     leadership: Leadership,
     /// Keeps the leadership's session open.
-    _client: RaftCoordinator,
+    _client: Arc<RaftCoordinator>,
     checks: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     /// Returns the longest time between two checks.
@@ -35,7 +35,7 @@ pub(crate) fn raft_leader_terms(cluster: &Cluster) -> usize {
 }
 
 impl MonitoredLeadership {
-    pub(crate) async fn lead(cluster: &Cluster, client: RaftCoordinator) -> Self {
+    pub(crate) async fn lead(cluster: &Cluster, client: Arc<RaftCoordinator>) -> Self {
         let elector = client.elector("monitored").unwrap();
         let leadership = soon("to lead", elector.campaign(candidate("monitored"))).await.unwrap();
         let (checks, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));

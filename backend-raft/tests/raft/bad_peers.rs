@@ -155,7 +155,7 @@ async fn certificates_for_another_identity_are_refused() {
 
     // With the list in another order, each member presents an unexpected name.
     let mut config = cluster.client_config();
-    config.members.rotate_left(1);
+    config.servers.rotate_left(1);
     let error = RaftCoordinator::connect(config).await.unwrap_err();
     assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
     assert!(error.to_string().contains("not valid for name \"node-"), "{error}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::workloads::MonitoredLeadership;
-use crate::common::{Cluster, elapsed, eventually, secured, soon};
+use crate::common::{Cluster, WithTtl, elapsed, eventually, secured, soon};
 use election_embedded::testing::certificates::{Authority, Files, VALID, Validity};
 
 use election_core::clock::Instant;

@@ -5,8 +5,8 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use crate::common::admin::wait_until_serving;
-use crate::common::{Cluster, eventually, soon};
-use election_raft::{RaftConfig, RaftCoordinator};
+use crate::common::{Cluster, WithTtl, eventually, soon};
+use election_raft::{Config, RaftCoordinator};
 
 use election_core::{Candidate, Coordinator};
 use futures::future::try_join_all;
@@ -88,7 +88,7 @@ async fn an_administrator_sees_and_changes_a_group() {
 
     // Permanent failures and usage errors.
     assert!(says(1, &["add", url, &member]).contains("no id is ever used twice"));
-    assert!(says(1, &["status", "raft://"]).contains("members is empty"));
+    assert!(says(1, &["status", "raft://"]).contains("no server is given"));
     assert!(says(1, &["status", &cluster.url(1, &cluster.data(1))]).contains("no node and no data"));
     assert!(says(2, &["add", url, "h4:7001"]).contains("give id@host:port, as in 4@h4:7001"));
     assert!(says(2, &["change", url]).contains("unrecognized subcommand"));
@@ -153,7 +153,7 @@ async fn a_member_serves_when_stderr_cannot_be_written() {
         command.stdout(Stdio::null()).stderr(full);
     });
     let _member = member.unwrap();
-    let client = RaftConfig::from_url(&format!("{members}?timeout=60s")).unwrap().with_ttl(TTL);
+    let client = format!("{members}?timeout=60s").parse::<Config>().unwrap().with_ttl(TTL);
     let client = RaftCoordinator::connect(client).await.unwrap();
     let elector = client.elector("billing").unwrap();
     let leadership = soon("won", elector.campaign(Candidate::new("worker-1").unwrap())).await.unwrap();

@@ -3,11 +3,13 @@
 use crate::common::admin::{admin, wait_until_idle};
 use crate::common::worker::Worker;
 use crate::common::workloads::raft_leader_terms;
-use crate::common::{Cluster, PATIENCE, TTL, candidate, elapsed, eventually, next_leader, soon, win};
+use crate::common::{
+    Cluster, PATIENCE, TTL, WithTtl, candidate, config_of, elapsed, eventually, next_leader, soon, win,
+};
 
 use election_core::clock::Instant;
 use election_core::{Coordinator, ElectionName, FencingToken, Kind, Loss};
-use election_raft::{Admin, Profile, RaftConfig, RaftCoordinator, RaftMember, Role};
+use election_raft::{Admin, Config, Member, Profile, RaftCoordinator, Role};
 use futures::StreamExt;
 use testkit::ports::Port;
 use tokio::runtime::Builder;
@@ -24,7 +26,7 @@ async fn wait_for_queue(admin: &Admin, election: &ElectionName, length: usize) {
 async fn members_of_two_groups_in_one_list_are_refused() {
     let (a, b) = (Cluster::start("profile=wan"), Cluster::start("profile=wan"));
     let refused = async |list: [&String; 2]| {
-        let config = RaftConfig::new(list).with_profile(Profile::Wan).with_ttl(TTL);
+        let config = config_of(list).with_profile(Profile::Wan).with_ttl(TTL);
         let Err(error) = soon("refused", RaftCoordinator::connect(config)).await else {
             panic!("two leaders")
         };
@@ -43,7 +45,7 @@ async fn a_leader_ends_when_the_list_turns_out_to_be_two_groups() {
     b.pause(other);
     let member = |of: &Cluster, id: u64| format!("{id}@{}", of.members[id as usize - 1]);
     let list = [member(&a, one), member(&b, other)];
-    let config = RaftConfig::new(list).with_profile(Profile::Wan).with_ttl(TTL);
+    let config = config_of(list).with_profile(Profile::Wan).with_ttl(TTL);
     let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
     let (elector, leadership) = (client.elector("e").unwrap(), win(&client, "e").await);
     let mut events = elector.observe();
@@ -59,7 +61,7 @@ async fn a_leader_ends_when_the_list_turns_out_to_be_two_groups() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_is_one_entry_a_resign_is_one_and_a_handover_is_the_resign() {
     let cluster = Cluster::start("profile=wan");
-    let (client, admin) = (cluster.client(TTL).await, admin(&cluster));
+    let (client, admin) = (cluster.client(TTL).await, admin(&cluster).await);
     let election = ElectionName::new("e").unwrap();
     let elector = client.elector("e").unwrap();
     let win = async |name| soon("won", elector.campaign(candidate(name))).await.unwrap();
@@ -98,7 +100,7 @@ async fn a_campaign_is_one_entry_a_resign_is_one_and_a_handover_is_the_resign() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_record_and_an_ended_session_are_reported_precisely() {
     let cluster = Cluster::start("profile=wan");
-    let (client, admin) = (cluster.client(TTL).await, admin(&cluster));
+    let (client, admin) = (cluster.client(TTL).await, admin(&cluster).await);
     let election = ElectionName::new("e").unwrap();
     let leader = win(&client, "e").await;
     let record = admin.queue(&election).await.unwrap().remove(0);
@@ -109,7 +111,7 @@ async fn a_removed_record_and_an_ended_session_are_reported_precisely() {
 
     let leader = win(&client, "e").await;
     let session = client.session_id().unwrap();
-    assert!(admin.end_session(session).await.unwrap());
+    assert!(admin.end_session(session.parse().unwrap()).await.unwrap());
     assert_eq!(soon("to be lost", leader.lost()).await, Loss::SessionExpired);
     assert!(win(&client, "e").await.token() > leader.token());
     assert_ne!(client.session_id().unwrap(), session);
@@ -140,7 +142,7 @@ async fn a_handover_past_a_hanging_raft_leader_takes_less_than_the_ttl() {
         async move { elector.campaign(candidate("b")).await }
     });
     let election = ElectionName::new("e").unwrap();
-    wait_for_queue(&admin(&cluster), &election, 2).await;
+    wait_for_queue(&admin(&cluster).await, &election, 2).await;
     let hanging = cluster.raft_leader();
     cluster.pause(hanging);
     let started = Instant::now();
@@ -157,11 +159,11 @@ async fn a_handover_past_a_hanging_raft_leader_takes_less_than_the_ttl() {
 async fn the_status_shows_live_and_dead_members() {
     let mut cluster = Cluster::start("profile=wan");
     // Wait until every member has applied something.
-    wait_until_idle(&admin(&cluster)).await;
+    wait_until_idle(&admin(&cluster).await).await;
     let leader = cluster.raft_leader();
     let dead = cluster.follower();
     cluster.kill(dead);
-    let status = tokio::time::timeout(PATIENCE, admin(&cluster).status()).await.unwrap();
+    let status = tokio::time::timeout(PATIENCE, admin(&cluster).await.status()).await.unwrap();
     assert!(status.is_healthy() && status.leader == Some(leader) && status.members.len() == 3, "{status:?}");
     for member in status.members {
         assert_eq!(member.role, Role::Voter);
@@ -177,13 +179,31 @@ async fn an_application_that_blocks_its_only_thread_keeps_leading() {
     let (cluster, port) = (Cluster::start("profile=wan"), Port::lease().unwrap());
     let client = cluster.client(TTL).await;
     let url = format!("raft://{}?node=1&data={}", port.address(), cluster.data(9).display());
-    let config = RaftConfig::from_url(&url).unwrap().with_profile(Profile::Wan).with_ttl(TTL);
+    let config = url.parse::<Config>().unwrap().with_profile(Profile::Wan).with_ttl(TTL);
     let member = RaftCoordinator::connect(config).await.unwrap();
     let held = [win(&client, "e").await, win(&member, "e").await];
     std::thread::sleep(TTL + TTL / 4);
     for leadership in held {
         leadership.check().unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_member_is_ready_only_with_a_quorum_and_a_client_only_with_a_session() {
+    let ports = [Port::lease().unwrap(), Port::lease().unwrap()];
+    let data = tempfile::tempdir().unwrap();
+    let servers = format!("raft://{},{}?profile=wan&timeout=30s", ports[0].address(), ports[1].address());
+    let connect = async |url: String| RaftCoordinator::connect(url.parse().unwrap()).await.unwrap();
+    let member = |id: u64| connect(format!("{servers}&node={id}&data={}/{id}", data.path().display()));
+    let first = member(1).await;
+    assert!(!first.backend().is_ready().await);
+    let _second = member(2).await;
+    let client = connect(servers.clone()).await;
+    for process in [&first, &client] {
+        eventually("readiness", async || process.backend().is_ready().await.then_some(())).await;
+    }
+    client.close().await.unwrap();
+    assert!(!client.backend().is_ready().await);
 }
 
 #[test]
@@ -193,7 +213,7 @@ fn close_works_after_the_first_runtime_has_ended() {
     let client = runtime().block_on(cluster.client(PATIENCE));
     runtime().block_on(async {
         soon("closed", client.close()).await.unwrap();
-        assert_eq!(soon("the status", admin(&cluster).status()).await.sessions, 0);
+        assert_eq!(soon("the status", admin(&cluster).await.status()).await.sessions, 0);
     });
 }
 
@@ -205,7 +225,7 @@ async fn a_waiting_candidate_logs_each_leader() {
     let first = win(&client, "e").await;
     let elector = client.elector("e").unwrap();
     let second = tokio::spawn(async move { elector.campaign(candidate("second")).await.unwrap() });
-    wait_for_queue(&admin(&cluster), &ElectionName::new("e").unwrap(), 2).await;
+    wait_for_queue(&admin(&cluster).await, &ElectionName::new("e").unwrap(), 2).await;
     let log = cluster.dir.path().join("waiter.log");
     let _waiter =
         Worker::start(&format!("raft://{}?profile=wan", cluster.members.join(",")), "e", log.clone());
@@ -225,10 +245,10 @@ async fn a_waiting_candidate_logs_each_leader() {
 fn a_member_whose_application_is_blocked_stays_raft_leader() {
     let mut cluster = Cluster::prepare("profile=wan");
     (2..=3).for_each(|id| cluster.start_node(id));
-    let config = RaftConfig::from_url(&cluster.url(1, &cluster.data(1))).unwrap();
+    let config = cluster.url(1, &cluster.data(1)).parse::<Config>().unwrap();
     // This runtime runs only inside `block_on`.
     let application = Builder::new_current_thread().enable_all().build().unwrap();
-    let member = application.block_on(RaftMember::start(&config)).unwrap();
+    let member = application.block_on(Member::start(&config)).unwrap();
     let mut leader = cluster.node(2).ready();
     while leader != 1 {
         cluster.terminate(leader);
@@ -243,7 +263,7 @@ fn a_member_whose_application_is_blocked_stays_raft_leader() {
         let elector = client.elector("e").unwrap();
         let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
         leadership.resign().await.unwrap();
-        assert_eq!(admin(&cluster).status().await.leader, Some(1));
+        assert_eq!(admin(&cluster).await.status().await.leader, Some(1));
     });
     assert_eq!(raft_leader_terms(&cluster), before, "another member became the Raft leader");
     application.block_on(member.shutdown());

@@ -1,9 +1,9 @@
 //! The files in `deploy/` parse, and the members that they start form one group.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use election_raft::{Join, RaftConfig, Transport};
+use election_raft::{Config, Join};
 use saphyr::{LoadableYamlNode, Yaml};
 
 fn file(name: &str) -> String {
@@ -62,28 +62,26 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group() {
         for (ordinal, id) in numbers.iter().enumerate() {
             let run = arguments(&config_map, &pod(ordinal), &["run"]);
             assert_eq!(run[..3], ["run", "--metrics", "0.0.0.0:9464"]);
-            let config = RaftConfig::from_url(&run[3]).unwrap();
+            let config = run[3].parse::<Config>().unwrap();
             let node = config.node.unwrap();
             assert_eq!(node.id, *id);
             assert_eq!((node.join, config.cluster.as_str()), (expected[ordinal], cluster));
             let listed: Vec<_> =
                 numbers.iter().enumerate().map(|(i, id)| format!("{id}@{}", address(i))).collect();
-            assert_eq!(config.members, listed);
+            assert_eq!(config.servers, listed);
             let mounts = container["volumeMounts"].as_vec().unwrap();
             let mounted =
                 |path: &Path| mounts.iter().any(|mount| path.starts_with(text(&mount["mountPath"])));
-            let Transport::Tls(files) = &config.transport else { panic!("not encrypted") };
-            assert!(
-                mounted(&node.data)
-                    && [&files.ca, &files.cert, &files.key].into_iter().all(|file| mounted(file))
-            );
-            assert!(files.cert.ends_with(format!("node-{id}.pem")));
+            let tls = config.tls.expect("encrypted");
+            let files = [tls.ca, tls.cert, tls.key].map(|file| PathBuf::from(file.unwrap().to_string()));
+            assert!(mounted(&node.data) && files.iter().all(|file| mounted(file)));
+            assert!(files[1].ends_with(format!("node-{id}.pem")));
             let ready = arguments(&config_map, &pod(ordinal), &["ready"]);
             assert_eq!(ready[..3], ["status".into(), "--member".into(), id.to_string()]);
-            assert!(RaftConfig::from_url(&ready[3]).unwrap().node.is_none());
+            assert!(ready[3].parse::<Config>().unwrap().node.is_none());
             let remove = arguments(&config_map, &pod(ordinal), &["admin", "remove", "2", "--force"]);
             assert_eq!([&remove[0], &remove[2], &remove[3]], ["remove", "2", "--force"]);
-            assert!(RaftConfig::from_url(&remove[1]).unwrap().node.is_none());
+            assert!(remove[1].parse::<Config>().unwrap().node.is_none());
         }
     }
     // Draining nodes never takes down a majority.
@@ -97,10 +95,10 @@ fn the_unit_starts_a_member_where_it_may_write() {
         let line = text.lines().find_map(|line| line.strip_prefix(&format!("{key}=")).map(str::to_owned));
         line.unwrap_or_else(|| panic!("no {key}"))
     };
-    let config = RaftConfig::from_url(&value(&env, "RAFT_URL")).unwrap();
+    let config = value(&env, "RAFT_URL").parse::<Config>().unwrap();
     let state = Path::new("/var/lib").join(value(&unit, "StateDirectory"));
     assert!(config.node.unwrap().data.starts_with(state));
-    assert!(matches!(config.transport, Transport::Tls(_)));
+    assert!(config.tls.is_some());
     assert!(value(&unit, "ExecStart").ends_with("raft-node run $RAFT_OPTIONS ${RAFT_URL}"));
 }
 

@@ -12,7 +12,7 @@ use election_raft::{RaftCoordinator, Role};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
     let mut cluster = Cluster::start("profile=wan&snapshot_every=30&keep_entries=2");
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     let first = cluster.members.clone();
     cluster.join(4, "join=yes");
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
@@ -67,7 +67,7 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_membership_changes_are_refused_with_advice() {
     let mut cluster = Cluster::start("profile=wan");
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     let list = cluster.members.join(",");
     let (free, alone) = (cluster.free_address(), cluster.free_address());
     let url = |id: u64, rest: &str| {
@@ -224,7 +224,7 @@ async fn a_client_of_another_cluster_is_refused_at_once() {
     let cluster = Cluster::start("profile=wan&cluster=right");
     let mut config = cluster.client_config();
     config.cluster = "wrong".into();
-    config.timeout = PATIENCE;
+    config.session.timeout = PATIENCE;
     let started = Instant::now();
     let error = RaftCoordinator::connect(config).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
@@ -236,8 +236,8 @@ async fn a_client_of_another_cluster_is_refused_at_once() {
 async fn a_client_that_lists_the_members_in_another_order_is_refused() {
     let cluster = Cluster::start("profile=wan");
     let mut config = cluster.client_config();
-    config.members.reverse();
-    config.members.swap(0, 1);
+    config.servers.reverse();
+    config.servers.swap(0, 1);
     let error = RaftCoordinator::connect(config).await.unwrap_err();
     assert!(error.to_string().contains("list the members in the same order"), "{error}");
 }

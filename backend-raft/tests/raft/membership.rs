@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use crate::common::admin::{admin, remove_member, wait_for_role, wait_until_idle, wait_until_serving};
 use crate::common::workloads::{Contenders, MonitoredLeadership};
-use crate::common::{Cluster, TTL, candidate, eventually, is_raft_leader, soon, win};
+use crate::common::{Cluster, TTL, WithTtl, candidate, config_of, eventually, is_raft_leader, soon, win};
 
 use election_core::{Coordinator, Kind, LeaderEvent};
-use election_raft::{RaftConfig, RaftCoordinator, Role};
+use election_raft::{Config, RaftCoordinator, Role};
 use futures::StreamExt;
 use testkit::proxy::{Direction, Proxy};
 
@@ -44,13 +44,13 @@ async fn a_distant_learner_is_promoted_under_write_load() {
         cluster.data(4).display()
     );
     let _four = cluster.start_url(&url, "node-4.log");
-    wait_for_role(&admin(&cluster), 4, Some(Role::Voter)).await;
+    wait_for_role(&admin(&cluster).await, 4, Some(Role::Voter)).await;
     busy.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 /// Adds, replaces and removes followers. No leadership is lost.
 async fn change_members_under_load(mut cluster: Cluster) {
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     let monitored = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
     let contenders = Contenders::begin(&cluster).await;
     contenders.wait_for_progress().await;
@@ -107,7 +107,7 @@ async fn a_member_is_added_replaced_and_removed_and_no_leadership_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_change_over_tls_and_a_client_may_not_change_them() {
     let cluster = Cluster::start_secure("profile=wan");
-    let client = cluster.client_config().admin().unwrap();
+    let client = cluster.client_config().admin().await.unwrap();
     for error in [
         soon("refused", client.remove_member(1, true)).await.unwrap_err(),
         soon("refused", client.add_member(4, "127.0.0.1:1", None)).await.unwrap_err(),
@@ -120,7 +120,7 @@ async fn members_change_over_tls_and_a_client_may_not_change_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_follows() {
     let mut cluster = Cluster::start("profile=wan");
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     let client = cluster.client(TTL).await;
     let elector = client.elector("e").unwrap();
     let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
@@ -135,7 +135,7 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
         if old == 2 {
             // A client whose list names one member that is still there finds the others.
             let list = format!("3@{}", cluster.members[2]);
-            let config = RaftConfig::new([list]).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
+            let config = config_of([list]).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
             let late = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
             let won = soon("won", late.elector("late").unwrap().campaign(candidate("l"))).await.unwrap();
             won.check().unwrap();
@@ -167,7 +167,7 @@ async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
     let mut cluster = Cluster::start("profile=wan");
     // New nodes must list each other, because eventually no founder is left.
     cluster.lists_newcomers = true;
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     // Wait until the group has recorded every member's data directory. Until then it refuses a replacement while a
     // member is down.
     wait_until_idle(&admin).await;
@@ -207,7 +207,7 @@ async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_members_survive_the_loss_of_two() {
     let mut cluster = Cluster::start("profile=wan");
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     // A long TTL: with three of five members up, a Raft election needs all three votes and can take several rounds.
     let client = cluster.client(TTL * 4).await;
     let leadership = soon("won", client.elector("e").unwrap().campaign(candidate("c"))).await.unwrap();
@@ -232,16 +232,16 @@ async fn five_members_survive_the_loss_of_two() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_whose_member_was_removed_continues_as_a_client() {
     let mut cluster = Cluster::start("profile=wan");
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     let own = format!(",4@{}?", cluster.free_address());
     let url = cluster.url(4, &cluster.data(4)).replacen('?', &own, 1) + "&join=yes";
-    let config = RaftConfig::from_url(&url).unwrap().with_ttl(TTL);
+    let config = url.parse::<Config>().unwrap().with_ttl(TTL);
     let process = soon("a member", RaftCoordinator::connect(config)).await.unwrap();
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
     let elector = process.elector("e").unwrap();
     let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
     remove_member(&admin, 4).await;
-    let error = soon("told", process.member_failed()).await;
+    let error = soon("told", process.backend().member_failed()).await;
     assert!(error.to_string().contains("was removed from the group"), "{error}");
     let token = leadership.check().unwrap();
     soon("resigned", leadership.resign()).await.unwrap();

@@ -7,6 +7,7 @@ use crate::common::worker::Worker;
 use crate::common::{Cluster, Process, TTL, candidate, eventually, soon};
 
 use election_core::{Candidate, Coordinator, LeaderEvent};
+use election_embedded::elector::GroupConfig;
 use election_raft::RaftCoordinator;
 use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
@@ -127,8 +128,8 @@ async fn an_idle_session_is_renewed_once_a_period_whatever_it_leads() {
     /// How many renewal intervals each measurement lasts.
     const PERIODS: u32 = 6;
     let (cluster, addresses, _nodes) = start("profile=wan");
-    let (admin, config) = (admin(&cluster), cluster.client_config());
-    let period = config.session.renew_every;
+    let (admin, config) = (admin(&cluster).await, cluster.client_config());
+    let period = GroupConfig::group(&config).timing().renew_every;
     let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
     let mut held = Vec::new();
     for elections in [1, 1000] {
@@ -184,7 +185,7 @@ async fn concurrent_writes_share_an_fsync() {
     const CANDIDATES: usize = 64;
     const TERMS: usize = 10;
     let (cluster, addresses, _nodes) = start("profile=wan");
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     let clients = join_all((0..CLIENTS).map(|_| cluster.client(TTL))).await;
     let written = wait_until_idle(&admin).await;
     let before = total(&addresses, "election_raft_fsync_seconds_count").await;

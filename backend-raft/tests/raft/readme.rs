@@ -3,11 +3,11 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::{Cluster, secured, soon};
+use crate::common::{Cluster, WithTtl, config_of, secured, soon};
 use election_embedded::testing::certificates::Files;
 
 use election_core::{Candidate, Coordinator, ElectionName};
-use election_raft::{RaftConfig, RaftCoordinator};
+use election_raft::RaftCoordinator;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_certificates_of_the_readme_form_a_group() {
@@ -37,12 +37,12 @@ async fn the_certificates_of_the_readme_form_a_group() {
         cert: dir.join(format!("{name}.pem")),
         key: dir.join(format!("{name}.key")),
     };
-    let config = |name| secured(RaftConfig::new(cluster.members.clone()), &files(name));
+    let config = |name| secured(config_of(cluster.members.clone()), &files(name));
     let client = config("billing").with_ttl(Duration::from_secs(8));
     let client = soon("a client", RaftCoordinator::connect(client)).await.unwrap();
     let elector = client.elector("billing").unwrap();
     let leadership = soon("won", elector.campaign(Candidate::new("one").unwrap())).await.unwrap();
-    let (admin, election) = (config("ops").admin().unwrap(), ElectionName::new("billing").unwrap());
+    let (admin, election) = (config("ops").admin().await.unwrap(), ElectionName::new("billing").unwrap());
     let queue = soon("the queue", admin.queue(&election)).await.unwrap();
     assert!(soon("removed", admin.remove(&election, &queue[0])).await.unwrap());
     soon("to be deposed", leadership.lost()).await;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crate::common::admin::{admin, wait_until_idle};
-use crate::common::{Cluster, TTL, candidate, elapsed, elect, next_leader, soon, win};
+use crate::common::{Cluster, TTL, WithTtl, candidate, config_of, elapsed, elect, next_leader, soon, win};
 
 use election_core::clock::Instant;
 use election_core::{Coordinator, ElectionName};
-use election_raft::{RaftConfig, RaftCoordinator};
+use election_raft::RaftCoordinator;
 
 /// Replicating these campaigns takes a second, and a single batch takes longer than an election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -15,7 +15,7 @@ async fn large_values_pass_slow_links_between_the_members() {
     let mut cluster = Cluster::prepare("profile=default");
     let (members, _links) = cluster.throttle(1024 * 1024).await;
     cluster.form();
-    let config = RaftConfig::new(members).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
+    let config = config_of(members).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
     let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
     let campaigns = (0..16).map(|election| {
         let elector = client.elector(&format!("e-{election}")).unwrap();
@@ -153,7 +153,7 @@ async fn missing_and_unresponsive_members_are_logged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_short_stall_of_the_group_writes_nothing() {
     let mut cluster = Cluster::start("profile=wan");
-    let admin = admin(&cluster);
+    let admin = admin(&cluster).await;
     let committed = async || admin.status().await.committed;
     wait_until_idle(&admin).await;
     let raft_leader = cluster.raft_leader();

@@ -4,11 +4,12 @@
 //! SESSIONS=200 ELECTIONS=2000 cargo test -p election-raft --test raft sizing -- --nocapture
 //! ```
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Cluster, elapsed, env_or, proc_field, soon, win};
+use crate::common::{Cluster, WithTtl, config_of, elapsed, env_or, proc_field, soon, win};
 use election_core::clock::Instant;
-use election_raft::{RaftConfig, RaftCoordinator};
+use election_raft::{Config, RaftCoordinator};
 use futures::StreamExt;
 
 /// A process's resident memory in KiB, CPU time in ticks of 10 ms, and bytes written.
@@ -28,12 +29,12 @@ async fn sessions_and_elections_take_little() {
     let leader = cluster.raft_leader();
     let pid = cluster.node(leader).pid();
     let start = usage(pid);
-    let config = RaftConfig::new(cluster.members.clone()).with_ttl(Duration::from_secs(60));
+    let config = config_of(cluster.members.clone()).with_ttl(Duration::from_secs(60));
     let clients = futures::stream::iter(0..sessions)
-        .map(|_| RaftCoordinator::connect(RaftConfig::clone(&config)))
+        .map(|_| RaftCoordinator::connect(Config::clone(&config)))
         .buffer_unordered(50);
     let clients: Vec<_> = soon("sessions", clients.collect::<Vec<_>>()).await;
-    let clients: Vec<RaftCoordinator> = clients.into_iter().map(Result::unwrap).collect();
+    let clients: Vec<Arc<RaftCoordinator>> = clients.into_iter().map(Result::unwrap).collect();
     let opened = usage(pid);
     println!(
         "{sessions} sessions: {} KiB each at the Raft leader",

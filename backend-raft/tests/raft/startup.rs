@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, PATIENCE, TTL, candidate, elapsed, elect, secured, soon, win};
+use crate::common::{Cluster, PATIENCE, TTL, WithTtl, candidate, elapsed, elect, secured, soon, win};
 use election_embedded::testing::certificates::Validity;
 
 use election_core::clock::Instant;
@@ -15,7 +15,7 @@ use testkit::ports::Port;
 async fn a_client_that_starts_before_the_group_leads_once_that_is_up() {
     let mut cluster = Cluster::prepare("profile=wan");
     let mut config = cluster.client_config().with_ttl(TTL);
-    config.timeout = Duration::from_secs(2);
+    config.session.timeout = Duration::from_secs(2);
     let started = Instant::now();
     let client = RaftCoordinator::connect(config).await.unwrap();
     let elector = client.elector("e").unwrap();
@@ -39,7 +39,8 @@ async fn a_member_waits_for_its_port() {
     let other = std::net::TcpListener::bind(port.address()).unwrap();
     let url =
         format!("raft://{}?node=1&data={}&profile=wan&timeout=2s", port.address(), dir.path().display());
-    let member = soon("connected", election_raft::connect(&url)).await.unwrap();
+    let member =
+        soon("connected", election_raft::RaftCoordinator::connect(url.parse().unwrap())).await.unwrap();
     let error = member.elector("e").unwrap().campaign(candidate("c")).await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     drop(other);
@@ -53,7 +54,8 @@ async fn a_member_waits_for_its_name_and_its_address() {
         let dir = tempfile::tempdir().unwrap();
         let url =
             format!("raft://{own}?node=1&data={}&profile=wan&plaintext=yes&timeout=1s", dir.path().display());
-        let member = soon("connected", election_raft::connect(&url)).await.unwrap();
+        let member =
+            soon("connected", election_raft::RaftCoordinator::connect(url.parse().unwrap())).await.unwrap();
         let error = member.elector("e").unwrap().campaign(candidate("c")).await.unwrap_err();
         assert!(error.is_retryable(), "{own}: {error}");
     }
@@ -72,7 +74,7 @@ async fn members_and_clients_wait_until_their_clocks_are_set() {
     (1..=3).for_each(|id| cluster.start_node(id));
     cluster.node(1).logs("is the clock of this machine set?").await;
     let mut config = secured(cluster.client_config().with_ttl(TTL), &files);
-    config.timeout = Duration::from_secs(2);
+    config.session.timeout = Duration::from_secs(2);
     let client = soon("connected", RaftCoordinator::connect(config)).await.unwrap();
     win(&client, "e").await.check().unwrap();
 }

@@ -1,19 +1,20 @@
 //! Mutual TLS: failover, authorization, and errors of configuration.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{self, Cluster, candidate, next_leader, secured, soon};
+use crate::common::{self, Cluster, WithTtl, candidate, config_of, next_leader, secured, soon};
 use election_embedded::testing::certificates::{Authority, EXPIRED, Files, VALID};
 
 use election_core::{Coordinator, ElectionName, Kind, LeaderEvent};
-use election_raft::{RaftConfig, RaftCoordinator};
+use election_raft::RaftCoordinator;
 use futures::StreamExt;
 use testkit::ports::Port;
 
 /// Enough for a busy machine to elect a Raft leader among two that are left.
 const TTL: Duration = Duration::from_secs(2 * common::TTL.as_secs());
 
-async fn client(cluster: &Cluster, who: &str) -> RaftCoordinator {
+async fn client(cluster: &Cluster, who: &str) -> Arc<RaftCoordinator> {
     let config = secured(cluster.client_config().with_ttl(TTL), &cluster.authority().client(who, "election"));
     soon("a client", RaftCoordinator::connect(config)).await.unwrap()
 }
@@ -48,11 +49,11 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
     let lead = async || soon("won", client.elector("e").unwrap().campaign(candidate("one"))).await.unwrap();
     let leadership = lead().await;
     let authority = cluster.authority();
-    let admin = |files: &Files| secured(cluster.client_config(), files).admin().unwrap();
+    let admin = async |files: &Files| secured(cluster.client_config(), files).admin().await.unwrap();
 
     // A client may not even remove its own record this way, only through its session.
     for who in ["one", "other"] {
-        let not_admin = admin(&authority.client(who, "election"));
+        let not_admin = admin(&authority.client(who, "election")).await;
         let record = soon("the queue", not_admin.queue(&election)).await.unwrap().remove(0);
         for error in [
             soon("refused", not_admin.remove(&election, &record)).await.unwrap_err(),
@@ -64,13 +65,13 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
     }
     leadership.check().unwrap();
 
-    let real = admin(&authority.admin("ops", "election"));
+    let real = admin(&authority.admin("ops", "election")).await;
     let record = soon("the queue", real.queue(&election)).await.unwrap().remove(0);
     assert!(soon("removed", real.remove(&election, &record)).await.unwrap());
     soon("to be deposed", leadership.lost()).await;
     let again = lead().await;
-    let member = admin(&authority.node(1, "election"));
-    assert!(soon("ended", member.end_session(client.session_id().unwrap())).await.unwrap());
+    let member = admin(&authority.node(1, "election")).await;
+    assert!(soon("ended", member.end_session(client.session_id().unwrap().parse().unwrap())).await.unwrap());
     soon("to be lost", again.lost()).await;
 }
 
@@ -126,14 +127,14 @@ fn a_node_with_an_unusable_certificate_does_not_start() {
         let log = process.log();
         assert!(!status.success() && log.contains(says), "no {says:?} in:\n{log}");
         // It fails with an error, not a panic, and before it writes anything.
-        assert!(log.contains("raft-node: raft: connect: ") && !data.exists(), "{log}");
+        assert!(log.contains("raft-node: raft: configure: ") && !data.exists(), "{log}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
     let mut secure = Cluster::start_secure("profile=wan");
-    let plain = RaftConfig::new(secure.members.clone());
+    let plain = config_of(secure.members.clone());
     let error = RaftCoordinator::connect(plain).await.unwrap_err();
     assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("the node accepts TLS only: give rafts://"), "{error}");

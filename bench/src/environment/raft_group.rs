@@ -148,16 +148,16 @@ impl Group {
     pub(super) async fn progress(&self, ttl: Duration) -> Result<(Option<u64>, u64)> {
         #[cfg(feature = "paxos")]
         if self.backend == Backend::Paxos {
-            let config = election::paxos::PaxosConfig::from_url(&self.url(ttl))?;
-            let status = config.admin()?.status().await;
+            let config = self.url(ttl).parse::<election::paxos::Config>()?;
+            let status = config.admin().await?.status().await;
             // Callers stop the leader next. That would cost the majority while a restarted member has no seat yet.
             let all_seated = status.members.iter().all(|member| status.is_ready(member.id));
             return Ok((status.leader.filter(|_| all_seated), status.committed));
         }
         #[cfg(feature = "raft")]
         {
-            let config = election_raft::RaftConfig::from_url(&self.url(ttl))?;
-            let status = config.admin()?.status().await;
+            let config = self.url(ttl).parse::<election_raft::Config>()?;
+            let status = config.admin().await?.status().await;
             Ok((status.leader, status.committed))
         }
         #[cfg(not(feature = "raft"))]

@@ -1,107 +1,122 @@
 //! [`Record`]: the requests that queue a candidate, change its value and withdraw it.
 
-use std::any::Any;
+use std::convert::Infallible;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::CandidateRecord;
-use election_core::{Candidate, ElectionName, Error, FencingToken, Kind, Loss, Operation, Result};
+use election_core::backend::{CandidateRecord, Joined, RequestLimiter, log_waiting};
+use election_core::{
+    Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+};
 use futures::future::pending;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::sleep;
 
 use super::candidacies::CandidacyStatus;
 use super::session::Session;
 use crate::error;
-use crate::network::{ClusterClient, Request, Response};
+use crate::network::limits::QUOTA_WRITES;
+use crate::network::{ClusterClient, Item, Request, Response};
 use crate::state_machine::{CandidacyId, Command, Outcome};
 
-/// A candidate's record in the replicated queue.
-pub(super) struct Record {
+/// How long a candidate waits before it starts to log the leader.
+const LOG_AFTER: Duration = Duration::from_secs(1);
+
+/// How many waiting candidates may log the leader at once. Each needs a stream from the group.
+const LOGGED_WAITERS: usize = 10;
+
+/// What the campaigns of a coordinator share.
+pub(super) struct Campaigns {
     group: Arc<ClusterClient>,
+    /// Campaigns queue here and not in the group's client, so that one that is dropped meanwhile sends nothing.
+    joins: RequestLimiter,
+    logged_waiters: Semaphore,
+}
+
+impl Campaigns {
+    pub(super) fn new(group: Arc<ClusterClient>) -> Self {
+        Self {
+            group,
+            joins: RequestLimiter::new(QUOTA_WRITES),
+            logged_waiters: Semaphore::new(LOGGED_WAITERS),
+        }
+    }
+}
+
+/// A candidate's record in the replicated queue.
+pub struct Record {
+    campaigns: Arc<Campaigns>,
     session: Arc<Session>,
     election: ElectionName,
-    pub(super) number: u64,
+    candidate: Candidate,
+    /// See [`registration`](Self::registration).
+    registration: OnceLock<(u64, watch::Receiver<CandidacyStatus>)>,
     /// Sequence number of the last `SetValue`, so that a delayed request cannot undo a later one.
     changes: AtomicU64,
     /// Whether an earlier withdrawal, whose response was lost, may have removed the record.
     withdrawn: AtomicBool,
-    /// Keeps the coordinator alive.
-    _owner: Arc<dyn Any + Send + Sync>,
 }
 
 impl Record {
-    /// Registers a candidacy with the session. Sends no request.
     pub(super) fn new(
-        group: Arc<ClusterClient>,
+        campaigns: Arc<Campaigns>,
         session: Arc<Session>,
         election: &ElectionName,
-        owner: Arc<dyn Any + Send + Sync>,
-    ) -> (Self, watch::Receiver<CandidacyStatus>) {
-        let (number, status) = session.candidacies.register();
-        let record = Self {
-            group,
+        candidate: &Candidate,
+    ) -> Self {
+        Self {
+            campaigns,
             session,
             election: election.clone(),
-            number,
+            candidate: candidate.clone(),
+            registration: OnceLock::new(),
             changes: AtomicU64::new(0),
             withdrawn: AtomicBool::new(false),
-            _owner: owner,
-        };
-        (record, status)
+        }
     }
 
-    /// Joins the queue and waits for the token.
-    pub(super) async fn campaign(
-        &self,
-        candidate: &Candidate,
-        mut status: watch::Receiver<CandidacyStatus>,
-    ) -> Result<FencingToken> {
-        let granted = async {
-            match status.wait_for(|status| *status != CandidacyStatus::Waiting).await.map(|status| *status) {
-                Ok(CandidacyStatus::Granted(token)) => Ok(FencingToken::new(token)),
-                Ok(CandidacyStatus::Waiting | CandidacyStatus::Deposed) | Err(_) => {
-                    Err(session_lost("the candidacy's record was deleted while it waited: campaign again"))
-                }
-            }
-        };
-        let elected = async {
-            tokio::select! {
-                biased;
-                granted = granted => granted,
-                // Completes only on error. Success arrives through `status`.
-                error = self.enqueue(candidate) => Err(error),
-            }
-        };
-        self.session.state.campaign(elected).await
-    }
-
-    fn annotate(&self, error: Error) -> Error {
-        error.with_backend(self.session.backend).with_election(&self.election)
+    /// The candidacy's number and status. It is registered with its first request and no sooner: a record that is
+    /// dropped before that is not removed, and its number would hold back the session's floor.
+    fn registration(&self) -> &(u64, watch::Receiver<CandidacyStatus>) {
+        self.registration.get_or_init(|| self.session.candidacies.register())
     }
 
     fn id(&self) -> CandidacyId {
-        CandidacyId { session: self.session.id, number: self.number }
+        CandidacyId { session: self.session.id, number: self.registration().0 }
     }
 
-    /// Sends the `Campaign` command. Returns only on error.
-    async fn enqueue(&self, candidate: &Candidate) -> Error {
+    /// Waits for the token, from the response to the campaign or from the session's watch.
+    async fn granted(&self) -> Result<FencingToken> {
+        let mut status = self.registration().1.clone();
+        match status.wait_for(|status| *status != CandidacyStatus::Waiting).await.map(|status| *status) {
+            Ok(CandidacyStatus::Granted(token)) => Ok(FencingToken::new(token)),
+            Ok(CandidacyStatus::Waiting | CandidacyStatus::Deposed) | Err(_) => {
+                Err(session_lost("the candidacy's record was deleted while it waited: campaign again"))
+            }
+        }
+    }
+
+    /// Sends the `Campaign` command.
+    async fn enqueue(&self) -> Result<Joined<()>> {
+        let candidacy = self.id();
         let command = Command::Campaign {
-            candidacy: self.id(),
+            candidacy,
             floor: self.session.candidacies.floor(),
             election: self.election.as_str().into(),
-            id: candidate.id().as_str().into(),
-            value: candidate.value().clone(),
+            id: self.candidate.id().as_str().into(),
+            value: self.candidate.value().clone(),
         };
         let request = Request::Write { key: self.session.key, command };
-        match self.group.call(request, self.session.timeout).await {
+        Err(match self.campaigns.group.call(request, self.session.timeout).await {
             Ok(Response::Written { outcome: Outcome::Queued { position, token }, .. }) => {
-                self.session.candidacies.queued(self.number, position);
-                if let Some(token) = token {
-                    self.session.candidacies.granted(self.number, token);
-                }
-                pending().await
+                self.session.candidacies.queued(candidacy.number, position);
+                let Some(token) = token else { return Ok(Joined::Behind(())) };
+                // The session's watch may have shown that the record is gone again.
+                self.session.candidacies.granted(candidacy.number, token);
+                return self.granted().await.map(Joined::First);
             }
             Ok(Response::Written { outcome: Outcome::NoSession, .. }) => {
                 self.session.state.end(Loss::SessionExpired);
@@ -118,6 +133,29 @@ impl Record {
                 session_lost(format!("{error}: campaign again"))
             }
             Err(error) => error::group(&error, Operation::Campaign),
+        })
+    }
+
+    /// Logs the election's leader while the candidate waits. Other backends log the candidate directly ahead in the
+    /// queue, but the group does not report that one.
+    async fn log_leaders(&self) -> Infallible {
+        sleep(LOG_AFTER).await;
+        let Ok(_permit) = self.campaigns.logged_waiters.try_acquire() else { return pending().await };
+        let election = self.election.as_str();
+        loop {
+            let request = Request::Observe { election: election.into() };
+            let mut views =
+                self.campaigns.group.stream(request, self.session.timeout).await.unwrap_or_default();
+            let mut next = views.next().await;
+            while let Some(Item::View(view)) = next {
+                next = match view.leader {
+                    Some(leader) => {
+                        log_waiting(election, &leader.id, FencingToken::new(leader.token), views.next()).await
+                    }
+                    None => views.next().await,
+                };
+            }
+            sleep(LOG_AFTER).await;
         }
     }
 }
@@ -129,6 +167,32 @@ fn session_lost(why: impl Into<String>) -> Error {
 impl CandidateRecord for Record {
     type Position = ();
 
+    /// The group's client repeats the request. It may be abandoned for a grant that arrives first: the withdrawal
+    /// leaves a tombstone, which refuses a late copy.
+    async fn join(&self) -> ControlFlow<Result<Joined<()>>, Error> {
+        ControlFlow::Break(tokio::select! {
+            biased;
+            granted = self.granted() => granted.map(Joined::First),
+            joined = self.enqueue() => joined,
+        })
+    }
+
+    async fn wait(&self, (): ()) -> Result<FencingToken> {
+        tokio::select! {
+            biased;
+            granted = self.granted() => granted,
+            never = self.log_leaders() => match never {},
+        }
+    }
+
+    fn elected(&self, leadership: LeadershipHandle) {
+        self.session.candidacies.attach(self.id().number, leadership);
+    }
+
+    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
+        (operation == Operation::Campaign).then_some(&self.campaigns.joins)
+    }
+
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let command = Command::SetValue {
             candidacy: self.id(),
@@ -138,7 +202,7 @@ impl CandidateRecord for Record {
         };
         let request = Request::Write { key: self.session.key, command };
         let not_leader = || Error::new(Kind::NotLeader, Operation::SetValue);
-        let error = match self.group.call(request, self.session.timeout).await {
+        Err(match self.campaigns.group.call(request, self.session.timeout).await {
             Ok(Response::Written { outcome: Outcome::Queued { .. }, .. }) => return Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) => not_leader(),
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
@@ -147,8 +211,7 @@ impl CandidateRecord for Record {
             Ok(other) => error::unexpected(Operation::SetValue, other),
             Err(error) if self.session.end_if_rejected(&error) => not_leader(),
             Err(error) => error::group(&error, Operation::SetValue),
-        };
-        Err(self.annotate(error))
+        })
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
@@ -159,7 +222,8 @@ impl CandidateRecord for Record {
         };
         let request = Request::Write { key: self.session.key, command };
         let mut repeated = self.withdrawn.load(Ordering::Relaxed);
-        let answer = self.group.call_tracking_retries(request, self.session.timing.ttl, &mut repeated).await;
+        let answer =
+            self.campaigns.group.call_tracking_retries(request, self.session.timing.ttl, &mut repeated).await;
         self.withdrawn.store(repeated, Ordering::Relaxed);
         let not_leader = |why: String| Err(Error::new(Kind::NotLeader, Operation::Resign).with_message(why));
         let outcome = match answer {
@@ -171,15 +235,15 @@ impl CandidateRecord for Record {
             // Refused: the record is not queued, and the session has no room for a tombstone. Without one, a campaign
             // request that is still in flight could create the record later. So retry.
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
-                return ControlFlow::Continue(self.annotate(error::refusal(refusal, Operation::Resign)));
+                return ControlFlow::Continue(error::refusal(refusal, Operation::Resign));
             }
             Ok(other) => Err(error::unexpected(Operation::Resign, other)),
             Err(error) if self.session.end_if_rejected(&error) => not_leader(error.to_string()),
             Err(error) => {
-                return ControlFlow::Continue(self.annotate(error::group(&error, Operation::Resign)));
+                return ControlFlow::Continue(error::group(&error, Operation::Resign));
             }
         };
-        self.session.candidacies.remove(self.number);
-        ControlFlow::Break(outcome.map_err(|error| self.annotate(error)))
+        self.session.candidacies.remove(self.id().number);
+        ControlFlow::Break(outcome)
     }
 }

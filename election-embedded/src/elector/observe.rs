@@ -20,6 +20,8 @@ pub(super) struct LeaderWatch<'a> {
 }
 
 impl LeaderWatch<'_> {
+    /// Reopens the stream itself after an outage, because it compares log positions across streams. All its errors end
+    /// the observation.
     pub(super) async fn run(&self, feed: &mut LeaderFeed) -> Result<Infallible> {
         // Keep the delay short, so that observers learn quickly that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
@@ -52,7 +54,8 @@ impl LeaderWatch<'_> {
                         if view.at < streamed {
                             let why =
                                 "the group was formed again, and its tokens have restarted: observe again";
-                            return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
+                            return Err(feed
+                                .fail(Error::new(Kind::Unavailable, Operation::Observe).with_message(why)));
                         }
                         streamed = view.at;
                         backoff.reset();
@@ -61,7 +64,9 @@ impl LeaderWatch<'_> {
                         feed.publish(to_leader(&published))?;
                     }
                 }
-                Err(error) if error.is_limit() => return Err(error::group(&error, Operation::Observe)),
+                Err(error) if error.is_limit() => {
+                    return Err(feed.fail(error::group(&error, Operation::Observe)));
+                }
                 Err(error) => self.failed(feed, Instant::now(), &error)?,
             }
             tokio::time::sleep(backoff.next_delay()).await;
@@ -110,5 +115,5 @@ fn replace_if_newer(published: &mut View, view: View) {
 
 fn to_leader(view: &View) -> Option<Leader> {
     let leader = view.leader.clone()?;
-    Some(Leader { id: leader.id, value: leader.value, token: FencingToken::new(leader.token) })
+    Some(Leader::new(leader.id, leader.value, FencingToken::new(leader.token)))
 }

@@ -1,12 +1,10 @@
 //! The session: an entry in the replicated state machine, renewed through the group leader.
 
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{SessionService, SessionState, malformed_handle};
+use election_core::backend::SessionState;
 use election_core::clock::{BootClock, Instant};
-use election_core::session_file::SessionFile;
 use election_core::{Loss, Operation, Result, Timing};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -14,17 +12,15 @@ use futures::stream::FuturesUnordered;
 use super::candidacies::Candidacies;
 use crate::network::{ClusterClient, ClusterError, Item, Request, Response, SessionKey};
 use crate::state_machine::{Command, Outcome, SessionId};
-use crate::{Backend, error, metrics};
+use crate::{error, metrics};
 
 /// Timeout for opening the session's watch. Short, because no grant is delivered until it is open.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A session, shared by the candidacies and leaderships under it.
 #[derive(Debug)]
-pub(super) struct Session {
+pub struct Session {
     pub(super) id: SessionId,
-    /// The backend's name, for errors.
-    pub(super) backend: &'static str,
     /// The secret that authenticates requests under this session.
     pub(super) key: SessionKey,
     /// The deadline, or why the session ended.
@@ -42,6 +38,11 @@ impl AsRef<Arc<SessionState>> for Session {
 }
 
 impl Session {
+    /// What a session file holds: the id and the key.
+    pub(super) fn handle(&self) -> String {
+        format!("{} {:032x}", self.id, u128::from_be_bytes(self.key.to_bytes()))
+    }
+
     /// Ends the session if `error` says that the group [rejects](ClusterError::is_session_rejected) it. Returns whether
     /// `error` is such a rejection.
     pub(super) fn end_if_rejected(&self, error: &ClusterError) -> bool {
@@ -54,30 +55,15 @@ impl Session {
 }
 
 /// Opens, renews and closes the sessions of a coordinator.
-pub(super) struct SessionClient<B> {
-    group: Arc<ClusterClient>,
-    timing: Timing,
-    timeout: Duration,
-    session_file: Option<SessionFile>,
-    backend: PhantomData<B>,
+pub(super) struct SessionClient {
+    pub(super) group: Arc<ClusterClient>,
+    pub(super) timing: Timing,
+    /// How long a request is retried.
+    pub(super) timeout: Duration,
 }
 
-impl<B> SessionClient<B> {
-    pub(super) fn new(group: Arc<ClusterClient>, timing: Timing, timeout: Duration) -> Self {
-        Self { group, timing, timeout, session_file: None, backend: PhantomData }
-    }
-
-    pub(super) fn with_session_file(self, session_file: Option<SessionFile>) -> Self {
-        Self { session_file, ..self }
-    }
-}
-
-impl<B: Backend> SessionService for SessionClient<B> {
-    const BACKEND: &'static str = B::NAME;
-
-    type Session = Session;
-
-    async fn open(&self) -> Result<Session> {
+impl SessionClient {
+    pub(super) async fn open(&self) -> Result<Session> {
         let Self { timing, timeout, .. } = *self;
         // Retries of this request reuse the key, so they open only one session.
         let key = SessionKey::random();
@@ -89,17 +75,8 @@ impl<B: Backend> SessionService for SessionClient<B> {
         let answer = answer.and_then(|answer| self.group.check_single_cluster().map(|()| answer));
         match answer.map_err(|error| error::group(&error, Operation::Connect))? {
             Response::Written { outcome: Outcome::Opened { session: id }, .. } => {
-                tracing::info!(session = id, "session opened");
                 let state = SessionState::new(Arc::new(BootClock), timing, sent);
-                Ok(Session {
-                    id,
-                    backend: B::NAME,
-                    key,
-                    state,
-                    candidacies: Candidacies::default(),
-                    timing,
-                    timeout,
-                })
+                Ok(Session { id, key, state, candidacies: Candidacies::default(), timing, timeout })
             }
             Response::Written { outcome: Outcome::Refused(refusal), .. } => {
                 Err(error::refusal(refusal, Operation::Connect))
@@ -110,7 +87,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
 
     /// Hedges a slow attempt with another one instead of cancelling it. On a busy machine a late response still extends
     /// the deadline, counted from when its own request was sent.
-    async fn renew(&self, session: &Session) -> Result<()> {
+    pub(super) async fn renew(&self, session: &Session) -> Result<()> {
         let attempt = || async {
             // Read the clock before sending: the deadline counts from here.
             let sent = Instant::now();
@@ -151,7 +128,7 @@ impl<B: Backend> SessionService for SessionClient<B> {
     /// Watches the session on the current group leader. If the watch cannot be opened for a long time, this returns,
     /// which stops renewal and lets the session expire. Without a watch, its campaigns would never hear of their grant,
     /// and its leaders would not learn that they were deposed.
-    async fn watch(&self, session: &Arc<Session>) {
+    pub(super) async fn watch(&self, session: &Session) {
         let mut last_watched = Instant::now();
         let give_up_after = (session.timing.ttl * 2).max(WATCH_TIMEOUT * 3);
         loop {
@@ -180,39 +157,28 @@ impl<B: Backend> SessionService for SessionClient<B> {
         }
     }
 
-    async fn close(&self, session: Arc<Session>) -> Result<()> {
+    pub(super) async fn close(&self, session: &Session) -> Result<()> {
         if session.state.valid() != Err(Loss::Closed) {
             metrics::count(metrics::LOST);
         }
-        close(&self.group, session.id, session.key, self.timing.ttl.max(Duration::from_millis(500))).await
+        self.end(session.id, session.key, self.timing.ttl.max(Duration::from_millis(500))).await
     }
 
-    fn session_file(&self) -> Option<&SessionFile> {
-        self.session_file.as_ref()
-    }
-
-    fn handle(session: &Session) -> String {
-        format!("{} {:032x}", session.id, u128::from_be_bytes(session.key.to_bytes()))
+    /// Ends a session of this process or of another.
+    pub(super) async fn end(&self, session: SessionId, key: SessionKey, timeout: Duration) -> Result<()> {
+        match self
+            .group
+            .call(Request::Write { key, command: Command::CloseSession { session } }, timeout)
+            .await
+        {
+            Err(error) if !error.is_session_rejected() => Err(error::group(&error, Operation::Close)),
+            _ => Ok(()),
+        }
     }
 }
 
-/// Ends the session that a session file names. With TLS, `group` needs a certificate of the same name as its owner's.
-///
-/// # Errors
-/// If `handle` is malformed, or the group did not confirm the end within `timeout`.
-///
-/// # Cancel safety
-/// Cancel safe: the session ends now or with its TTL.
-pub async fn end_session<B: Backend>(group: &ClusterClient, handle: &str, timeout: Duration) -> Result<()> {
-    let parse = |(id, key): (&str, &str)| id.parse().ok().zip(u128::from_str_radix(key, 16).ok());
-    let (id, key) = handle.split_once(' ').and_then(parse).ok_or_else(|| malformed_handle(B::NAME))?;
-    let closed = close(group, id, SessionKey::from_bytes(key.to_be_bytes()), timeout).await;
-    closed.map_err(|error| error.with_backend(B::NAME))
-}
-
-async fn close(group: &ClusterClient, session: SessionId, key: SessionKey, timeout: Duration) -> Result<()> {
-    match group.call(Request::Write { key, command: Command::CloseSession { session } }, timeout).await {
-        Err(error) if !error.is_session_rejected() => Err(error::group(&error, Operation::Close)),
-        _ => Ok(()),
-    }
+/// The inverse of [`Session::handle`].
+pub(super) fn parse_handle(handle: &str) -> Option<(SessionId, SessionKey)> {
+    let (id, key) = handle.split_once(' ')?;
+    Some((id.parse().ok()?, SessionKey::from_bytes(u128::from_str_radix(key, 16).ok()?.to_be_bytes())))
 }

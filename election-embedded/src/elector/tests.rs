@@ -4,43 +4,75 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Candidacy, LeaderFeed, Sessions};
+use election_core::backend::{Backend, CandidateRecord, GenericCoordinator, LeaderFeed, SessionService};
 use election_core::clock::Instant;
-use election_core::{Candidate, ElectionName, Error, Kind, LeaderEvent, Loss, Operation, Timing};
+use election_core::{
+    Candidate, Coordinator, ElectionName, Error, Kind, LeaderEvent, Loss, Result, SessionOptions,
+};
 use futures::StreamExt;
 use tokio::sync::mpsc;
 
-use super::campaign::Record;
 use super::observe::LeaderWatch;
-use super::session::{Session, SessionClient};
+use super::{Embedded, GroupConfig, LocalMember};
+use crate::config::{Group, Schemes};
 use crate::network::{ClusterClient, Failure, HandshakeError, Request, Response, Security};
 use crate::state_machine::{Command, Outcome, Refusal, View};
 use crate::testing::members as testing;
 
-struct Fake;
-
-impl crate::Backend for Fake {
-    const NAME: &str = "fake";
+/// The settings of a client of a fake one-member group.
+struct Fake {
+    servers: [String; 1],
+    session: SessionOptions,
 }
 
-/// Opens a session with a fake one-member group that responds with `answers`.
-async fn open(
-    timing: Timing,
-    answers: impl Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static,
-) -> (Arc<ClusterClient>, Arc<Session>, Sessions<SessionClient<Fake>>) {
-    let members = [(1, testing::answering(answers).await)].into();
-    let group = ClusterClient::new("election", &members, None, Duration::from_secs(1), &Security::Plaintext);
-    let group = Arc::new(group);
-    let sessions = Sessions::start(SessionClient::new(group.clone(), timing, timing.ttl), timing.ttl);
-    let session = sessions.current(Operation::Campaign).await.unwrap();
-    (group, session, sessions)
+impl Fake {
+    async fn new(
+        ttl: Duration,
+        answers: impl Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            servers: [testing::answering(answers).await],
+            session: SessionOptions::new(ttl, Duration::from_secs(10)),
+        }
+    }
+
+    async fn connect(self) -> Arc<GenericCoordinator<Embedded<Self>>> {
+        GenericCoordinator::connect(self).await.unwrap()
+    }
+}
+
+impl GroupConfig for Fake {
+    const BACKEND: &'static str = "fake";
+
+    fn group(&self) -> Group<'_> {
+        Group {
+            schemes: &Schemes { plain: "fake", tls: "fakes" },
+            servers: &self.servers,
+            cluster: "election",
+            node: None,
+            listen: None,
+            session: &self.session,
+            tls: None,
+            plaintext: false,
+            election_timeout: Duration::from_secs(1),
+        }
+    }
+
+    fn validate(&self) -> Result<()> {
+        self.group().validate()
+    }
+
+    async fn start_member(&self, _: &Security) -> Result<Option<LocalMember>> {
+        Ok(None)
+    }
 }
 
 /// The group is reachable but renews nothing. Closing the session lets the next candidate lead, so it must wait until
 /// the margin has passed.
 #[tokio::test]
 async fn an_unrenewed_session_is_closed_no_sooner_than_a_margin_after_its_deadline() {
-    let timing = Timing { margin: Duration::from_millis(100), ..Timing::for_ttl(Duration::from_secs(1)) };
+    let ttl = Duration::from_secs(1);
+    let margin = Duration::from_millis(100);
     let (ended, mut endings) = mpsc::unbounded_channel();
     let opened = AtomicBool::new(false);
     let answers = move |request| {
@@ -54,16 +86,17 @@ async fn an_unrenewed_session_is_closed_no_sooner_than_a_margin_after_its_deadli
         };
         Ok(Response::Written { outcome, position: 1 })
     };
-    let (_, session, _sessions) = open(timing, answers).await;
-    let deadline = session.state.valid().unwrap();
-    let ended = tokio::time::timeout(timing.ttl * 10, endings.recv()).await.unwrap().unwrap();
-    assert!(ended >= deadline + timing.margin, "{:?} before", deadline.saturating_duration_since(ended));
+    let mut config = Fake::new(ttl, answers).await;
+    config.session.margin = Some(margin);
+    let coordinator = config.connect().await;
+    let deadline = coordinator.backend().newest_session().unwrap().valid().unwrap();
+    let ended = tokio::time::timeout(ttl * 10, endings.recv()).await.unwrap().unwrap();
+    assert!(ended >= deadline + margin, "{:?} before", deadline.saturating_duration_since(ended));
 }
 
 /// For example because a limit on streams is reached.
 #[tokio::test]
 async fn a_session_that_cannot_be_watched_ends() {
-    let timing = Timing::for_ttl(Duration::from_millis(900));
     let answers = |request| match request {
         Request::Open { .. } => {
             Ok(Response::Written { outcome: Outcome::Opened { session: 1 }, position: 1 })
@@ -71,8 +104,9 @@ async fn a_session_that_cannot_be_watched_ends() {
         Request::Renew { .. } => Ok(Response::Renewed(true)),
         _ => Err(Failure::LimitExceeded { what: "the streams".into() }),
     };
-    let (_, session, _sessions) = open(timing, answers).await;
-    let ended = tokio::time::timeout(Duration::from_secs(30), session.state.ended()).await;
+    let coordinator = Fake::new(Duration::from_millis(900), answers).await.connect().await;
+    let session = coordinator.backend().newest_session().unwrap();
+    let ended = tokio::time::timeout(Duration::from_secs(30), session.ended()).await;
     assert_eq!(ended, Ok(Loss::Unproven));
 }
 
@@ -84,6 +118,9 @@ async fn a_refused_withdrawal_is_retried() {
     let answers = move |request| {
         let outcome = match request {
             Request::Open { .. } => Outcome::Opened { session: 1 },
+            Request::Write { command: Command::Campaign { .. }, .. } => {
+                Outcome::Refused(Refusal::ClientRecords)
+            }
             Request::Write { command: Command::Withdraw { .. }, .. } => {
                 if refused.swap(true, Ordering::SeqCst) {
                     removed.send(()).ok();
@@ -96,17 +133,14 @@ async fn a_refused_withdrawal_is_retried() {
         };
         Ok(Response::Written { outcome, position: 1 })
     };
-    let (group, session, _sessions) = open(Timing::for_ttl(Duration::from_secs(60)), answers).await;
-    let election = ElectionName::new("e").unwrap();
-    let (record, _) = Record::new(group, session.clone(), &election, Arc::new(()));
-    drop(Candidacy::new(session.state.clone(), session.timing.ttl, record));
+    let coordinator = Fake::new(Duration::from_secs(60), answers).await.connect().await;
+    coordinator.elector("e").unwrap().campaign(Candidate::new("c").unwrap()).await.unwrap_err();
     tokio::time::timeout(Duration::from_secs(30), told.recv()).await.unwrap().unwrap();
 }
 
 /// Happens when the group was formed again, and another process has opened a session with the same id.
 #[tokio::test]
 async fn a_rejected_session_key_fails_the_campaign_with_session_lost() {
-    let timing = Timing::for_ttl(Duration::from_secs(60));
     let answers = |request| match request {
         Request::Open { .. } => {
             Ok(Response::Written { outcome: Outcome::Opened { session: 1 }, position: 1 })
@@ -114,11 +148,23 @@ async fn a_rejected_session_key_fails_the_campaign_with_session_lost() {
         Request::Write { .. } => Err(Failure::Forbidden { why: "another's".into() }),
         _ => Err(Failure::NoQuorum),
     };
-    let (group, session, _sessions) = open(timing, answers).await;
+    let backend = Arc::new(Embedded::new(Fake::new(Duration::from_secs(60), answers).await).await.unwrap());
+    let session = Arc::new(backend.open().await.unwrap());
     let election = ElectionName::new("e").unwrap();
-    let (record, status) = Record::new(group, session.clone(), &election, Arc::new(()));
-    let error = record.campaign(&Candidate::new("c").unwrap(), status).await.unwrap_err();
+    let record = backend.record(&session, &election, &Candidate::new("c").unwrap()).await.unwrap();
+    let error = record.join().await.break_value().unwrap().unwrap_err();
     assert_eq!((error.kind(), session.state.valid()), (Kind::SessionLost, Err(Loss::SessionExpired)));
+}
+
+/// The floor lets the group forget the tombstones of a session.
+#[tokio::test]
+async fn a_record_that_never_joins_does_not_hold_back_the_floor() {
+    let answers = |_| Ok(Response::Written { outcome: Outcome::Opened { session: 1 }, position: 1 });
+    let backend = Arc::new(Embedded::new(Fake::new(Duration::from_secs(60), answers).await).await.unwrap());
+    let session = Arc::new(backend.open().await.unwrap());
+    let election = ElectionName::new("e").unwrap();
+    drop(backend.record(&session, &election, &Candidate::new("c").unwrap()).await.unwrap());
+    assert_eq!(session.candidacies.register().0, session.candidacies.floor());
 }
 
 async fn follow(group: &ClusterClient, feed: &mut LeaderFeed) -> Error {

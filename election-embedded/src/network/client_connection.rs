@@ -31,7 +31,7 @@ pub(crate) struct Subscription(pub(crate) Option<BoxStream<'static, Item>>);
 
 impl Subscription {
     /// The next item; `None` once the stream has ended, for whatever reason. Cancel safe.
-    pub async fn next(&mut self) -> Option<Item> {
+    pub(crate) async fn next(&mut self) -> Option<Item> {
         let item = self.0.as_mut()?.next().await;
         self.0.take_if(|_| item.is_none());
         item

@@ -68,7 +68,7 @@ pub(crate) async fn connect(
     let mut transport = match security {
         Security::Plaintext => Transport::new(socket, MAX_MEMBER_FRAME, None),
         Security::Tls(credentials) => {
-            let config = credentials.current().await;
+            let config = credentials.current().await.map_err(|error| io::Error::other(error.reason()))?;
             let (connector, name) = config.connector(hello.target).map_err(TlsError::Theirs)?;
             let stream = connector.connect(name, socket).await?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
@@ -117,7 +117,7 @@ pub(crate) async fn accept(
     let (mut transport, principal) = match (security, is_tls) {
         (Security::Plaintext, false) => (plaintext(socket), Ok(Principal::address(from))),
         (Security::Tls(credentials), true) => {
-            let config = credentials.current().await;
+            let config = credentials.current().await.map_err(|error| io::Error::other(error.reason()))?;
             let stream = blocking::in_place(config.acceptor().accept(socket)).await?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             let identity = chain.first().map_or_else(|| Err("no name".into()), |leaf| config.identify(leaf));

@@ -29,7 +29,7 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is closed if no complete frame arrives for this long.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is closed if one write blocks for this long.
-pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Requests in flight per connection.
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
@@ -38,7 +38,7 @@ pub(crate) const MAX_STREAMS: usize = 16 * 1024;
 /// Bytes of large responses queued per connection.
 pub(crate) const MAX_QUEUED_BYTES: usize = 4 * MIB;
 /// Writes waiting for the log on one node. This bounds the work ahead of a renewal.
-pub(crate) const MAX_PENDING_WRITES: usize = 2048;
+pub const MAX_PENDING_WRITES: usize = 2048;
 
 /// Writes waiting for the log per principal.
 pub(crate) const QUOTA_WRITES: usize = 256;

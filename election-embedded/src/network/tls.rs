@@ -8,17 +8,16 @@ mod config;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::log_due;
+use election_core::backend::{Credentials, Secrets, log_due};
 use election_core::clock::Instant;
-use ring::digest::{Context, SHA256};
+use election_core::{Error, Result, TlsOptions};
 use tokio_rustls::rustls::pki_types::UnixTime;
 
-pub use self::config::TlsFiles;
-use self::config::{Chain, PemFiles, TlsConfig};
+use self::config::{Chain, TlsConfig};
 use super::principal::Identity;
 use crate::metrics;
 use crate::state_machine::NodeId;
@@ -30,7 +29,7 @@ pub(crate) const REVALIDATE_INTERVAL: Duration = Duration::from_secs(3);
 const VALIDATION_CACHE: Duration = Duration::from_secs(300);
 /// A client reconnects when a certificate of its connection expires within this time.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
-/// The files are read at most this often.
+/// The certificates are read at most this often, because every stranger at the port causes a read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the remaining validity of this process's certificate is computed.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
@@ -43,126 +42,104 @@ pub enum Security {
     /// No encryption and no authentication: every peer that reaches the port is trusted.
     Plaintext,
     /// Mutual TLS.
-    Tls(Arc<Credentials>),
+    Tls(Arc<Certificates>),
 }
 
-/// This process's certificate files, and their last valid contents.
-pub struct Credentials {
-    files: TlsFiles,
-    cluster: String,
+/// This process's certificates, which can rotate.
+#[derive(Debug)]
+pub struct Certificates {
+    credentials: Credentials<TlsConfig>,
     /// This process's member id, if it is a member.
     node: Option<NodeId>,
-    loaded: Mutex<Loaded>,
+    /// `None` until the first connection needs them.
+    loaded: Mutex<Option<Loaded>>,
 }
 
+#[derive(Debug)]
 struct Loaded {
     config: Arc<TlsConfig>,
-    /// The digest of the files that `config` was built from.
-    digest: [u8; 32],
     read_at: Instant,
     /// The days until the certificate expires, and when that was computed.
-    days_left: Option<(u64, Instant)>,
+    days_left: (u64, Instant),
 }
 
-impl Credentials {
-    /// Loads the files.
-    ///
-    /// # Errors
-    /// If a file is unreadable or invalid. The error names the parameter and the file.
-    pub fn load(files: TlsFiles, cluster: &str, node: Option<NodeId>) -> Result<Self, String> {
-        let contents = PemFiles::read(&files)?;
-        let config = Arc::new(TlsConfig::new(&contents, &files, cluster, node)?);
-        if let Some(why) = &config.not_yet_valid {
-            tracing::warn!("{why}: is the clock of this machine set? No connection can succeed until it is");
-        }
-        let digest = digest(&contents);
-        let read_at = Instant::now();
-        let loaded = Mutex::new(Loaded { config, digest, read_at, days_left: None });
-        Ok(Self { files, cluster: cluster.into(), node, loaded })
+impl Certificates {
+    /// Checks the certificates, unless they come from a callback. The error names the setting and its file.
+    pub(crate) async fn load(options: &TlsOptions, cluster: &str, node: Option<NodeId>) -> Result<Self> {
+        let cluster = cluster.to_owned();
+        let has_previous = AtomicBool::new(false);
+        let build = move |secrets: &Secrets| {
+            let config = TlsConfig::new(secrets, &cluster, node)?;
+            match (&config.not_yet_valid, has_previous.swap(true, Ordering::Relaxed)) {
+                (None, false) => {}
+                (None, true) => tracing::info!(own = %config.own, "new certificate files are in use"),
+                // It is read again each time, and adopted once it is valid.
+                (Some(why), true) => return Err(Error::invalid_config(why)),
+                (Some(why), false) => {
+                    tracing::warn!(
+                        "{why}: is the clock of this machine set? No connection can succeed until it is"
+                    );
+                }
+            }
+            Ok(config)
+        };
+        let credentials = Credentials::new(None, Some(options), build);
+        credentials.check().await?;
+        Ok(Self { credentials, node, loaded: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Loaded> {
+    fn lock(&self) -> MutexGuard<'_, Option<Loaded>> {
         self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The identity in this process's certificate.
-    pub fn own(&self) -> Identity {
-        self.lock().config.own.clone()
+    /// The identity that a member's certificate must have. `None` in a client.
+    pub(crate) fn member(&self) -> Option<Identity> {
+        self.node.map(Identity::Node)
     }
 
-    /// The current configuration. Reloads the files at most every [`RELOAD_INTERVAL`]. If they are invalid (half
-    /// replaced, say), it logs that and keeps the previous configuration.
-    pub(crate) async fn current(self: &Arc<Self>) -> Arc<TlsConfig> {
-        {
-            let mut loaded = self.lock();
-            let now = Instant::now();
+    /// The current configuration. Reads the certificates at most every [`RELOAD_INTERVAL`], and keeps the previous
+    /// configuration if that fails. So it fails only until a callback has first supplied valid ones.
+    pub(crate) async fn current(&self) -> Result<Arc<TlsConfig>> {
+        let now = Instant::now();
+        if let Some(loaded) = &mut *self.lock() {
             if now.saturating_duration_since(loaded.read_at) < RELOAD_INTERVAL {
-                return loaded.config.clone();
+                return Ok(loaded.config.clone());
             }
             loaded.read_at = now;
         }
-        let this = self.clone();
-        // On a panic, or at runtime shutdown, the previous configuration stays.
-        tokio::task::spawn_blocking(move || this.reload()).await.ok();
-        self.lock().config.clone()
-    }
-
-    fn reload(&self) {
-        if let Err(why) = self.load_if_changed()
-            && log_due(&format!("certificate {}", self.files.cert.display()))
-        {
-            tracing::error!(why, "the certificate files are invalid: the previous ones stay in use");
-        }
+        let read = self.credentials.load().await;
         let mut loaded = self.lock();
-        let now = Instant::now();
-        let known =
-            loaded.days_left.filter(|(_, then)| now.saturating_duration_since(*then) < EXPIRY_CHECK_INTERVAL);
-        let (days, _) = known.unwrap_or_else(|| {
-            let own = &loaded.config.own;
-            let days = loaded.config.days_left(UnixTime::now());
-            if days < EXPIRY_WARNING_DAYS {
-                tracing::warn!(%own, days, "this process's certificate expires soon: replace its files");
+        let config = match (read, &*loaded) {
+            (Ok(config), _) => config,
+            (Err(error), None) => return Err(error),
+            (Err(error), Some(previous)) => {
+                if log_due(&error.reason()) {
+                    tracing::error!(
+                        why = error.reason(),
+                        "cannot get the certificates: the previous ones stay in use"
+                    );
+                }
+                previous.config.clone()
             }
-            (days, now)
-        });
-        loaded.days_left = known.or(Some((days, now)));
-        metrics::set(metrics::CERTIFICATE, days);
-    }
-
-    /// Adopts the files if they have changed. Invalid files are retried each time, because a certificate may become
-    /// valid later.
-    fn load_if_changed(&self) -> Result<(), String> {
-        let contents = PemFiles::read(&self.files)?;
-        let digest = digest(&contents);
-        if self.lock().digest == digest {
-            return Ok(());
-        }
-        let config = TlsConfig::new(&contents, &self.files, &self.cluster, self.node)?;
-        if let Some(why) = config.not_yet_valid {
-            return Err(why);
-        }
-        tracing::info!(own = %config.own, "new certificate files are in use");
-        let mut loaded = self.lock();
-        (loaded.config, loaded.digest, loaded.days_left) = (Arc::new(config), digest, None);
-        Ok(())
+        };
+        let known = loaded.as_ref().filter(|loaded| Arc::ptr_eq(&loaded.config, &config));
+        let days_left = match known.map(|loaded| loaded.days_left) {
+            Some((days, then)) if now.saturating_duration_since(then) < EXPIRY_CHECK_INTERVAL => (days, then),
+            _ => (check_expiry(&config), now),
+        };
+        metrics::set(metrics::CERTIFICATE, days_left.0);
+        *loaded = Some(Loaded { config: config.clone(), read_at: now, days_left });
+        Ok(config)
     }
 }
 
-fn digest(contents: &PemFiles) -> [u8; 32] {
-    let mut context = Context::new(&SHA256);
-    for part in [&contents.ca, &contents.cert, &contents.key] {
-        context.update(&(part.len() as u64).to_be_bytes());
-        context.update(part);
+/// Returns the days until this process's certificate expires, and warns if they are few.
+fn check_expiry(config: &TlsConfig) -> u64 {
+    let days = config.days_left(UnixTime::now());
+    if days < EXPIRY_WARNING_DAYS && config.not_yet_valid.is_none() {
+        tracing::warn!(own = %config.own, days, "this process's certificate expires soon: replace its files");
     }
-    let mut digest = [0; 32];
-    digest.copy_from_slice(context.finish().as_ref());
-    digest
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("files", &self.files).field("own", &self.own()).finish()
-    }
+    days
 }
 
 /// Which side of the connection the peer is.
@@ -176,7 +153,7 @@ pub(crate) enum PeerRole {
 
 /// The peer's certificate chain on an open connection, and the configuration that last validated it.
 pub(crate) struct PeerCertificates {
-    credentials: Arc<Credentials>,
+    credentials: Arc<Certificates>,
     config: Arc<TlsConfig>,
     chain: Chain,
     role: PeerRole,
@@ -196,7 +173,7 @@ pub(crate) enum Verdict {
 impl PeerCertificates {
     /// For a connection that was just made with `config`.
     pub(crate) fn new(
-        credentials: Arc<Credentials>,
+        credentials: Arc<Certificates>,
         config: Arc<TlsConfig>,
         chain: Chain,
         role: PeerRole,
@@ -216,7 +193,7 @@ impl PeerCertificates {
     /// Revalidates the certificates. This uses the wall clock, because certificates state their validity in it. No
     /// leadership deadline depends on that clock.
     pub(crate) async fn revalidate(&mut self) -> Verdict {
-        let config = self.credentials.current().await;
+        let config = self.credentials.current().await.unwrap_or_else(|_| self.config.clone());
         self.revalidate_at(config, UnixTime::now())
     }
 

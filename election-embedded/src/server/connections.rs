@@ -87,7 +87,7 @@ pub struct ConnectionInfo {
     /// Its authenticated name.
     pub principal: Principal,
     /// Shared with the principal's other connections.
-    pub(super) quota: Arc<Quota>,
+    pub quota: Arc<Quota>,
 }
 
 impl ConnectionInfo {
@@ -101,7 +101,9 @@ impl ConnectionInfo {
     pub fn local(security: &Security) -> Self {
         let own = match security {
             Security::Plaintext => Principal::address(Ipv4Addr::LOCALHOST.into()),
-            Security::Tls(credentials) => Principal::Certificate(credentials.own()),
+            Security::Tls(certificates) => {
+                Principal::Certificate(certificates.member().expect("only a member serves requests"))
+            }
         };
         Self::new(Sender::Client, own)
     }

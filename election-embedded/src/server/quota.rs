@@ -10,9 +10,9 @@ use crate::network::limits::{
 
 /// The resources that all connections of one principal share. The semaphores are never closed.
 #[derive(Debug)]
-pub(super) struct Quota {
+pub struct Quota {
     /// See [`QUOTA_WRITES`].
-    pub(super) writes: Arc<Semaphore>,
+    pub writes: Arc<Semaphore>,
     memory: Arc<Semaphore>,
     pub(super) lists: Semaphore,
     pub(super) queued_bytes: Arc<Semaphore>,

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use election_core::{Credential, TlsOptions};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -19,6 +20,12 @@ pub struct Files {
 }
 
 impl Files {
+    /// The files as a backend's `Config` takes them.
+    pub fn options(&self) -> TlsOptions {
+        let [ca, cert, key] = [&self.ca, &self.cert, &self.key].map(Credential::file);
+        TlsOptions::new(ca).with_identity(cert, key)
+    }
+
     /// The files as URL parameters.
     pub fn query(&self) -> String {
         format!("ca={}&cert={}&key={}", self.ca.display(), self.cert.display(), self.key.display())

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use election_core::{ElectionName, Timing};
-use election_paxos::{MAX_TTL, PaxosConfig, Transport};
-use election_raft::{Join, Profile, RaftConfig};
+use election_core::{ElectionName, SessionOptions};
+use election_paxos::MAX_TTL;
+use election_raft::{Join, Profile};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -40,8 +40,8 @@ impl Backend {
 /// The configuration of a client, from which each process derives its own.
 #[derive(Clone)]
 pub(crate) enum Engine {
-    Raft { config: RaftConfig, snapshot_every: u64 },
-    Paxos(PaxosConfig),
+    Raft { config: election_raft::Config, snapshot_every: u64 },
+    Paxos(election_paxos::Config),
 }
 
 /// What a process does.
@@ -90,7 +90,7 @@ impl Role {
 /// The settings that are fixed for a whole run.
 pub(crate) struct Settings {
     pub(crate) engine: Engine,
-    pub(crate) session: Timing,
+    pub(crate) session: SessionOptions,
     pub(crate) initial_members: usize,
     pub(crate) elections: Vec<ElectionName>,
     pub(crate) roles: Vec<Role>,
@@ -117,23 +117,28 @@ impl Settings {
         let ttl = Duration::from_millis(rng.random_range(100..=300));
         let names: &[&str] = if rng.random_bool(0.3) { &["a", "b"] } else { &["a"] };
         let elections = names.iter().filter_map(|name| ElectionName::new(*name).ok()).collect();
-        let (addresses, timeout) = ((0..members).map(address_of), Duration::from_secs(2));
-        let (session, engine) = match backend {
+        let servers = (0..members).map(address_of).collect();
+        let mut session = SessionOptions::new(ttl, Duration::from_secs(2));
+        session.drift = drift;
+        let engine = match backend {
             Backend::Raft => {
-                let mut config = RaftConfig::new(addresses).with_plaintext().with_ttl(ttl);
+                let mut config = election_raft::Config::default();
+                config.servers = servers;
+                config.plaintext = true;
                 config.raft = Profile::Lan.raft();
-                (config.session, config.timeout) = (config.session.with_drift(drift), timeout);
+                config.session = session.clone();
                 let snapshot_every = if rng.random_bool(0.5) { rng.random_range(10..60) } else { 10_000 };
-                (config.session, Engine::Raft { config, snapshot_every })
+                Engine::Raft { config, snapshot_every }
             }
             Backend::Paxos => {
                 // Only with the longest TTL does a founding that is a little early give two leaders.
-                let ttl = if rng.random_bool(0.1) { MAX_TTL } else { ttl };
-                let mut config = PaxosConfig::new(addresses).with_ttl(ttl);
-                config.transport = Transport::Plaintext;
+                session.ttl = if rng.random_bool(0.1) { MAX_TTL } else { ttl };
+                let mut config = election_paxos::Config::default();
+                config.servers = servers;
+                config.plaintext = true;
                 config.heartbeat = Duration::from_millis(rng.random_range(10..=30));
-                (config.session, config.timeout) = (config.session.with_drift(drift), timeout);
-                (config.session, Engine::Paxos(config))
+                config.session = session.clone();
+                Engine::Paxos(config)
             }
         };
         Self { engine, session, initial_members: members, elections, roles, rates }

@@ -357,7 +357,7 @@ async fn start(
             members.extend(embedded.map(|(i, host)| {
                 Worker::fixed(format!("member-{i}"), host.clone(), group.node(i).clone(), settings)
             }));
-            Box::new(RaftService::over(group, ttl)?)
+            Box::new(RaftService::over(group, ttl).await?)
         }
         Backend::Postgres => {
             let servers = Postgres::start_with(PostgresOptions::default().on(hosts.to_vec())).await?;

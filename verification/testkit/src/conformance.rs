@@ -446,7 +446,7 @@ pub mod raft {
         let options = RaftOptions::new(Path::new(program)).nodes(members).secure();
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Raft group");
-        Some(ServerFixture::new(RaftService::new(members, slowed(TTL)).expect("a valid configuration")))
+        Some(ServerFixture::new(RaftService::new(members, slowed(TTL)).await.expect("a valid configuration")))
     }
 
     /// The same on a Paxos group of three. `program` is the path of `testkit-paxos-node`.
@@ -459,7 +459,7 @@ pub mod raft {
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Paxos group");
         let ttl = slowed(TTL).min(MAX_TTL);
-        Some(ServerFixture::new(RaftService::new(members, ttl).expect("a valid configuration")))
+        Some(ServerFixture::new(RaftService::new(members, ttl).await.expect("a valid configuration")))
     }
 
     /// A fixture whose first process embeds the group leader; later processes are clients.
@@ -502,7 +502,7 @@ pub mod raft {
                 async move { election::connect(&url).await }
             };
             let mut others = try_join_all((1..=count).map(member)).await?;
-            let admin = embedded_admin(&url("admin"))?;
+            let admin = embedded_admin(&url("admin")).await?;
             let leader = until("a group leader", READY_WITHIN, || async { Ok(admin.status().await.leader) });
             let leader = others.remove(usize::try_from(leader.await?)? - 1);
             Ok(Self {

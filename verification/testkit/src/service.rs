@@ -12,11 +12,9 @@ use std::{
 use anyhow::Context;
 use anyhow::{Result, bail};
 use async_trait::async_trait;
-#[cfg(feature = "raft")]
-use election::paxos::PaxosConfig;
 use election_core::{ElectionName, conformance::Needs};
 #[cfg(feature = "raft")]
-use election_raft::{Admin, CandidateRecord, MemberStatus, Profile, RaftConfig};
+use election_raft::{Admin, CandidateRecord, MemberStatus, Profile};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use crate::{READY_WITHIN, Record, server::Node, until};
@@ -381,11 +379,11 @@ pub(crate) fn raft_takeover(ttl: Duration) -> Duration {
 
 /// The administrator of the Raft or Paxos group that a URL names.
 #[cfg(feature = "raft")]
-pub(crate) fn embedded_admin(url: &str) -> Result<Admin> {
+pub(crate) async fn embedded_admin(url: &str) -> Result<Admin> {
     Ok(if url.starts_with("paxos") {
-        PaxosConfig::from_url(url)?.admin()?
+        url.parse::<election::paxos::Config>()?.admin().await?
     } else {
-        RaftConfig::from_url(url)?.admin()?
+        url.parse::<election_raft::Config>()?.admin().await?
     })
 }
 
@@ -403,13 +401,13 @@ impl RaftService {
     ///
     /// # Errors
     /// When the addresses of the members make no group.
-    pub fn over(members: crate::raft::RaftCluster, ttl: Duration) -> Result<Self> {
-        Self::new(members.into(), ttl)
+    pub async fn over(members: crate::raft::RaftCluster, ttl: Duration) -> Result<Self> {
+        Self::new(members.into(), ttl).await
     }
 
-    pub(crate) fn new(members: Used<crate::raft::RaftCluster>, ttl: Duration) -> Result<Self> {
+    pub(crate) async fn new(members: Used<crate::raft::RaftCluster>, ttl: Duration) -> Result<Self> {
         let url = format!("{}://{}?{}", members.scheme(), members.authority(), members.query("admin"));
-        Ok(Self { members, ttl, admin: embedded_admin(&url)? })
+        Ok(Self { members, ttl, admin: embedded_admin(&url).await? })
     }
 }
 

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use cli::{Arguments, Command, MemberAddress};
 use election_core::{ElectionName, Error, Kind};
-use election_raft::{Admin, RaftConfig};
+use election_raft::{Admin, Config};
 
 const SUCCESS: u8 = 0;
 /// Exit code of a permanent failure.
@@ -35,8 +35,8 @@ async fn main() -> ExitCode {
 type Exit = Result<u8, Box<dyn std::error::Error>>;
 
 /// Parses an administrator's URL, which must not describe a member.
-fn config(url: &str) -> election_core::Result<RaftConfig> {
-    let config = RaftConfig::from_url(url)?;
+fn config(url: &str) -> election_core::Result<Config> {
+    let config = url.parse::<Config>()?;
     if config.node.is_some() {
         return Err(Error::invalid_config("node is given: an administrator's URL has no node and no data")
             .with_backend("raft"));
@@ -44,39 +44,39 @@ fn config(url: &str) -> election_core::Result<RaftConfig> {
     Ok(config)
 }
 
-fn admin(url: &str) -> election_core::Result<Admin> {
-    config(url)?.admin()
+async fn admin(url: &str) -> election_core::Result<Admin> {
+    config(url)?.admin().await
 }
 
 async fn administer(command: Command) -> Exit {
     let changed = match command {
         Command::Run { .. } => return Ok(FAILED),
         Command::Status { url, json, member } => {
-            let status = admin(&url)?.status().await;
+            let status = admin(&url).await?.status().await;
             show::status(&status, json)?;
             let ready = member.is_none_or(|id| status.is_ready(id));
             return Ok(if status.is_healthy() && ready { SUCCESS } else { RETRY });
         }
         Command::Elections { url, json } => {
-            show::elections(&admin(&url)?.elections().await?, json)?;
+            show::elections(&admin(&url).await?.elections().await?, json)?;
             return Ok(SUCCESS);
         }
         Command::Queue { url, election, json } => {
-            show::queue(&admin(&url)?.queue(&ElectionName::new(&election)?).await?, json)?;
+            show::queue(&admin(&url).await?.queue(&ElectionName::new(&election)?).await?, json)?;
             return Ok(SUCCESS);
         }
         Command::EndSession { url, session } => {
-            let ended = admin(&url)?.end_session(session).await?;
+            let ended = admin(&url).await?.end_session(session).await?;
             show::outcome(if ended { "ended" } else { "there is no such session" });
             return Ok(SUCCESS);
         }
         Command::Add { url, member: MemberAddress { id, address } } => {
-            admin(&url)?.add_member(id, &address, None).await?
+            admin(&url).await?.add_member(id, &address, None).await?
         }
         Command::Replace { url, old, member: MemberAddress { id, address } } => {
-            admin(&url)?.add_member(id, &address, Some(old)).await?
+            admin(&url).await?.add_member(id, &address, Some(old)).await?
         }
-        Command::Remove { url, node, force } => admin(&url)?.remove_member(node, force).await?,
+        Command::Remove { url, node, force } => admin(&url).await?.remove_member(node, force).await?,
     };
     let members: Vec<String> = changed.into_iter().map(|(id, address)| format!("{id}@{address}")).collect();
     show::outcome(format_args!("members: {}", members.join(",")));

@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal, Write, stderr};
 
-use election_raft::{RaftConfig, RaftMember};
+use election_raft::{Config, Member};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -28,11 +28,11 @@ pub(crate) async fn member(url: &str, metrics: Option<&str>) -> Result<(), Box<d
         election_raft::serve_metrics(address)?;
     }
     raise_open_file_limit();
-    let config = RaftConfig::from_url(url)?;
+    let config = url.parse::<Config>()?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let member = tokio::select! {
-        member = RaftMember::start(&config) => member?,
+        member = Member::start(&config) => member?,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };

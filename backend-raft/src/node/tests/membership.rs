@@ -17,7 +17,7 @@ use openraft::{BasicNode, ChangeMembers, EntryPayload, Membership};
 use testkit::ports::Port;
 
 use super::{TIMEOUT, ask, single_node, start_serving};
-use crate::config::{Join, NodeConfig, RaftConfig};
+use crate::config::{Config, Join, NodeConfig};
 use crate::node::Node;
 use crate::store::tests::faulty_disk::Disk;
 use election_embedded::testing::members as testing;
@@ -126,7 +126,7 @@ async fn add_dead_learner(node: &Node, id: u64) {
 /// Starts a node that waits to be added to the group of `member`.
 async fn waiting(id: u64, member: &str, dir: &std::path::Path) -> (Node, Port) {
     let port = Port::lease().unwrap();
-    let mut config = RaftConfig::new([member.to_owned(), format!("{id}@{}", port.address())]);
+    let mut config = Config::new([member.to_owned(), format!("{id}@{}", port.address())]);
     config.cluster = "test".into();
     let own = NodeConfig { join: Join::Wait, ..NodeConfig::new(id, dir.join(id.to_string())) };
     (Node::start(config, own, Security::Plaintext).await.unwrap(), port)
@@ -207,7 +207,7 @@ async fn rejections_by_a_removed_member_are_ignored() {
     let ports = [(); 3].map(|()| Port::lease().unwrap());
     let list = ports.each_ref().map(|port| port.address().to_string());
     let start = |id: u64| {
-        let mut config = RaftConfig::new(list.clone());
+        let mut config = Config::new(list.clone());
         config.cluster = "test".into();
         Node::start(config, NodeConfig::new(id, dir.path().join(id.to_string())), Security::Plaintext)
     };

@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt};
 use testkit::ports::Port;
 
 use super::{TIMEOUT, campaign, reopen, start_on, start_serving};
-use crate::config::{Join, NodeConfig, Profile, RaftConfig};
+use crate::config::{Config, Join, NodeConfig, Profile};
 use crate::node::Node;
 use crate::node::supervisor::{RESTART_DELAY, Supervisor};
 use crate::store::tests::faulty_disk::Disk;
@@ -41,8 +41,8 @@ async fn stop_raft(supervisor: &Supervisor) {
     wait_running(supervisor, false).await;
 }
 
-fn config<const MEMBERS: usize>(ports: [&Port; MEMBERS], cluster: &str) -> RaftConfig {
-    let mut config = RaftConfig::new(ports.map(|port| port.address().to_string()));
+fn config<const MEMBERS: usize>(ports: [&Port; MEMBERS], cluster: &str) -> Config {
+    let mut config = Config::new(ports.map(|port| port.address().to_string()));
     config.cluster = cluster.into();
     config
 }

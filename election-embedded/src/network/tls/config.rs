@@ -1,20 +1,20 @@
-//! [`TlsConfig`]: the rustls configurations built from one version of the certificate files.
+//! [`TlsConfig`]: the rustls configurations built from one version of the certificates.
 
-use std::path::{Path, PathBuf};
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::Secrets;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
+    SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -23,39 +23,6 @@ use crate::state_machine::NodeId;
 
 /// A leaf certificate, followed by its intermediates.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;
-
-/// The PEM files for TLS. They are reloaded at run time: replace each by a rename, and the new ones are in use within
-/// seconds, without downtime.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The CA certificates that sign the certificates of members and clients. Use a CA dedicated to this cluster.
-    pub ca: PathBuf,
-    /// This process's certificate, followed by any intermediates.
-    pub cert: PathBuf,
-    /// Its private key.
-    pub key: PathBuf,
-}
-
-/// The contents of the files. Not `Debug`, because the key is secret.
-pub(super) struct PemFiles {
-    pub(super) ca: Vec<u8>,
-    pub(super) cert: Vec<u8>,
-    pub(super) key: Vec<u8>,
-}
-
-impl PemFiles {
-    pub(super) fn read(files: &TlsFiles) -> Result<Self, String> {
-        let read = |what: &str, path: &Path| {
-            std::fs::read(path)
-                .map_err(|error| format!("{what} is {}: cannot be read: {error}", path.display()))
-        };
-        Ok(Self {
-            ca: read("ca", &files.ca)?,
-            cert: read("cert", &files.cert)?,
-            key: read("key", &files.key)?,
-        })
-    }
-}
 
 /// This process's certificate and its trust roots.
 pub(crate) struct TlsConfig {
@@ -72,67 +39,54 @@ pub(crate) struct TlsConfig {
 }
 
 impl TlsConfig {
-    /// Parses the files, and verifies the certificate as a peer would, so that a wrong one fails here at startup rather
-    /// than in the other members' logs.
-    pub(super) fn new(
-        contents: &PemFiles,
-        files: &TlsFiles,
-        cluster: &str,
-        node: Option<NodeId>,
-    ) -> Result<Self, String> {
-        let wrong = |what: &'static str, path: &Path| {
-            let path = path.display().to_string();
-            move |why: &dyn std::fmt::Display| format!("{what} is {path}: {why}")
+    /// Parses the certificates, and verifies the own one as a peer would, so that a wrong one fails here at startup
+    /// rather than in the other members' logs.
+    pub(super) fn new(secrets: &Secrets, cluster: &str, node: Option<NodeId>) -> election_core::Result<Self> {
+        let (Some(ca), Some((cert, key))) = (&secrets.ca, &secrets.identity) else {
+            return Err(election_core::Error::invalid_config(
+                "mutual TLS needs ca, cert and key: give all three",
+            ));
         };
-        let ca = wrong("ca", &files.ca);
-        let cert = wrong("cert", &files.cert);
-        let key = wrong("key", &files.key);
-        let mut roots = RootCertStore::empty();
-        for authority in certificates(&contents.ca).map_err(|why| ca(&why))? {
-            roots.add(authority).map_err(|why| ca(&why))?;
-        }
-        let chain = certificates(&contents.cert).map_err(|why| cert(&why))?;
-        let secret = PrivateKeyDer::from_pem_slice(&contents.key)
-            .map_err(|why| key(&format_args!("not a private key in PEM form: {why}")))?;
-
-        let roots = Arc::new(roots);
+        let roots = Arc::new(ca.roots()?);
+        let chain = cert.certificates()?;
+        let secret = key.private_key()?;
         let provider = Arc::new(ring::default_provider());
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
-            .map_err(|why| ca(&why))?;
+            .map_err(|why| ca.invalid(why))?;
         let server_verifier: Arc<dyn ServerCertVerifier> =
             Arc::new(ChainLimit::<dyn ServerCertVerifier>(server_verifier));
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .build()
-            .map_err(|why| ca(&why))?;
+            .map_err(|why| ca.invalid(why))?;
         let client_verifier: Arc<dyn ClientCertVerifier> =
             Arc::new(ChainLimit::<dyn ClientCertVerifier>(client_verifier));
         // These two builders fail if the key does not match the certificate.
         let mut client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
-            .map_err(|why| why.to_string())?
+            .expect("ring supports TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(server_verifier.clone())
             .with_client_auth_cert(chain.clone(), secret.clone_key())
-            .map_err(|why| key(&why))?;
+            .map_err(|why| key.invalid(why))?;
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
-            .map_err(|why| why.to_string())?
+            .expect("ring supports TLS 1.3")
             .with_client_cert_verifier(client_verifier.clone())
             .with_single_cert(chain.clone(), secret)
-            .map_err(|why| key(&why))?;
+            .map_err(|why| key.invalid(why))?;
         // A resumed session would skip certificate verification.
         client.resumption = Resumption::disabled();
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
-        let own = own_identity(&chain[0], cluster, node).map_err(|why| cert(&why))?;
+        let own = own_identity(&chain[0], cluster, node).map_err(|why| cert.invalid(why))?;
         let mut now = UnixTime::now();
         let mut not_yet_valid = None;
         if let Err(Error::InvalidCertificate(why @ CertificateError::NotValidYetContext { not_before, .. })) =
             client_verifier.verify_client_cert(&chain[0], &chain[1..], now)
         {
-            (now, not_yet_valid) = (not_before, Some(cert(&why)));
+            (now, not_yet_valid) = (not_before, Some(cert.invalid(why).reason()));
         }
         let config = Self {
             own,
@@ -144,9 +98,9 @@ impl TlsConfig {
             server_verifier,
             client_verifier,
         };
-        config.verify_client(&config.chain, now).map_err(|why| cert(&why))?;
+        config.verify_client(&config.chain, now).map_err(|why| cert.invalid(why))?;
         if let Some(node) = node {
-            config.verify_server(&config.chain, node, now).map_err(|why| cert(&why))?;
+            config.verify_server(&config.chain, node, now).map_err(|why| cert.invalid(why))?;
         }
         Ok(config)
     }
@@ -212,12 +166,9 @@ impl TlsConfig {
     }
 }
 
-fn certificates(pem: &[u8]) -> Result<Chain, String> {
-    let found = CertificateDer::pem_slice_iter(pem).collect::<Result<Chain, _>>();
-    match found {
-        Ok(chain) if !chain.is_empty() => Ok(chain),
-        Ok(_) => Err("it holds no certificate in PEM form".into()),
-        Err(error) => Err(format!("it holds no certificates in PEM form: {error}")),
+impl fmt::Debug for TlsConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsConfig").field("own", &self.own).finish_non_exhaustive()
     }
 }
 

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::network::limits::*;
 use crate::server::connections::{SMALL_FRAME, SendQueue};
+use crate::server::quota::Quota;
 
 /// Sends `request` `times` times on each connection, and returns when all are in flight.
 async fn flood(
@@ -246,7 +247,7 @@ async fn listen(limits: ConnectionLimits) -> (Server, impl AsyncFn() -> Result<A
     let server = Server::with_limits(limits);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(crate::network::serve(listener.into(), server.context.clone(), CancellationToken::new()));
+    tokio::spawn(crate::server::serve(listener.into(), server.context.clone(), CancellationToken::new()));
     (server, async move || open(Box::new(TcpStream::connect(address).await.unwrap()), &hello()).await)
 }
 

@@ -22,8 +22,8 @@ pub(super) async fn run(
     mut rng: StdRng,
 ) -> Result<(), Error> {
     let admin = match config {
-        Engine::Raft { config, .. } => config.admin()?,
-        Engine::Paxos(config) => config.admin()?,
+        Engine::Raft { config, .. } => config.admin().await?,
+        Engine::Paxos(config) => config.admin().await?,
     };
     let mut stop = shared.stop.clone();
     let work = async {

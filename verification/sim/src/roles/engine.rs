@@ -7,7 +7,7 @@ use election_core::{Coordinator, Error};
 use election_paxos::PaxosCoordinator;
 use election_raft::{Join, RaftCoordinator};
 use futures::FutureExt;
-use futures::future::{BoxFuture, pending};
+use futures::future::BoxFuture;
 
 use crate::net::{address_of, id_of, machine_of_id};
 use crate::scenario::{Engine, Role};
@@ -28,21 +28,20 @@ pub(super) fn config(role: Role, machine: usize, shared: &Shared) -> Engine {
             if !forms && !known.is_empty() {
                 let own = role.is_member().then_some(own);
                 let ids: BTreeSet<u64> = known.into_iter().chain(own).collect();
-                config.members =
+                config.servers =
                     ids.into_iter().map(|id| format!("{id}@{}", address_of(machine_of_id(id)))).collect();
             }
             if let Role::Member { join, .. } = role {
-                config.node = Some(election_raft::NodeConfig {
-                    snapshot_every: *snapshot_every,
-                    keep_entries: *snapshot_every / 2,
-                    listen,
-                    join,
-                    ..election_raft::NodeConfig::new(own, "/simulated")
-                });
+                let node = config.node.insert(election_raft::NodeConfig::new(own, "/simulated"));
+                node.snapshot_every = *snapshot_every;
+                node.keep_entries = *snapshot_every / 2;
+                node.listen = listen;
+                node.join = join;
             }
         }
         Engine::Paxos(config) => {
-            let node = election_paxos::NodeConfig { listen, ..election_paxos::NodeConfig::new(own) };
+            let mut node = election_paxos::NodeConfig::new(own);
+            node.listen = listen;
             config.node = role.is_member().then_some(node);
         }
     }
@@ -53,10 +52,11 @@ pub(super) async fn connect(engine: &Engine) -> Result<Connected, Error> {
     Ok(match engine {
         Engine::Raft { config, .. } => {
             let coordinator = RaftCoordinator::connect(config.clone()).await?;
-            (Arc::new(coordinator.clone()), async move { coordinator.member_failed().await }.boxed())
+            (coordinator.clone(), async move { coordinator.backend().member_failed().await }.boxed())
         }
         Engine::Paxos(config) => {
-            (Arc::new(PaxosCoordinator::connect(config.clone()).await?), pending().boxed())
+            let coordinator = PaxosCoordinator::connect(config.clone()).await?;
+            (coordinator.clone(), async move { coordinator.backend().member_failed().await }.boxed())
         }
     })
 }

@@ -47,7 +47,7 @@ conformance_tests! { @themes (group)
 #[tokio::test(flavor = "multi_thread")]
 async fn elections_go_on_without_two_members_and_end_without_three() -> Result<()> {
     let cluster = RaftCluster::start(RaftOptions::new(PROGRAM).nodes(5).secure()).await?;
-    let group = RaftService::over(cluster, Duration::from_secs(2))?;
+    let group = RaftService::over(cluster, Duration::from_secs(2)).await?;
     let process = election::connect(&group.url(&group.endpoints().join(","), "")).await?;
     let elector = process.elector("e")?;
     let before = elector.campaign(Candidate::new("a")?).await?;

@@ -24,7 +24,7 @@ async fn three_members_form_a_group_and_come_back() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_whose_reply_was_lost_is_found_again() -> anyhow::Result<()> {
     let options = RaftOptions::new(env!("CARGO_BIN_EXE_testkit-raft-node")).secure();
-    let group = RaftService::over(RaftCluster::start(options).await?, Duration::from_secs(8))?;
+    let group = RaftService::over(RaftCluster::start(options).await?, Duration::from_secs(8)).await?;
     let mut links = Vec::new();
     for endpoint in group.endpoints() {
         links.push(Proxy::to(&endpoint).await?);

@@ -1,0 +1,52 @@
+//! [`Raft`]: the client side from `election-embedded`, plus this process's member if it has one.
+
+use election_core::Result;
+use election_core::backend::GenericCoordinator;
+use election_embedded::Embedded;
+use election_embedded::config::Group;
+use election_embedded::elector::{GroupConfig, LocalMember};
+use election_embedded::network::Security;
+use futures::FutureExt;
+
+use crate::config::{BACKEND, Config};
+use crate::node::supervisor::Supervisor;
+
+/// The coordinator on an embedded Raft group, as a member of it or as a client: `RaftCoordinator::connect(config)`.
+///
+/// A client waits for its first session. A member does not wait for the others, so start them in any order. If its name
+/// does not resolve, its address is not assigned or its port is in use, it logs why and keeps trying. Connecting fails
+/// with `InvalidConfig` if the data directory belongs to another group or member, and with `PermissionDenied` if the
+/// process may not read it. The member stops when the coordinator closes.
+pub type RaftCoordinator = GenericCoordinator<Raft>;
+
+/// The backend of a [`RaftCoordinator`]. It tells whether this process's member is ready, or has failed.
+pub type Raft = Embedded<Config>;
+
+#[doc(hidden)]
+impl GroupConfig for Config {
+    const BACKEND: &'static str = BACKEND;
+
+    fn group(&self) -> Group<'_> {
+        self.group()
+    }
+
+    fn validate(&self) -> Result<()> {
+        self.validate()
+    }
+
+    async fn start_member(&self, security: &Security) -> Result<Option<LocalMember>> {
+        tracing::info!(members = self.servers.len(), "{}", self.failover_summary());
+        let Some(own) = &self.node else { return Ok(None) };
+        let supervisor = Supervisor::start(self.clone(), own.clone(), security.clone()).await?;
+        let (id, node) = supervisor.local();
+        let mut failure = supervisor.failure();
+        let failure = async move { failure.wait_for(Option::is_some).await.ok()?.clone().map(Into::into) };
+        Ok(Some(LocalMember {
+            id,
+            cluster: self.cluster.clone(),
+            node,
+            failure: failure.boxed(),
+            shutdown: supervisor.shutdown().boxed(),
+        }))
+    }
+}

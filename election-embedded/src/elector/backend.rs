@@ -1,0 +1,253 @@
+//! [`Embedded`]: the backend, as core's coordinator sees it.
+
+use std::fmt;
+use std::future::pending;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use election_core::backend::{Backend, LeaderFeed, SessionService, SessionState, Sessions, malformed_handle};
+use election_core::{
+    Candidate, CandidateStatus, ElectionName, Error, FencingToken, Operation, Result, SessionOptions,
+};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::campaign::{Campaigns, Record};
+use super::observe::LeaderWatch;
+use super::queue::read_queue;
+use super::session::{self, Session, SessionClient};
+use crate::config::Group;
+use crate::host::host;
+use crate::network::{Answer, ClusterClient, LocalNode, Request, Security};
+use crate::state_machine::{NodeId, QueueEntry};
+
+/// The settings of an embedded backend. They are all that the client side knows of the engine.
+pub trait GroupConfig: Send + Sync + 'static {
+    /// The backend's name in errors and logs.
+    const BACKEND: &'static str;
+
+    /// The settings that every embedded backend has.
+    fn group(&self) -> Group<'_>;
+
+    /// Checks all settings.
+    fn validate(&self) -> Result<()>;
+
+    /// Starts the member that the settings describe, if any. It does not wait for the other members.
+    fn start_member(&self, security: &Security) -> impl Future<Output = Result<Option<LocalMember>>> + Send;
+}
+
+/// The member that runs in a coordinator's process.
+pub struct LocalMember {
+    /// Its id.
+    pub id: NodeId,
+    /// The name of the group in the handshakes of this process's client.
+    pub cluster: String,
+    /// Serves requests without the network.
+    pub node: Arc<dyn LocalNode>,
+    /// Completes with the reason if the member stops permanently, and with `None` after a shutdown.
+    pub failure: BoxFuture<'static, Option<Error>>,
+    /// Stops the member. Dropping it does so in the background.
+    pub shutdown: BoxFuture<'static, ()>,
+}
+
+/// The backend of a coordinator on an embedded group: a member of it, or a client. `C` is the engine's `Config`.
+pub struct Embedded<C> {
+    config: C,
+    client: SessionClient,
+    campaigns: Arc<Campaigns>,
+    /// Checks and follows the member list.
+    following: AbortOnDropHandle<()>,
+    /// The state of the newest session.
+    session: Mutex<Option<Arc<SessionState>>>,
+    /// `None` in a client.
+    member: Option<RunningMember>,
+}
+
+struct RunningMember {
+    node: Arc<dyn LocalNode>,
+    failure: Shared<BoxFuture<'static, Option<Error>>>,
+    shutdown: Shared<BoxFuture<'static, ()>>,
+}
+
+impl<C: GroupConfig> Embedded<C> {
+    /// Returns the settings that it was connected with.
+    #[must_use]
+    pub fn config(&self) -> &C {
+        &self.config
+    }
+
+    /// For a readiness probe: whether a quorum has just confirmed the group's leader, and this process's member has the
+    /// current state. In a rolling restart, stop the next member only when this one is ready, or the group may lose its
+    /// quorum. A client is ready when it has a session.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it changes nothing.
+    pub async fn is_ready(&self) -> bool {
+        let Some(member) = &self.member else {
+            return self.newest_session().is_some_and(|session| session.valid().is_ok());
+        };
+        let confirmed = timeout(self.client.timeout, member.node.clone().call(Request::Confirm)).await;
+        matches!(confirmed, Ok(Answer::Once(Ok(_))))
+    }
+
+    /// Waits until this process's member has stopped permanently, and returns why: for example, it was removed, its
+    /// data is damaged, or it may not listen at its address. The coordinator keeps working as a client of the other
+    /// members, as it does while a member waits to restart after a transient failure such as a full disk. In a client,
+    /// and after the coordinator is closed, this never returns.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it holds no state.
+    pub async fn member_failed(&self) -> Error {
+        if let Some(member) = &self.member
+            && let Some(error) = member.failure.clone().await
+        {
+            return error;
+        }
+        pending().await
+    }
+
+    pub(super) fn newest_session(&self) -> Option<Arc<SessionState>> {
+        self.session.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl<C: GroupConfig> Backend for Embedded<C> {
+    type Config = C;
+    type Record = Record;
+
+    async fn new(config: C) -> Result<Self> {
+        config.validate()?;
+        let security = config.group().security().await?;
+        let member = config.start_member(&security).await?;
+        let client = client(config.group(), member.as_ref(), &security);
+        let group = client.group.clone();
+        let following = crate::spawn(async move {
+            tokio::join!(group.verify_single_cluster(), group.follow_members());
+        });
+        let member = member.map(|LocalMember { node, failure, shutdown, .. }| RunningMember {
+            node,
+            failure: failure.shared(),
+            shutdown: shutdown.shared(),
+        });
+        Ok(Self {
+            config,
+            campaigns: Arc::new(Campaigns::new(client.group.clone())),
+            client,
+            following: AbortOnDropHandle::new(following),
+            session: Mutex::default(),
+            member,
+        })
+    }
+
+    fn options(&self) -> &SessionOptions {
+        self.config.group().session
+    }
+
+    /// A member does not wait for its group, so that the members can start one after another.
+    async fn connected(&self, sessions: &Sessions<Self>) -> Result<()> {
+        if self.member.is_none() {
+            sessions.current(Operation::Connect).await?;
+        }
+        Ok(())
+    }
+
+    async fn record(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        election: &ElectionName,
+        candidate: &Candidate,
+    ) -> Result<Record> {
+        Ok(Record::new(self.campaigns.clone(), session.clone(), election, candidate))
+    }
+
+    async fn list(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
+        let status = |entry: QueueEntry| {
+            CandidateStatus::new(entry.id, entry.value, entry.token.map(FencingToken::new))
+        };
+        Ok(read_queue(&self.client.group, election, self.client.timeout)
+            .await?
+            .into_iter()
+            .map(status)
+            .collect())
+    }
+
+    async fn follow(&self, _: &Sessions<Self>, election: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
+        let timeout = self.config.group().election_timeout + self.client.timing.attempt_timeout;
+        let watch = LeaderWatch { group: &self.client.group, election: election.as_str(), timeout };
+        match watch.run(feed).await? {}
+    }
+
+    /// Connects as a client, even if that process was a member. With TLS it needs a certificate of the same name.
+    async fn end_session(config: C, handle: &str) -> Result<()> {
+        config.validate()?;
+        let group = Group { node: None, listen: None, ..config.group() };
+        let security = group.security().await?;
+        let client = client(group, None, &security);
+        let (id, key) = session::parse_handle(handle).ok_or_else(|| malformed_handle(C::BACKEND))?;
+        client.end(id, key, client.timeout).await
+    }
+
+    fn runtime() -> Handle {
+        host().runtime()
+    }
+}
+
+impl<C: GroupConfig> SessionService for Embedded<C> {
+    const BACKEND: &'static str = C::BACKEND;
+
+    type Session = Session;
+
+    async fn open(&self) -> Result<Session> {
+        let session = self.client.open().await?;
+        *self.session.lock().unwrap_or_else(PoisonError::into_inner) = Some(session.state.clone());
+        Ok(session)
+    }
+
+    async fn renew(&self, session: &Session) -> Result<()> {
+        self.client.renew(session).await
+    }
+
+    async fn watch(&self, session: &Arc<Session>) {
+        self.client.watch(session).await;
+    }
+
+    async fn close(&self, session: Arc<Session>) -> Result<()> {
+        self.client.close(&session).await
+    }
+
+    /// The member stops only now, because closing the session may have needed it for a quorum.
+    async fn stop(&self) {
+        self.following.abort();
+        if let Some(member) = &self.member {
+            member.shutdown.clone().await;
+        }
+    }
+
+    fn id(session: &Session) -> String {
+        session.id.to_string()
+    }
+
+    fn handle(session: &Session) -> String {
+        session.handle()
+    }
+}
+
+impl<C> fmt::Debug for Embedded<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Embedded").field("members", &self.client.group.addresses()).finish_non_exhaustive()
+    }
+}
+
+/// Creates this process's client of the group. It does not connect yet.
+fn client(group: Group<'_>, member: Option<&LocalMember>, security: &Security) -> SessionClient {
+    let timing = group.timing();
+    // Allow for a slow disk: a request that times out is sent again, which adds to the load. Renewals detect a hanging
+    // member sooner.
+    let attempt = timing.attempt_timeout.max(group.election_timeout);
+    let cluster = member.map_or(group.cluster, |member| &member.cluster);
+    let local = member.map(|member| (member.id, member.node.clone()));
+    let client = ClusterClient::new(cluster, &group.by_id(), local, attempt, security);
+    SessionClient { group: Arc::new(client), timing, timeout: group.session.timeout }
+}
