@@ -317,6 +317,7 @@ impl LeadershipHandle {
     ///
     /// The request is retried if its response is lost. Of several consecutive calls the last one wins, even if earlier
     /// ones failed or were cancelled. [`candidate`](Self::candidate) and later campaigns keep the original value.
+    /// It also works during a graceful shutdown, since the process leads until it resigns.
     ///
     /// ```
     /// # use election_core::LeadershipHandle;
@@ -326,8 +327,8 @@ impl LeadershipHandle {
     /// ```
     ///
     /// # Errors
-    /// - [`SessionLost`](Kind::SessionLost) or [`Closed`](Kind::Closed) if the leadership has ended or a graceful
-    ///   shutdown has begun. A successor's value is never changed.
+    /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended. A successor's value
+    ///   is never changed.
     /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_VALUE_BYTES`](crate::MAX_VALUE_BYTES).
     /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
     ///   service did not confirm the value by the [deadline](Self::valid_until) in force at the time of the call.
@@ -339,7 +340,7 @@ impl LeadershipHandle {
         let value = self.candidate().clone().with_value(value)?.value().clone();
         let written: Result<()> = tokio::select! {
             biased;
-            loss = self.lost() => Err(loss.into()),
+            loss = self.ended() => Err(not_leader(loss, Operation::SetValue)),
             written = self.write(value) => written,
         };
         written.map_err(|error| error.during(Operation::SetValue).with_election(self.election()))
@@ -347,24 +348,25 @@ impl LeadershipHandle {
 
     /// Retries until the service answers or the current deadline passes.
     async fn write(&self, value: Bytes) -> Result<()> {
-        let until = self.valid_until()?;
+        let ended = |loss| not_leader(loss, Operation::SetValue);
+        let until = self.0.valid().map_err(ended)?;
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
         let mut last = Error::new(Kind::Timeout, Operation::SetValue);
         loop {
             let written = self.0.record().as_ref().map(|record| record.set_value(value.clone()));
-            let written = written.ok_or(Loss::Closed)?;
+            let written = written.ok_or_else(|| ended(self.0.valid().err().unwrap_or(Loss::Closed)))?;
             let left = until.saturating_duration_since(self.now());
             match timeout(left, written).await {
                 Ok(Err(error)) if error.is_retryable() => last = error,
                 Ok(Err(error)) if error.kind() == Kind::NotLeader => {
                     depose(self);
-                    return Err(self.valid_until().err().unwrap_or(Loss::Deposed).into());
+                    return Err(ended(self.0.valid().err().unwrap_or(Loss::Deposed)));
                 }
                 Ok(written) => return written,
                 Err(_) => {}
             }
             if self.now() >= until {
-                self.valid_until()?;
+                self.0.valid().map_err(ended)?;
                 return Err(last);
             }
             sleep(backoff.next_delay()).await;
@@ -394,6 +396,13 @@ impl LeadershipHandle {
     pub fn now(&self) -> Instant {
         self.0.session.clock().now()
     }
+}
+
+/// The error of an operation on a leadership that has ended.
+fn not_leader(loss: Loss, operation: Operation) -> Error {
+    Error::new(Kind::NotLeader, operation)
+        .with_message("the leadership has ended: campaign again to lead")
+        .with_source(loss)
 }
 
 /// Ends a leadership with [`Loss::Deposed`], because the service no longer has its record. If the leadership or its
@@ -468,9 +477,9 @@ impl Leadership {
     /// [`ElectorExt::lead`](crate::ElectorExt::lead) does both in the right order.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the leadership had already ended; a successor's record is never touched. Any other error
-    /// means that the service did not confirm the removal of the record. It is then removed in the background, at the
-    /// latest when the session expires.
+    /// [`Kind::NotLeader`], with the [`Loss`] as its cause, if the leadership had already ended; a successor's record is
+    /// never touched. Any other error means that the service did not confirm the removal of the record. It is then
+    /// removed in the background, at the latest when the session expires.
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the resignation; only the confirmation is lost.
@@ -483,10 +492,7 @@ impl Leadership {
 
     async fn resigned(self, lost: Option<Loss>, removed: Option<Removed>) -> Result<()> {
         if let Some(loss) = lost {
-            return Err(Error::new(Kind::NotLeader, Operation::Resign)
-                .with_election(self.election())
-                .with_message("the leadership had ended before it was resigned")
-                .with_source(loss));
+            return Err(not_leader(loss, Operation::Resign).with_election(self.election()));
         }
         match removed {
             Some(outcome) => outcome.await.unwrap_or_else(|_| {

@@ -9,7 +9,7 @@ use super::helpers::{
 };
 use super::list_candidates::list;
 use super::observe::Observer;
-use crate::{Candidate, ElectionName, Kind, Leadership, MAX_NAME_BYTES, MAX_VALUE_BYTES};
+use crate::{Candidate, ElectionName, Kind, Leadership, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Result};
 
 /// Empty, text, binary, separator-like and maximum-size values all round-trip.
 pub async fn values_round_trip(fixture: &dyn Fixture) {
@@ -72,6 +72,13 @@ pub async fn an_oversized_value_is_rejected(fixture: &dyn Fixture) {
 
 async fn change(leader: &Leadership, value: impl Into<bytes::Bytes>) {
     within(HANG_TIMEOUT, "a change of the value", leader.set_value(value)).await.expect("confirmed");
+}
+
+/// Returns the cause of an error, which must be [`Kind::NotLeader`].
+fn loss_of(outcome: Result<()>) -> Loss {
+    let error = outcome.expect_err("the leadership has ended");
+    assert_eq!(error.kind(), Kind::NotLeader, "{error}");
+    *error.downcast_ref().expect("the loss is the cause")
 }
 
 /// Panics unless a fresh observer and a list show this leader with this value.
@@ -147,14 +154,14 @@ pub async fn a_deposed_leader_changes_no_value(fixture: &dyn Fixture) {
     fixture.delete_record(&election, leader.token()).await;
     // The leader may not have noticed the deletion yet.
     let changed = within(HANG_TIMEOUT, "a change without a record", leader.set_value("deposed")).await;
-    assert_eq!(changed.expect_err("deposed").kind(), Kind::SessionLost);
+    assert_eq!(Kind::from(loss_of(changed)), Kind::SessionLost);
     assert!(leader.check().is_err(), "set_value reported the loss, but check still succeeds");
     let successor = waiting.wins(fixture.prompt()).await;
     assert_value(&*second, &election, &successor, b"").await;
     let handle = successor.handle();
     successor.resign().await.expect("confirmed");
     let changed = within(HANG_TIMEOUT, "a change after the end", handle.set_value("resigned")).await;
-    assert_eq!(changed.expect_err("resigned").kind(), Kind::Closed);
+    assert_eq!(loss_of(changed), Loss::Closed);
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
@@ -164,6 +171,8 @@ pub async fn set_value_in_a_partition_fails_with_the_leadership(fixture: &dyn Fi
     let leader = lead(&*process, &election).await;
     process.sever();
     let changed = within(fixture.ttl() * 2, "a change in a partition", leader.set_value("v")).await;
-    assert_eq!(changed.expect_err("severed").kind(), Kind::SessionLost);
-    assert!(leader.check().is_err());
+    let loss = loss_of(changed);
+    assert_eq!(Kind::from(loss), Kind::SessionLost);
+    assert_eq!(leader.check(), Err(loss));
+    assert_eq!(loss_of(leader.resign().await), loss);
 }

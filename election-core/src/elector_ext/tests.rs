@@ -12,6 +12,8 @@ use crate::clock::TokioClock;
 use crate::elector::Coordinator;
 use crate::memory::{MemoryCoordinator, Service};
 
+const SECOND: Duration = Duration::from_secs(1);
+
 #[tokio::test(start_paused = true)]
 async fn work_is_dropped_at_once_when_the_coordinator_is_closed() {
     is_dropped(pending()).await;
@@ -254,4 +256,20 @@ async fn a_cancellation_token_ends_with_the_leadership_or_at_a_shutdown() {
         Ok::<_, Error>(())
     };
     elector.lead_until(sleep(Duration::from_secs(1)), candidate("a"), work).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_value_can_be_changed_during_a_shutdown() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let changed = Mutex::new(None);
+    let work = async |leadership: LeadershipHandle| {
+        leadership.lost().await;
+        leadership.set_value("draining").await?;
+        let leader = elector.leader().await?;
+        *changed.lock().unwrap() = leader.map(|leader| leader.value);
+        Ok::<_, Error>(())
+    };
+    elector.lead_until(sleep(SECOND), candidate("a"), work).await.unwrap();
+    assert_eq!(changed.into_inner().unwrap().unwrap(), "draining");
 }
