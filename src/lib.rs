@@ -11,10 +11,10 @@
 //!     coordinator.close().await
 //! }
 //!
-//! async fn work(leadership: LeadershipHandle) -> std::io::Result<()> {
+//! async fn work(leadership: LeadershipHandle) -> election::Result<()> {
 //!     while let Ok(token) = leadership.check() {
 //!         println!("leading with token {token}");
-//!         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+//!         leadership.sleep(std::time::Duration::from_secs(1)).await?;
 //!     }
 //!     Ok(())
 //! }

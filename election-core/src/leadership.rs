@@ -1,9 +1,11 @@
 //! [`Leadership`], the result of a successful campaign, and [`LeadershipHandle`], its cloneable view.
 
+mod watchdog;
+
 use std::any::Any;
 use std::fmt;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,6 +25,7 @@ use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::timing::Timing;
+use watchdog::{Wait, Watchdog};
 
 /// A type-erased [`Candidacy`](crate::backend::Candidacy): the leader's record in the coordination service.
 pub(crate) trait LeaderRecord: Send + Sync {
@@ -56,8 +59,8 @@ struct Shared {
     ended: AtomicU8,
     /// When the watchdog ends the leadership, in nanoseconds on the session's clock, or [`NEVER`].
     watchdog: AtomicU64,
-    /// The most recent watchdog timeout, in nanoseconds.
-    watchdog_timeout: AtomicU64,
+    /// What `watchdog` is computed from. A check does not take this lock.
+    countdown: Mutex<Watchdog>,
     changed: Notify,
     /// Created on first use.
     #[cfg(feature = "tokio-util")]
@@ -129,6 +132,23 @@ impl Shared {
         (lost != Some(Loss::Unproven)).then(|| record.remove())
     }
 
+    /// Changes the watchdog's state, and publishes when it is due.
+    fn update_watchdog<T>(&self, change: impl FnOnce(&mut Watchdog) -> T) -> T {
+        let mut countdown = self.countdown.lock().unwrap_or_else(PoisonError::into_inner);
+        // Records the loss if the watchdog is already due, so that the change cannot undo it.
+        let _ = self.valid();
+        let changed = change(&mut countdown);
+        let due =
+            countdown.due(self.session.clock().now()).map_or(NEVER, |due| due.as_nanos().min(NEVER - 1));
+        let before = self.watchdog.swap(due, Ordering::SeqCst);
+        drop(countdown);
+        if due < before {
+            // The deadline moved closer: tasks in `lost` must reset their timers.
+            self.changed.notify_waiters();
+        }
+        changed
+    }
+
     fn record(&self) -> MutexGuard<'_, Option<Box<dyn LeaderRecord>>> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -138,10 +158,17 @@ impl Shared {
 ///
 /// Dropping a handle does not end the leadership, and keeping one does not extend it. A handle that outlives its
 /// leadership reports [`Loss::Closed`], unless the leadership was lost first.
-#[derive(Clone)]
-pub struct LeadershipHandle(Arc<Shared>);
+pub struct LeadershipHandle(
+    Arc<Shared>,
+    /// Whether this handle is counted in [`Watchdog::busy`]. Changed only under the watchdog's lock.
+    AtomicBool,
+);
 
 impl LeadershipHandle {
+    fn new(shared: Arc<Shared>) -> Self {
+        Self(shared, AtomicBool::new(false))
+    }
+
     /// Returns the fencing token if the leadership is valid at the moment of the call.
     ///
     /// This compares the deadline with the clock, so the result is correct even if the process was just paused. It
@@ -182,6 +209,77 @@ impl LeadershipHandle {
     pub async fn lost(&self) -> Loss {
         // Must complete even if another future in the same task has exhausted the coop budget.
         unconstrained(self.until_err(Shared::may_act)).await
+    }
+
+    /// Waits for `duration` between two units of work. Returns early if the leadership ends or a graceful shutdown
+    /// begins. The time does not count for the [watchdog](Self::restart_watchdog).
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use election_core::{LeadershipHandle, Result};
+    /// # async fn send_report() {}
+    /// async fn work(leadership: LeadershipHandle) -> Result<()> {
+    ///     loop {
+    ///         leadership.restart_watchdog(Duration::from_secs(30));
+    ///         send_report().await;
+    ///         leadership.sleep(Duration::from_secs(3600)).await?;
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the watchdog continues with the time that it had left.
+    pub async fn sleep(&self, duration: Duration) -> Result<(), Loss> {
+        self.wait(duration, sleep(duration)).await
+    }
+
+    /// Like [`sleep`](Self::sleep), but waits for `future`, such as the next message of a queue. The watchdog cannot
+    /// tell if `future` hangs, so it should only wait, not work.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use election_core::{LeadershipHandle, Result};
+    /// # use tokio::sync::mpsc::Receiver;
+    /// # async fn charge(invoice: u64) {}
+    /// async fn work(leadership: LeadershipHandle, invoices: &mut Receiver<u64>) -> Result<()> {
+    ///     while let Some(invoice) = leadership.idle(invoices.recv()).await? {
+    ///         leadership.restart_watchdog(Duration::from_secs(30));
+    ///         charge(invoice).await;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check). `future` is then dropped.
+    ///
+    /// # Cancel safety
+    /// Cancel safe if `future` is.
+    pub async fn idle<F: IntoFuture>(&self, future: F) -> Result<F::Output, Loss> {
+        self.wait(Duration::MAX, future.into_future()).await
+    }
+
+    async fn wait<F: Future>(&self, at_most: Duration, future: F) -> Result<F::Output, Loss> {
+        let _waiting = self.0.update_watchdog(|watchdog| Waiting {
+            handle: self,
+            was_busy: self.set_busy(watchdog, false),
+            wait: watchdog.begin_wait(self.now() + at_most),
+        });
+        tokio::select! {
+            biased;
+            loss = self.lost() => Err(loss),
+            output = future => Ok(output),
+        }
+    }
+
+    /// Returns whether the handle was busy before.
+    fn set_busy(&self, watchdog: &mut Watchdog, busy: bool) -> bool {
+        let was_busy = self.1.swap(busy, Ordering::Relaxed);
+        watchdog.busy = watchdog.busy + usize::from(busy) - usize::from(was_busy);
+        was_busy
     }
 
     /// Returns a [`CancellationToken`] that is cancelled when the leadership ends or a graceful shutdown begins.
@@ -271,6 +369,14 @@ impl LeadershipHandle {
     /// A blocked call cannot be interrupted, and may return while the next process leads. Send the
     /// [token](Self::token) with every write.
     ///
+    /// # Waiting, and several tasks
+    /// A leadership has one watchdog, which any of its handles restarts. It is paused while some task waits in
+    /// [`sleep`](Self::sleep) or [`idle`](Self::idle), and every handle that has restarted it is waiting there too, or
+    /// was dropped. Each clone counts as a handle of its own.
+    ///
+    /// So give each concurrent task a clone, and let it restart and wait through that clone. A task that waits then
+    /// never hides another one's hang. A task that keeps restarting the watchdog does.
+    ///
     /// ```
     /// # use std::time::Duration;
     /// # use election_core::LeadershipHandle;
@@ -286,19 +392,17 @@ impl LeadershipHandle {
         if self.0.valid().is_err() {
             return;
         }
-        let now = self.now();
-        let due = (now + timeout).as_nanos().min(NEVER - 1);
-        self.0.watchdog_timeout.store(due - now.as_nanos(), Ordering::SeqCst);
-        let before = self.0.watchdog.swap(due, Ordering::SeqCst);
-        if due < before {
-            // The deadline moved closer: tasks in `lost` must reset their timers.
-            self.0.changed.notify_waiters();
-        }
-        if before == NEVER {
+        let first = self.0.update_watchdog(|watchdog| {
+            let first = watchdog.timeout().is_none();
+            self.set_busy(watchdog, true);
+            watchdog.restart(timeout);
+            first
+        });
+        if first {
             let handle = self.clone();
             self.0.session.spawn(async move {
                 if handle.ended().await == Loss::Stalled {
-                    let timeout = Duration::from_nanos(handle.0.watchdog_timeout.load(Ordering::SeqCst));
+                    let timeout = handle.0.update_watchdog(|watchdog| watchdog.timeout()).unwrap_or(timeout);
                     tracing::warn!(
                         election = %handle.election(), token = %handle.token(), ?timeout,
                         "the watchdog was not restarted in time: giving up the leadership"
@@ -398,6 +502,38 @@ impl LeadershipHandle {
     }
 }
 
+impl Clone for LeadershipHandle {
+    fn clone(&self) -> Self {
+        Self::new(self.0.clone())
+    }
+}
+
+impl Drop for LeadershipHandle {
+    fn drop(&mut self) {
+        if *self.1.get_mut() {
+            self.0.update_watchdog(|watchdog| self.set_busy(watchdog, false));
+        }
+    }
+}
+
+/// Counts a handle as waiting until it is dropped.
+struct Waiting<'a> {
+    handle: &'a LeadershipHandle,
+    was_busy: bool,
+    wait: Wait,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.handle.0.update_watchdog(|watchdog| {
+            watchdog.end_wait(self.wait);
+            if self.was_busy {
+                self.handle.set_busy(watchdog, true);
+            }
+        });
+    }
+}
+
 /// The error of an operation on a leadership that has ended.
 fn not_leader(loss: Loss, operation: Operation) -> Error {
     Error::new(Kind::NotLeader, operation)
@@ -450,13 +586,13 @@ impl Leadership {
             session,
             ended: AtomicU8::new(0),
             watchdog: AtomicU64::new(NEVER),
-            watchdog_timeout: AtomicU64::new(0),
+            countdown: Mutex::default(),
             changed: Notify::new(),
             #[cfg(feature = "tokio-util")]
             cancelled: std::sync::OnceLock::new(),
             record: Mutex::new(Some(record)),
         };
-        let leadership = Self { handle: LeadershipHandle(Arc::new(shared)) };
+        let leadership = Self { handle: LeadershipHandle::new(Arc::new(shared)) };
         counter!("election_won_total").increment(1);
         gauge!("election_leading").increment(1.0);
         match leadership.check() {

@@ -43,6 +43,8 @@ async fn work(leadership: LeadershipHandle) -> anyhow::Result<()> {
     while let Ok(token) = leadership.check() {
         leadership.restart_watchdog(WATCHDOG_TIMEOUT);
         unit_of_work(token).await?;
+        // Pauses the watchdog, and returns early at a shutdown.
+        leadership.sleep(Duration::from_secs(1)).await?;
     }
     Ok(())
 }
@@ -50,6 +52,5 @@ async fn work(leadership: LeadershipHandle) -> anyhow::Result<()> {
 /// Send the token with every write, so that the resource can reject former leaders (see `election::fencing`).
 async fn unit_of_work(token: FencingToken) -> anyhow::Result<()> {
     writeln!(std::io::stdout(), "working under token {token}").ok();
-    tokio::time::sleep(Duration::from_secs(1)).await;
     Ok(())
 }

@@ -51,10 +51,7 @@ async fn schedule(leadership: LeadershipHandle, database: &str, seconds: u32) ->
             continue;
         }
         let next = (period + 1.0) * f64::from(seconds);
-        tokio::select! {
-            _ = leadership.lost() => {}
-            () = tokio::time::sleep(Duration::from_secs_f64(next - now)) => {}
-        }
+        leadership.sleep(Duration::from_secs_f64(next - now)).await?;
     }
     Ok(())
 }

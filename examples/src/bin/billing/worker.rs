@@ -22,7 +22,7 @@ async fn charge_invoices(leadership: LeadershipHandle, name: String, bank: &str)
     while let Ok(token) = leadership.check() {
         match bank.unpaid(token).await? {
             Some(invoice) => bank.charge(token, invoice).await?,
-            None => tokio::time::sleep(Duration::from_millis(100)).await,
+            None => leadership.sleep(Duration::from_millis(100)).await?,
         }
     }
     Ok(())

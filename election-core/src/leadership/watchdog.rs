@@ -1,0 +1,65 @@
+//! [`Watchdog`]: when a leadership ends because its work hangs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::clock::Instant;
+
+/// A countdown that is paused while the work is idle: some task waits, and no handle is busy.
+#[derive(Default)]
+pub(super) struct Watchdog {
+    /// The timeout of the latest restart; `None` before the first.
+    timeout: Option<Duration>,
+    /// The time that was left when the countdown last started or paused.
+    left: Duration,
+    /// When the countdown last started; `None` while it is paused.
+    running_since: Option<Instant>,
+    /// The number of handles that have restarted the watchdog, and are neither waiting nor dropped.
+    pub(super) busy: usize,
+    /// The waits in progress.
+    waits: BTreeSet<Wait>,
+    waits_begun: u64,
+}
+
+/// When a wait ends at the latest, and a number that makes it unique.
+pub(super) type Wait = (Instant, u64);
+
+impl Watchdog {
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+
+    pub(super) fn restart(&mut self, timeout: Duration) {
+        self.timeout = Some(timeout);
+        self.left = timeout;
+        self.running_since = None;
+    }
+
+    pub(super) fn begin_wait(&mut self, until: Instant) -> Wait {
+        self.waits_begun += 1;
+        self.waits.insert((until, self.waits_begun));
+        (until, self.waits_begun)
+    }
+
+    pub(super) fn end_wait(&mut self, wait: Wait) {
+        self.waits.remove(&wait);
+    }
+
+    /// Pauses or resumes the countdown after a change, and returns when it ends. `None` if it was never started.
+    pub(super) fn due(&mut self, now: Instant) -> Option<Instant> {
+        self.timeout?;
+        match self.waits.first() {
+            Some(&(until, _)) if self.busy == 0 => {
+                if let Some(since) = self.running_since.take() {
+                    self.left = self.left.saturating_sub(now.saturating_duration_since(since));
+                }
+                // A sleep that does not return in time is a hang: its runtime is blocked.
+                Some(until + self.left)
+            }
+            _ => Some(*self.running_since.get_or_insert(now) + self.left),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
