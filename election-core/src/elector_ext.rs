@@ -1,9 +1,11 @@
 //! [`ElectorExt`]: helpers that campaign, run the leader's work and resign, in the safe order.
 
+use std::any::Any;
 use std::convert::Infallible;
 use std::fmt;
 use std::future::{pending, poll_fn};
 use std::ops::Deref;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
@@ -68,8 +70,12 @@ pub trait ElectorExt: Elector {
     /// was closed, and the non-retryable errors of [`campaign`](Elector::campaign). An unconfirmed resignation is only
     /// logged, because the work has completed.
     ///
+    /// # Panics
+    /// If the work panics. The panic continues after the resignation, which waits for every [`LeadershipGuard`].
+    ///
     /// # Cancel safety
-    /// Dropping the future drops the work, then resigns in the background.
+    /// Dropping the future drops the work, and checks fail from then on. The leadership is resigned in the background,
+    /// once every [`LeadershipGuard`] is dropped.
     fn lead<W, F, T>(&self, candidate: Candidate, work: W) -> impl Future<Output = Result<T>> + Send
     where
         W: FnOnce(LeadershipHandle) -> F + Send,
@@ -78,7 +84,9 @@ pub trait ElectorExt: Elector {
     {
         async move {
             let leadership = campaign_until_elected(self, candidate).await?;
-            work_and_resign(self, leadership, &LeaderStatus::default(), work, pending::<()>()).await
+            let done =
+                work_and_resign(self, leadership, &LeaderStatus::default(), work, pending::<()>()).await;
+            done.unwrap_or_else(|panic| resume_unwind(panic))
         }
     }
 
@@ -87,6 +95,12 @@ pub trait ElectorExt: Elector {
     /// It campaigns, runs `work`, resigns, and campaigns again: immediately after a lost leadership, and within 100 ms
     /// after the work has returned. If the work keeps failing, the delay grows to 30 s. Errors and losses are logged.
     /// The requirements on the work are those of [`lead`](Self::lead).
+    ///
+    /// # A panic of the work
+    /// A panic counts as a failure: it is logged, the process resigns once every [`LeadershipGuard`] is dropped, and it
+    /// campaigns again after the delay. So `work` is called again, and state that it shares with earlier calls may be
+    /// half updated. With `panic = "abort"` the process ends instead, and the next leader starts when the session
+    /// expires.
     ///
     /// # Shutdown
     /// When `shutdown` completes, a waiting process leaves the queue. A leader signals its work to stop:
@@ -116,7 +130,7 @@ pub trait ElectorExt: Elector {
     /// running and never lead again.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work, then resigns in the background.
+    /// As [`lead`](Self::lead).
     fn lead_until<'a, S, W, F, E>(&'a self, shutdown: S, candidate: Candidate, work: W) -> LeadUntil<'a>
     where
         S: Future + Send + 'a,
@@ -244,25 +258,30 @@ where
         };
         let began = tokio::time::Instant::now();
         let done = work_and_resign(elector, leadership, &status, &mut work, shutdown.clone()).await;
-        if shutdown.peek().is_some() {
-            return Ok(());
-        }
         match done {
-            Err(error) if error.is_retryable() => continue,
-            Err(error) => return Err(error),
-            Ok(Ok(())) => backoff.reset(),
-            Ok(Err(error)) => {
-                if began.elapsed() > MAX_BACKOFF {
-                    backoff.reset();
-                }
+            Err(panic) => {
+                tracing::error!(%election, panic = message_of(&*panic), "the leader's work panicked")
+            }
+            Ok(_) if shutdown.peek().is_some() => return Ok(()),
+            Ok(Err(error)) if error.is_retryable() => continue,
+            Ok(Err(error)) => return Err(error),
+            Ok(Ok(Ok(()))) => backoff.reset(),
+            Ok(Ok(Err(error))) => {
                 tracing::error!(%election, error = format!("{error:#}"), "the leader's work failed");
             }
+        }
+        if began.elapsed() > MAX_BACKOFF {
+            backoff.reset();
         }
         tokio::select! {
             () = shutdown.clone() => return Ok(()),
             () = tokio::time::sleep(backoff.next_delay()) => {}
         }
     }
+}
+
+fn message_of(panic: &(dyn Any + Send)) -> Option<&str> {
+    panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str))
 }
 
 async fn campaign_until_elected<E: Elector + ?Sized>(
@@ -287,14 +306,15 @@ async fn campaign_until_elected<E: Elector + ?Sized>(
     }
 }
 
-/// Runs the work under a leadership, then resigns. `shutdown` signals the work to stop.
+/// Runs the work under a leadership, then resigns. `shutdown` signals the work to stop. The outer error is a panic of
+/// the work, the inner one the loss of the leadership.
 async fn work_and_resign<L, W, F, T>(
     elector: &L,
     leadership: Leadership,
     status: &LeaderStatus,
     work: W,
     shutdown: impl Future + Send,
-) -> Result<T>
+) -> std::thread::Result<Result<T>>
 where
     L: Elector + ?Sized,
     W: FnOnce(LeadershipHandle) -> F + Send,
@@ -302,13 +322,15 @@ where
     T: Send,
 {
     let handle = leadership.handle();
-    let (election, token) = (leadership.election().clone(), leadership.token());
+    let election = handle.election();
+    let token = handle.token();
     tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected");
-    let shared = status.begin(&handle);
-    // The span tags the work's log lines with the election and the token.
-    let work = work(handle.clone()).instrument(tracing::info_span!("leadership", %election, %token));
+    let mut published = status.publish(leadership);
     let done = {
-        let work = run_while_leading(&handle, work);
+        // The span tags the work's log lines with the election and the token.
+        let span = tracing::info_span!("leadership", %election, %token);
+        let work = async { work(handle.clone()).await }.instrument(span);
+        let work = AssertUnwindSafe(run_while_leading(&handle, work)).catch_unwind();
         tokio::pin!(work);
         tokio::select! {
             biased;
@@ -316,18 +338,18 @@ where
             _ = shutdown => {
                 tracing::info!(%election, %token, "shutting down: signalling the work to stop");
                 handle.stop();
-                warn_while_waiting(&election, "shutting down: still waiting for the work to return", work).await
+                warn_while_waiting(election, "shutting down: still waiting for the work to return", work).await
             }
         }
     };
-    handle.stop();
-    let holders = shared.released();
+    published.withdraw();
+    let holders = published.released();
     tokio::select! {
         biased;
         _ = handle.ended() => {}
-        () = warn_while_waiting(&election, "waiting for leadership guards to be dropped before resigning", holders) => {}
+        () = warn_while_waiting(election, "waiting for leadership guards to be dropped before resigning", holders) => {}
     }
-    match elector.resign(leadership).await {
+    match elector.resign(published.into_leadership()).await {
         Ok(()) => tracing::info!(%election, %token, "resigned"),
         Err(error) if error.kind() == Kind::NotLeader => {
             tracing::warn!(%election, %token, %error, "leadership was lost");
@@ -394,10 +416,13 @@ impl LeaderStatus {
         self.current().as_ref().filter(|current| current.check().is_ok()).cloned()
     }
 
-    fn begin(&self, handle: &LeadershipHandle) -> PublishedLeadership {
+    fn publish(&self, leadership: Leadership) -> PublishedLeadership {
+        let handle = leadership.handle();
+        let leadership = Arc::new(Mutex::new(Some(leadership)));
         let (held, released) = mpsc::channel(1);
-        *self.current() = Some(LeadershipGuard { handle: handle.clone(), _held: held });
-        PublishedLeadership { status: self.clone(), released }
+        *self.current() =
+            Some(LeadershipGuard { handle: handle.clone(), _leadership: leadership.clone(), _held: held });
+        PublishedLeadership { status: self.clone(), handle, leadership, released }
     }
 
     fn current(&self) -> MutexGuard<'_, Option<LeadershipGuard>> {
@@ -415,6 +440,8 @@ impl fmt::Debug for LeaderStatus {
 #[derive(Clone)]
 pub struct LeadershipGuard {
     handle: LeadershipHandle,
+    /// Keeps the leadership if the worker is dropped: the last guard then resigns by dropping it.
+    _leadership: Arc<Mutex<Option<Leadership>>>,
     /// The channel closes when the last guard is dropped.
     _held: mpsc::Sender<Infallible>,
 }
@@ -448,23 +475,36 @@ impl fmt::Debug for LeadershipGuard {
     }
 }
 
-/// Publishes a leadership in a [`LeaderStatus`] until it is dropped.
+/// A worker's leadership, shared with its guards.
 struct PublishedLeadership {
     status: LeaderStatus,
+    handle: LeadershipHandle,
+    leadership: Arc<Mutex<Option<Leadership>>>,
     released: mpsc::Receiver<Infallible>,
 }
 
 impl PublishedLeadership {
-    /// Stops issuing guards, and waits until all are dropped.
-    async fn released(mut self) {
+    /// Makes checks fail, and stops issuing guards.
+    fn withdraw(&self) {
+        self.handle.stop();
         *self.status.current() = None;
+    }
+
+    /// Waits until all guards are dropped. Call [`withdraw`](Self::withdraw) first.
+    async fn released(&mut self) {
         self.released.recv().await;
+    }
+
+    /// Takes the leadership away from the guards that are left.
+    fn into_leadership(self) -> Leadership {
+        let leadership = self.leadership.lock().unwrap_or_else(PoisonError::into_inner).take();
+        leadership.expect("it is taken only here")
     }
 }
 
 impl Drop for PublishedLeadership {
     fn drop(&mut self) {
-        *self.status.current() = None;
+        self.withdraw();
     }
 }
 

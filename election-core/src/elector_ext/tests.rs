@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::Loss;
@@ -272,4 +272,62 @@ async fn the_value_can_be_changed_during_a_shutdown() {
     };
     elector.lead_until(sleep(SECOND), candidate("a"), work).await.unwrap();
     assert_eq!(changed.into_inner().unwrap().unwrap(), "draining");
+}
+
+/// Panics unless the guard's checks fail, and `successor` is elected only once the guard is dropped.
+async fn hands_over_after(guard: LeadershipGuard, successor: &dyn Elector) {
+    assert_eq!(guard.check(), Err(Loss::Closed));
+    let mut campaign = successor.campaign(candidate("b"));
+    assert!(timeout(SECOND * 60, &mut campaign).await.is_err(), "it has resigned in the middle of a request");
+    drop(guard);
+    drop(timeout(SECOND / 100, campaign).await.unwrap().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_worker_resigns_after_its_guards() {
+    let (first, second) = two_processes();
+    let elector = first.elector("e").unwrap();
+    let mut worker =
+        Box::pin(elector.lead_until(pending::<()>(), candidate("a"), |_| pending::<Result<()>>()));
+    let status = worker.status();
+    timeout(SECOND, &mut worker).await.unwrap_err();
+    let guard = status.leadership().expect("it leads");
+    drop(worker);
+    assert!(!status.is_leader());
+    hands_over_after(guard, &*second.elector("e").unwrap()).await;
+}
+
+async fn panics_after_a_second(_: LeadershipHandle) -> Result<()> {
+    sleep(SECOND).await;
+    panic!("a bug in the work")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_whose_work_panics_resigns_after_its_guards() {
+    let (first, second) = two_processes();
+    let elector = first.elector("e").unwrap();
+    let worker = elector.lead_until(sleep(SECOND * 100), candidate("a"), panics_after_a_second);
+    let status = worker.status();
+    let request = async {
+        sleep(SECOND / 2).await;
+        let guard = status.leadership().expect("it leads");
+        sleep(SECOND).await;
+        hands_over_after(guard, &*second.elector("e").unwrap()).await;
+    };
+    let (ended, ()) = tokio::join!(worker, request);
+    ended.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_campaigns_again_after_a_panic_and_backs_off() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let mut turns = 0;
+    let work = |_| {
+        turns += 1;
+        assert!(turns % 2 == 0, "a bug in the closure");
+        async { panic!("a bug in the future") as Result<()> }
+    };
+    elector.lead_until(sleep(SECOND * 3), candidate("a"), work).await.unwrap();
+    assert!((5..=6).contains(&turns), "{turns}");
 }
