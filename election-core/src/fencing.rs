@@ -2,13 +2,20 @@
 //!
 //! A [`check`](crate::LeadershipHandle::check) holds only for the moment of the call. A process can be paused right
 //! after it and resume its write an hour later, and a killed process can still have packets in flight. To be safe from
-//! former leaders, a resource must remember the highest [`FencingToken`] it has seen and reject every lower one. That
-//! is what a [`Fence`] does.
+//! former leaders, the resource itself must reject their writes. There are two kinds of fence for that.
 //!
-//! | fence | the check and the write are atomic because |
+//! A **token fence** remembers the highest [`FencingToken`] it has seen in each election, and rejects every lower one.
+//! It is stored with the data, and works with every backend. Each has the methods `check_token(election, token)` and
+//! `highest(election)`, which are `async` where the database's client is.
+//!
+//! | token fence | the check and the write are atomic because |
 //! | --- | --- |
 //! | [`MemoryFence`] | it is stored with the data, behind the same `&mut` |
 //! | `SqlFence` (features `sqlite`, `sqlx`, `tokio-postgres`) | both are statements of one SQL transaction |
+//!
+//! A **record fence** is for data in the coordination service itself. It makes a write conditional on the leader's
+//! record, and stores nothing. The backends for PostgreSQL, etcd and ZooKeeper each have one, made by
+//! `RecordFence::new(&leadership)?`. The rest of this page is about token fences.
 //!
 //! # Two rules for the leader
 //! 1. **Check the token and write in one critical section.**
@@ -80,27 +87,9 @@ impl fmt::Display for FencingToken {
     }
 }
 
-/// Rejects every token below the highest it has seen in the same election.
+/// Why a token fence rejected a former leader's token. Get it with [`Error::downcast_ref`].
 ///
-/// `&mut self` represents the critical section: borrow the fence from the lock or transaction that makes the check and
-/// the following write atomic. Otherwise the successor can write between the two, and the fence protects nothing.
-pub trait Fence {
-    /// Checks `token` and stores it as the highest of `election`. An equal token is accepted, because it comes from the
-    /// same leader.
-    ///
-    /// # Errors
-    /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: roll back and stop. Any other
-    /// kind means that the check could not be made: do not write in that case either.
-    fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()>;
-
-    /// Returns the highest token accepted in `election`.
-    ///
-    /// # Errors
-    /// If the fence's storage cannot be read.
-    fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>>;
-}
-
-/// Why a fence rejected a former leader's token. Get it with [`Error::downcast_ref`].
+/// It will not gain fields, so that your own fences can construct it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("token {token} is below {highest}, the highest seen")]
 pub struct Fenced {
@@ -118,13 +107,14 @@ impl From<Fenced> for Error {
     }
 }
 
-/// A fence for data in memory. Keep it behind the same lock as the data.
+/// A token fence for data in memory. Keep it behind the same lock as the data, and hold that lock from the check to the
+/// write. Otherwise the successor can write between the two, and the fence protects nothing.
 ///
 /// Its state is lost when the process exits, so do not use it for data that outlives the process.
 ///
 /// ```
 /// use std::sync::Mutex;
-/// use election_core::fencing::{Fence, MemoryFence};
+/// use election_core::fencing::MemoryFence;
 /// use election_core::{ElectionName, FencingToken};
 ///
 /// #[derive(Default)]
@@ -151,11 +141,16 @@ pub struct MemoryFence {
     highest: HashMap<ElectionName, FencingToken>,
 }
 
-impl Fence for MemoryFence {
-    fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
+impl MemoryFence {
+    /// Checks `token` and stores it as the highest of `election`. An equal token is accepted, because it comes from the
+    /// same leader.
+    ///
+    /// # Errors
+    /// [`Kind::NotLeader`] with [`Fenced`] as its cause if a higher token has been seen: do not write, and stop.
+    pub fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
         match self.highest.get_mut(election) {
             // `<`, not `!=`: a successor's token also differs from the stored one.
-            Some(highest) if token < *highest => Err(Fenced { token, highest: *highest }.into()),
+            Some(highest) if token < *highest => Err(fenced(election, token, *highest)),
             Some(highest) => {
                 *highest = token;
                 Ok(())
@@ -167,7 +162,13 @@ impl Fence for MemoryFence {
         }
     }
 
-    fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
-        Ok(self.highest.get(election).copied())
+    /// Returns the highest token accepted in `election`.
+    #[must_use]
+    pub fn highest(&self, election: &ElectionName) -> Option<FencingToken> {
+        self.highest.get(election).copied()
     }
+}
+
+fn fenced(election: &ElectionName, token: FencingToken, highest: FencingToken) -> Error {
+    Error::from(Fenced { token, highest }).with_election(election)
 }

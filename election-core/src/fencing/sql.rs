@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use super::{Fenced, FencingToken};
+use super::{FencingToken, fenced};
 use crate::candidate::ElectionName;
 use crate::error::{Error, Kind, Operation, Result};
 
-/// A fence inside one SQL transaction: the check and the writes that follow commit together or not at all.
+/// A token fence inside one SQL transaction: the check and the writes that follow commit together or not at all.
 ///
 /// | feature | crate | fence | databases |
 /// | --- | --- | --- | --- |
@@ -65,17 +65,16 @@ impl<T> fmt::Debug for SqlFence<T> {
 
 #[cfg(feature = "sqlite")]
 mod sqlite {
-    use rusqlite::{Connection, ErrorCode, OptionalExtension, Transaction};
+    use rusqlite::{ErrorCode, OptionalExtension, Transaction};
 
     use super::*;
-    use crate::fencing::Fence;
 
     /// ```
-    /// use election_core::fencing::{Fence, SqlFence};
+    /// use election_core::fencing::SqlFence;
     /// use election_core::{ElectionName, FencingToken};
     /// # let mut ledger = rusqlite::Connection::open_in_memory()?;
     /// # ledger.execute_batch("CREATE TABLE invoices (id TEXT, paid INTEGER); INSERT INTO invoices VALUES ('7', 0)")?;
-    /// SqlFence::create_table(&ledger)?;
+    /// ledger.execute_batch(SqlFence::CREATE_TABLE)?;
     ///
     /// // Every write of a leader looks like this:
     /// # let token = FencingToken::new(41);
@@ -86,28 +85,26 @@ mod sqlite {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     impl SqlFence<&Transaction<'_>> {
-        /// Creates the fence's table if it does not exist.
+        /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// If the statement fails.
-        pub fn create_table(connection: &Connection) -> Result<()> {
-            connection.execute_batch(SqlFence::CREATE_TABLE).map_err(failed)
-        }
-    }
-
-    impl Fence for SqlFence<&Transaction<'_>> {
-        fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
+        /// [`Kind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
+        /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
+        pub fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
             // Takes the database's write lock and holds it until the commit.
             let mut upsert = self.tx.prepare_cached(SqlFence::CHECK_TOKEN).map_err(failed)?;
             if upsert.execute((election.as_str(), column)).map_err(failed)? > 0 {
                 return Ok(());
             }
-            let highest = self.highest(election)?;
-            Err(fenced(election, token, highest))
+            Err(fenced(election, token, self.highest(election)?.unwrap_or(token)))
         }
 
-        fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
+        /// Returns the highest token accepted in `election`.
+        ///
+        /// # Errors
+        /// If the fence's table cannot be read.
+        pub fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
             let mut select = self.tx.prepare_cached(HIGHEST).map_err(failed)?;
             let column =
                 select.query_row([election.as_str()], |row| row.get(0)).optional().map_err(failed)?;
@@ -154,11 +151,11 @@ mod tokio_postgres {
     /// }
     /// ```
     impl SqlFence<&Transaction<'_>> {
-        /// Like [`Fence::check_token`](crate::fencing::Fence::check_token). Call it first in the transaction.
+        /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: roll back and stop. After
-        /// any other error roll back too, and retry if it [is retryable](Error::is_retryable).
+        /// [`Kind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
+        /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
         ///
         /// # Cancel safety
         /// Roll back if you drop the future.
@@ -169,8 +166,19 @@ mod tokio_postgres {
             {
                 return Ok(());
             }
+            Err(fenced(election, token, self.highest(election).await?.unwrap_or(token)))
+        }
+
+        /// Returns the highest token accepted in `election`.
+        ///
+        /// # Errors
+        /// If the fence's table cannot be read.
+        ///
+        /// # Cancel safety
+        /// Roll back if you drop the future.
+        pub async fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
             let highest = self.tx.query_opt(HIGHEST, &[&election.as_str()]).await.map_err(failed)?;
-            Err(fenced(election, token, highest.map(|row| from_column(row.get(0))).transpose()?))
+            highest.map(|row| from_column(row.get(0))).transpose()
         }
     }
 
@@ -197,11 +205,11 @@ mod sqlx {
         for<'q> i64: Encode<'q, DB> + Decode<'q, DB> + Type<DB>,
         usize: ColumnIndex<DB::Row>,
     {
-        /// Like [`Fence::check_token`](crate::fencing::Fence::check_token). Call it first in the transaction.
+        /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`Kind::NotLeader`] with [`Fenced`] as its source if a higher token has been seen: roll back and stop. After
-        /// any other error roll back too, and retry if it [is retryable](Error::is_retryable).
+        /// [`Kind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
+        /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
         ///
         /// # Cancel safety
         /// Roll back if you drop the future.
@@ -213,9 +221,20 @@ mod sqlx {
             if upsert.fetch_optional(&mut **self.tx).await.map_err(failed)?.is_some() {
                 return Ok(());
             }
+            Err(fenced(election, token, self.highest(election).await?.unwrap_or(token)))
+        }
+
+        /// Returns the highest token accepted in `election`.
+        ///
+        /// # Errors
+        /// If the fence's table cannot be read.
+        ///
+        /// # Cancel safety
+        /// Roll back if you drop the future.
+        pub async fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
             let highest = query_scalar(HIGHEST).bind(election.as_str());
             let highest = highest.fetch_optional(&mut **self.tx).await.map_err(failed)?;
-            Err(fenced(election, token, highest.map(from_column).transpose()?))
+            highest.map(from_column).transpose()
         }
     }
 
@@ -227,11 +246,6 @@ mod sqlx {
         };
         database_error(kind, error)
     }
-}
-
-/// `highest` is always `Some`: a rejection implies a row, and the transaction holds the lock on it.
-fn fenced(election: &ElectionName, token: FencingToken, highest: Option<FencingToken>) -> Error {
-    Error::from(Fenced { token, highest: highest.unwrap_or(token) }).with_election(election)
 }
 
 /// Converts a token for the `BIGINT` column. Rejects tokens above 2^63 − 1, because a wrapped number would disable the

@@ -18,6 +18,22 @@ const fn token(value: u64) -> FencingToken {
     FencingToken::new(value)
 }
 
+/// A synchronous token fence, correct or defective.
+trait Fence {
+    fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()>;
+    fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>>;
+}
+
+impl Fence for MemoryFence {
+    fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
+        Self::check_token(self, election, token)
+    }
+
+    fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
+        Ok(Self::highest(self, election))
+    }
+}
+
 /// The scenario: election, token, and whether the token must be accepted.
 const SCENARIO: &[(&str, u64, bool)] = &[
     ("billing", 7, true),    // any first token is accepted
@@ -60,6 +76,7 @@ fn a_refusal_is_not_leader_not_retryable_and_says_both_tokens() {
     let error = fence.check_token(&name("billing"), token(8)).unwrap_err();
     assert_eq!(error.kind(), Kind::NotLeader);
     assert!(!error.is_retryable());
+    assert_eq!(error.election(), Some("billing"));
     assert!(error.to_string().contains("token 8 is below 9"), "{error}");
     assert_eq!(Error::new(Kind::NotLeader, Operation::Fence).downcast_ref::<Fenced>(), None);
 }
@@ -70,14 +87,14 @@ struct EqualityFence(MemoryFence);
 
 impl Fence for EqualityFence {
     fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
-        match self.0.highest(election)? {
+        match self.0.highest(election) {
             Some(highest) if token != highest => Err(Fenced { token, highest }.into()),
             _ => self.0.check_token(election, token),
         }
     }
 
     fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
-        self.0.highest(election)
+        Ok(self.0.highest(election))
     }
 }
 
@@ -91,7 +108,7 @@ impl Fence for GlobalFence {
     }
 
     fn highest(&mut self, _: &ElectionName) -> Result<Option<FencingToken>> {
-        self.0.highest(&name("all"))
+        Ok(self.0.highest(&name("all")))
     }
 }
 
@@ -141,9 +158,9 @@ fn threads_behind_one_lock_never_write_out_of_order() {
             });
         }
     });
-    let (mut fence, writes) = data.into_inner().unwrap();
+    let (fence, writes) = data.into_inner().unwrap();
     assert_eq!(out_of_order(&writes), None);
-    assert_eq!(fence.highest(&name("billing")).unwrap(), Some(token(1999)));
+    assert_eq!(fence.highest(&name("billing")), Some(token(1999)));
 }
 
 proptest! {
@@ -161,7 +178,7 @@ proptest! {
             if expected {
                 model.insert(election, value);
             }
-            prop_assert_eq!(fence.highest(&election_name).unwrap().map(FencingToken::get), model.get(&election).copied());
+            prop_assert_eq!(fence.highest(&election_name).map(FencingToken::get), model.get(&election).copied());
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use election_core::fencing::{Fence, Fenced, MemoryFence};
+use election_core::fencing::{Fenced, MemoryFence};
 use election_core::{ElectionName, FencingToken};
 use history::checker::SinkRow;
 use rand::rngs::StdRng;

@@ -4,16 +4,26 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use super::*;
+
+impl Fence for SqlFence<&Transaction<'_>> {
+    fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
+        Self::check_token(self, election, token)
+    }
+
+    fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
+        Self::highest(self, election)
+    }
+}
 
 fn open(path: &Path) -> Connection {
     let connection = Connection::open(path).unwrap();
     connection.pragma_update(None, "journal_mode", "wal").unwrap();
     connection.pragma_update(None, "synchronous", "off").unwrap();
     connection.busy_timeout(Duration::from_secs(20)).unwrap();
-    SqlFence::create_table(&connection).unwrap();
+    connection.execute_batch(SqlFence::CREATE_TABLE).unwrap();
     connection
         .execute_batch(
             "CREATE TABLE IF NOT EXISTS writes (seq INTEGER PRIMARY KEY AUTOINCREMENT, token INTEGER)",
@@ -187,7 +197,7 @@ proptest! {
         offers in prop::collection::vec((0..3_u8, prop_oneof![0..8_u64, any::<u64>()], any::<bool>()), 0..40)
     ) {
         let mut connection = Connection::open_in_memory().unwrap();
-        SqlFence::create_table(&connection).unwrap();
+        connection.execute_batch(SqlFence::CREATE_TABLE).unwrap();
         let mut model = HashMap::<u8, u64>::new();
         for (election, value, commit) in offers {
             let highest = model.get(&election).copied();

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use election::fencing::{Fence, MemoryFence};
+use election::fencing::MemoryFence;
 use election::{ElectionName, FencingToken};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::fencing::{Fence, SqlFence};
+use election_core::fencing::SqlFence;
 use election_core::{ElectionName, FencingToken};
 use history::checker::SinkRow;
 use rusqlite::{Connection, TransactionBehavior};
@@ -35,7 +35,7 @@ impl Sink {
             database.pragma_update(None, "journal_mode", "WAL")?;
             // Only a power loss could lose unsynced data, not a killed process.
             database.pragma_update(None, "synchronous", "OFF")?;
-            SqlFence::create_table(&database)?;
+            database.execute_batch(SqlFence::CREATE_TABLE)?;
             database.execute_batch(SCHEMA)?;
             database.busy_timeout(BUSY)?;
             Ok(database)
