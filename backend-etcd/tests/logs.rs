@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use election_core::{Candidate, Coordinator};
+use election_core::{Candidate, Coordinator, ElectorExt};
 use election_etcd::EtcdCoordinator;
 use testkit::etcd::Etcd;
 use testkit::log;
@@ -56,17 +56,28 @@ async fn a_foreign_key_is_logged() -> Result<()> {
     Ok(())
 }
 
-/// Uses a single-threaded runtime.
-#[tokio::test]
-async fn a_blocked_runtime_is_logged() -> Result<()> {
+/// One test, because the warning is logged only once a minute.
+#[test]
+fn work_that_blocks_is_logged_but_a_synchronous_program_is_not() -> Result<()> {
     if !need::has(Tool::Etcd) {
         return Ok(());
     }
     log::record();
-    let etcd = Etcd::single().await?;
-    let _coordinator =
-        EtcdCoordinator::connect(format!("etcd://{}?ttl=60s", etcd.authority()).parse()?).await?;
-    std::thread::sleep(Duration::from_secs(3));
-    log::line(&["WARN", "the runtime was busy for"]).await?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let etcd = runtime.block_on(Etcd::single())?;
+    let url = format!("etcd://{}?ttl=60s", etcd.authority());
+    let coordinator = runtime.block_on(EtcdCoordinator::connect(url.parse()?))?;
+    let elector = coordinator.elector("blocking")?;
+    let warning = ["WARN", "the runtime was busy for"];
+
+    let leadership = runtime.block_on(elector.campaign(Candidate::new("w-1")?))?;
+    std::thread::sleep(Duration::from_secs(2));
+    leadership.check()?;
+    runtime.block_on(leadership.resign())?;
+    assert_eq!(log::lines(&warning), [""; 0]);
+
+    let work = async |_| std::thread::sleep(Duration::from_secs(1));
+    runtime.block_on(elector.lead(Candidate::new("w-1")?, work))?;
+    assert_eq!(log::lines(&warning).len(), 1);
     Ok(())
 }

@@ -33,7 +33,7 @@ pub mod url;
 pub use crate::deadline::SessionState;
 pub use crate::leadership::depose;
 pub use crate::log_throttle::{log_due, log_waiting};
-pub use crate::runtime::{BusyWarning, run_on_task, runtime};
+pub use crate::runtime::{run_on_task, runtime};
 pub use crate::session_options::check_range;
 pub use candidacy::{Candidacy, CandidateRecord, Joined, leader_record};
 pub use coordinator::{Backend, GenericCoordinator};

@@ -27,6 +27,9 @@ use crate::log_throttle::log_due;
 /// The maximum backoff after repeated failures of the work.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
+/// How late the leader's task may be without a warning.
+const LATE: Duration = Duration::from_millis(300);
+
 /// Convenience methods for every [`Elector`].
 pub trait ElectorExt: Elector {
     /// Campaigns until elected, runs `work` with a [`LeadershipHandle`], and resigns when the work returns.
@@ -330,7 +333,7 @@ where
         // The span tags the work's log lines with the election and the token.
         let span = tracing::info_span!("leadership", %election, %token);
         let work = async { work(handle.clone()).await }.instrument(span);
-        let work = AssertUnwindSafe(run_while_leading(&handle, work)).catch_unwind();
+        let work = AssertUnwindSafe(warn_if_late(&handle, run_while_leading(&handle, work))).catch_unwind();
         tokio::pin!(work);
         tokio::select! {
             biased;
@@ -371,6 +374,29 @@ async fn warn_while_waiting<F: Future>(election: &ElectionName, what: &str, futu
     }
 }
 
+/// Awaits `future`, which wakes at the leadership's deadline. Warns if one poll blocks the thread, or if the task runs
+/// only well after that deadline.
+async fn warn_if_late<F: Future>(handle: &LeadershipHandle, future: F) -> F::Output {
+    tokio::pin!(future);
+    let mut deadline = None;
+    poll_fn(|context| {
+        let began = handle.now();
+        let polled = future.as_mut().poll(context);
+        let late = handle.now().saturating_duration_since(deadline.unwrap_or(began).min(began));
+        if late > LATE && log_due("busy runtime") {
+            tracing::warn!(
+                election = %handle.election(),
+                "the runtime was busy for {:?}, or the process was paused: the work may notice a lost leadership that \
+                 late. Move blocking work to tokio::task::spawn_blocking",
+                rounded(late)
+            );
+        }
+        deadline = handle.still_valid().ok();
+        polled
+    })
+    .await
+}
+
 /// Runs the work until it completes or the leadership is lost.
 ///
 /// The deadline is checked before each poll: after a pause of the process, the work's I/O can be ready before the
@@ -378,7 +404,7 @@ async fn warn_while_waiting<F: Future>(election: &ElectionName, what: &str, futu
 async fn run_while_leading<F: Future>(handle: &LeadershipHandle, work: F) -> Result<F::Output> {
     tokio::pin!(work);
     let work = poll_fn(|context| match handle.still_valid() {
-        Ok(()) => work.as_mut().poll(context).map(Ok),
+        Ok(_) => work.as_mut().poll(context).map(Ok),
         Err(loss) => Poll::Ready(Err(loss)),
     });
     let loss = tokio::select! {

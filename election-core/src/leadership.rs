@@ -319,9 +319,9 @@ impl LeadershipHandle {
         unconstrained(self.until_err(Shared::valid)).await
     }
 
-    /// Like [`check`](Self::check), but succeeds during a graceful shutdown.
-    pub(crate) fn still_valid(&self) -> Result<(), Loss> {
-        self.0.valid().map(drop)
+    /// Like [`valid_until`](Self::valid_until), but succeeds during a graceful shutdown.
+    pub(crate) fn still_valid(&self) -> Result<Instant, Loss> {
+        self.0.valid()
     }
 
     /// Returns the backend's record, as long as the leadership is [`still_valid`](Self::still_valid).

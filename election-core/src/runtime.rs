@@ -1,16 +1,11 @@
-//! The dedicated runtime for sessions, and a warning for when the application's runtime is blocked.
+//! The dedicated runtime for sessions.
 
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
 
-use crate::clock::rounded;
 use crate::error::{Error, Kind, Operation, Result};
-use crate::log_throttle::log_due;
 
 /// Returns the runtime for the connections and sessions of all backends in this process. It has one thread, named
 /// `election`, which starts on first use and never stops.
@@ -76,40 +71,4 @@ pub(crate) async fn run_on<T: Send + 'static>(
 pub(crate) fn task_stopped() -> Error {
     Error::new(Kind::Unexpected, Operation::Connect)
         .with_message("a task has panicked, or its runtime has ended")
-}
-
-/// Logs a warning when the application's runtime schedules its tasks late. Stops when dropped.
-#[derive(Debug)]
-pub struct BusyWarning(JoinHandle<()>);
-
-impl BusyWarning {
-    /// The interval between measurements.
-    const PERIOD: Duration = Duration::from_secs(1);
-    /// The scheduling delay above which it warns.
-    const LATE: Duration = Duration::from_millis(300);
-
-    /// Starts monitoring the current runtime.
-    #[must_use]
-    pub fn start() -> Self {
-        Self(tokio::spawn(async {
-            loop {
-                let begun = Instant::now();
-                sleep(Self::PERIOD).await;
-                let late = begun.elapsed().saturating_sub(Self::PERIOD);
-                if late > Self::LATE && log_due("busy runtime") {
-                    tracing::warn!(
-                        "the runtime was busy for {:?}, or the process was paused: tasks may notice a lost leadership that \
-                         late. Move blocking work to tokio::task::spawn_blocking",
-                        rounded(late)
-                    );
-                }
-            }
-        }))
-    }
-}
-
-impl Drop for BusyWarning {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
