@@ -1,5 +1,5 @@
-//! Middleware for [axum] 0.8 that restricts routes to the leader. Other processes reject, redirect or forward the
-//! request.
+//! Middleware for [axum] 0.8 that restricts routes to the leader. Other processes reject the request, redirect it or,
+//! with the feature `axum-forward`, forward it.
 //!
 //! ```no_run
 //! use axum::{Extension, Router, routing::post};
@@ -21,7 +21,7 @@
 //!     leadership.lost().await;
 //!     Ok::<_, election::Error>(())
 //! });
-//! let layer = LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Forward);
+//! let layer = LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Redirect);
 //! let app = Router::new().route("/charge", post(charge)).layer(layer);
 //!
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
@@ -33,37 +33,31 @@
 //! # Ok(()) }
 //! ```
 
+#[cfg(feature = "axum-forward")]
+mod forward;
+
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::{OriginalUri, Request, State};
 use axum::http::header::{HOST, RETRY_AFTER};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{FromFn, Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum_reverse_proxy::{HostBehaviour, ProxyError, ProxyPolicy, ReverseProxy};
+use election_core::Backoff;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use hyper_util::client::legacy::{Client, connect::HttpConnector};
-use hyper_util::rt::TokioExecutor;
 use tokio::sync::watch;
 use tower_layer::Layer;
 
-use crate::{Backoff, ElectionName, Elector, FencingToken, Leader, LeaderEvent, LeaderStatus};
-
-/// The timeout for connecting to the leader, whose host may be down.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long to wait for a former leader's response after a new leader is elected.
-const RESPONSE_GRACE: Duration = Duration::from_secs(1);
+use crate::{Elector, Leader, LeaderEvent, LeaderStatus};
 
 /// How a process that is not the leader handles a request.
 ///
 /// `Redirect` and `Forward` fall back to [`Refuse`](Self::Refuse) if the leader's address is unknown. So does `Forward`
 /// if the leader is unreachable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum NotLeader {
     /// Call the handler without a [`LeadershipGuard`](crate::LeadershipGuard). The handler should extract
     /// `Option<Extension<LeadershipGuard>>`.
@@ -72,9 +66,10 @@ pub enum NotLeader {
     Refuse,
     /// Respond with a 307 redirect to the same path and query on the leader. Clients must be able to reach its address.
     Redirect,
-    /// Forward the request to the leader as a reverse proxy, over plain HTTP.
+    /// Forward the request to the leader as a reverse proxy, over plain HTTP. Needs the feature `axum-forward`.
     ///
     /// A request is forwarded at most once. If it is unknown whether the leader processed it, the response is 502.
+    #[cfg(feature = "axum-forward")]
     Forward,
 }
 
@@ -92,6 +87,8 @@ pub struct LeaderLayer {
     status: LeaderStatus,
     route: watch::Receiver<Option<Arc<Route>>>,
     not_leader: NotLeader,
+    #[cfg(feature = "axum-forward")]
+    forwarder: forward::Forwarder,
 }
 
 impl LeaderLayer {
@@ -105,13 +102,20 @@ impl LeaderLayer {
     #[must_use]
     pub fn new(elector: Arc<dyn Elector>, status: LeaderStatus, not_leader: NotLeader) -> Self {
         let (sender, route) = watch::channel(None);
+        let layer = Self {
+            status,
+            route,
+            not_leader,
+            #[cfg(feature = "axum-forward")]
+            forwarder: forward::Forwarder::new(elector.election()),
+        };
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
                 () = follow(&*elector, &sender) => {}
             }
         });
-        Self { status, route, not_leader }
+        layer
     }
 
     async fn respond(self, mut request: Request, next: Next) -> Response {
@@ -133,29 +137,10 @@ impl LeaderLayer {
                 let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
                 Redirect::temporary(&format!("{}{path}", route.url)).into_response()
             }
-            (NotLeader::Forward, Some(route)) => self.forward(route, request).await,
+            #[cfg(feature = "axum-forward")]
+            (NotLeader::Forward, Some(route)) => self.forwarder.forward(request, &route, self.route).await,
             (_, route) => refuse(route.as_deref()),
         }
-    }
-
-    async fn forward(mut self, route: Arc<Route>, request: Request) -> Response {
-        let Ok(response) = tokio::select! {
-            response = route.proxy.proxy_request(request) => response,
-            // A leader that is paused or partitioned may never respond.
-            () = async {
-                let newer = |now: &Option<Arc<Route>>| now.as_ref().is_some_and(|now| now.token > route.token);
-                drop(self.route.wait_for(newer).await);
-                tokio::time::sleep(RESPONSE_GRACE).await;
-            } => {
-                let body = "the leader has changed; the request may have been processed\n";
-                return (StatusCode::BAD_GATEWAY, body).into_response();
-            }
-        };
-        let never_sent = response.extensions().get().is_some_and(ProxyError::is_connect);
-        if never_sent || response.status() == StatusCode::LOOP_DETECTED {
-            return refuse(Some(&route));
-        }
-        response
     }
 }
 
@@ -179,26 +164,21 @@ impl<S> Layer<S> for LeaderLayer {
     }
 }
 
-/// The leader's address, and a proxy to it.
+/// The leader, and its address.
 struct Route {
-    token: FencingToken,
+    leader: Leader,
     /// Without a trailing slash.
     url: String,
-    proxy: ReverseProxy<HttpConnector>,
 }
 
 impl Route {
     /// Returns `None` if the leader's value is not an address.
-    fn to(leader: &Leader, election: &ElectionName, client: &Client<HttpConnector, Body>) -> Option<Self> {
+    fn to(leader: &Leader) -> Option<Self> {
         let value = str::from_utf8(&leader.value).ok()?.trim_end_matches('/');
         let url = if value.contains("://") { value.to_owned() } else { format!("http://{value}") };
         let uri: Uri = url.parse().ok()?;
         uri.authority()?;
-        let policy = ProxyPolicy::new()
-            .with_host_behaviour(HostBehaviour::Preserve)
-            .with_via(format!("election-{election}"));
-        let proxy = ReverseProxy::new_with_client("", &url, client.clone()).with_policy(policy);
-        Some(Self { token: leader.token, url, proxy })
+        Some(Self { leader: leader.clone(), url })
     }
 
     /// Whether the request was already sent to the leader's address, so that a redirect would loop. This happens when
@@ -213,10 +193,6 @@ impl Route {
 /// Keeps the route up to date.
 async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>) {
     let election = elector.election();
-    let mut connector = HttpConnector::new();
-    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    connector.set_nodelay(true);
-    let client = Client::builder(TokioExecutor::new()).build(connector);
     let mut backoff = Backoff::default();
     loop {
         let mut events = elector.observe();
@@ -224,7 +200,7 @@ async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>
             match event {
                 Ok(LeaderEvent::Elected(leader)) => {
                     backoff.reset();
-                    let to_leader = Route::to(&leader, election, &client);
+                    let to_leader = Route::to(&leader);
                     if to_leader.is_none() {
                         tracing::warn!(
                             %election, leader = leader.id, value = %leader.value.escape_ascii(),

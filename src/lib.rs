@@ -34,7 +34,8 @@
 //! | --- | --- |
 //! | `postgres`, `kubernetes`, `etcd`, `zk`, `raft`, `paxos` | a backend, and its module (for `zk`: `zookeeper`) with the settings that a URL cannot express |
 //! | `kubernetes-any-version` | in place of `kubernetes`, if your application selects a version feature of k8s-openapi other than `latest` |
-//! | `axum` | `election::axum`: middleware that rejects, redirects or forwards requests on non-leaders |
+//! | `axum` | `election::axum`: middleware that rejects or redirects requests on non-leaders |
+//! | `axum-forward` | the same, and `NotLeader::Forward`, which forwards them to the leader |
 //! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders. `sqlx` needs Rust 1.94 |
 //! | `tokio-util` | `LeadershipHandle::cancellation_token` |
 //!

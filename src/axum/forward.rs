@@ -1,0 +1,73 @@
+//! [`Forwarder`]: a reverse proxy to the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum_reverse_proxy::{HostBehaviour, ProxyError, ProxyPolicy, ReverseProxy};
+use hyper_util::client::legacy::{Client, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use tokio::sync::watch;
+
+use super::{Route, refuse};
+use crate::ElectionName;
+
+/// The timeout for connecting to the leader, whose host may be down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long to wait for a former leader's response after a new leader is elected.
+const RESPONSE_GRACE: Duration = Duration::from_secs(1);
+
+/// Its clones share one pool of connections. They are cheap, because the layer is cloned for each request.
+#[derive(Clone)]
+pub(super) struct Forwarder {
+    client: Arc<Client<HttpConnector, Body>>,
+    election: ElectionName,
+}
+
+impl Forwarder {
+    pub(super) fn new(election: &ElectionName) -> Self {
+        let mut connector = HttpConnector::new();
+        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        connector.set_nodelay(true);
+        let client = Client::builder(TokioExecutor::new()).build(connector);
+        Self { client: Arc::new(client), election: election.clone() }
+    }
+
+    /// Sends `request` along `route`. Gives up soon after `routes` has a newer leader.
+    pub(super) async fn forward(
+        &self,
+        request: Request,
+        route: &Route,
+        mut routes: watch::Receiver<Option<Arc<Route>>>,
+    ) -> Response {
+        let policy = ProxyPolicy::new()
+            .with_host_behaviour(HostBehaviour::Preserve)
+            .with_via(format!("election-{}", self.election));
+        let proxy =
+            ReverseProxy::new_with_client("", &route.url, Client::clone(&self.client)).with_policy(policy);
+        let replaced = async {
+            let newer = |now: &Option<Arc<Route>>| {
+                now.as_ref().is_some_and(|now| now.leader.token > route.leader.token)
+            };
+            drop(routes.wait_for(newer).await);
+            tokio::time::sleep(RESPONSE_GRACE).await;
+        };
+        let Ok(response) = tokio::select! {
+            response = proxy.proxy_request(request) => response,
+            // A leader that is paused or partitioned may never respond.
+            () = replaced => {
+                let body = "the leader has changed; the request may have been processed\n";
+                return (StatusCode::BAD_GATEWAY, body).into_response();
+            }
+        };
+        let never_sent = response.extensions().get().is_some_and(ProxyError::is_connect);
+        if never_sent || response.status() == StatusCode::LOOP_DETECTED {
+            return refuse(Some(route));
+        }
+        response
+    }
+}
