@@ -47,11 +47,17 @@
 #[cfg(feature = "axum")]
 pub mod axum;
 
+/// The clock of all deadlines, which keeps counting while the machine is suspended, and clocks for tests with [`memory`].
+pub mod clock {
+    pub use election_core::clock::{BootClock, Clock, Instant, ManualClock, TokioClock};
+}
+
+pub use election_core::session_file::SessionFile;
 pub use election_core::{
-    Backoff, Candidate, CandidateId, CandidateStatus, Coordinator, Credential, ElectionName, Elector,
-    ElectorExt, Error, FencingToken, Kind, LeadUntil, Leader, LeaderEvent, LeaderEvents, LeaderStatus,
-    Leadership, LeadershipGuard, LeadershipHandle, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result,
-    SessionOptions, Timing, TlsOptions, clock, fencing, memory, session_file,
+    Candidate, CandidateId, CandidateStatus, Coordinator, Credential, ElectionName, Elector, ElectorExt,
+    Error, FencingToken, Kind, LeadUntil, Leader, LeaderEvent, LeaderEvents, LeaderStatus, Leadership,
+    LeadershipGuard, LeadershipHandle, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result,
+    SessionOptions, Timing, TlsOptions, fencing, memory,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
@@ -81,7 +87,7 @@ pub use election_zk as zk;
 /// `raft::Config` and `paxos::Config`.
 /// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
 /// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`. They also accept
-/// [`session_file`](mod@session_file), with which a takeover after a crash does not wait for the TTL.
+/// [`session_file`](SessionFile), with which a takeover after a crash does not wait for the TTL.
 ///
 /// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
 /// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which [`lead`](ElectorExt::lead)
@@ -128,7 +134,8 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
     }
 }
 
-/// Ends the session that a [session file](session_file) names, unless it has already ended.
+/// Ends the session that a [session file](SessionFile) names, unless it has already ended. This is for supervisors,
+/// which read the file with `election_core::session_file`.
 ///
 /// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
 ///

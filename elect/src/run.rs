@@ -15,7 +15,8 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use election::{Backoff, Candidate, Coordinator, ElectionName, LeaderEvent, Leadership, clock::Instant};
+use election::{Candidate, Coordinator, ElectionName, LeaderEvent, Leadership, clock::Instant};
+use election_core::Backoff;
 use election_core::backend::{log_due, url};
 use futures::StreamExt;
 use rustix::process::Signal;

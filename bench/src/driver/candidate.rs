@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use anyhow::Result;
-use election::{Backoff, Candidate, Coordinator, Elector, Kind, Leadership, LeadershipHandle, Loss};
+use election::{Candidate, Coordinator, Elector, Kind, Leadership, LeadershipHandle, Loss};
+use election_core::Backoff;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 

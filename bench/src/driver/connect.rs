@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election::{Backoff, Coordinator};
+use election::Coordinator;
+use election_core::Backoff;
 use election_core::backend::url::encode;
 use testkit::{Backend, Tuning};
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use election::session_file::{Contents, Owner, ProcessId};
+use election_core::session_file::{Contents, Owner, ProcessId};
 use rustix::{
     fs::{Mode, OFlags},
     io::Errno,

@@ -17,7 +17,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use election::{clock::Instant, session_file::ProcessId};
+use election::clock::Instant;
+use election_core::session_file::ProcessId;
 use rustix::{
     pipe::{PipeFlags, pipe_with},
     process::{Signal, getpid, kill_process, setsid},

@@ -9,10 +9,8 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use election::{
-    clock::Instant,
-    session_file::{Contents, Owner},
-};
+use election::clock::Instant;
+use election_core::session_file::{Contents, Owner};
 use rustix::process::Signal;
 use testkit::{
     need::{self, Tool},

@@ -97,7 +97,7 @@ pub(crate) fn child_of(parent: u32) -> Result<u32> {
     let mut children = children(parent);
     // COMMAND is older than the orphans that the watchdog has adopted.
     children.sort_by_key(|pid| {
-        election::session_file::ProcessId::with_parent(*pid).ok().map(|(id, _)| (id.started, id.pid))
+        election_core::session_file::ProcessId::with_parent(*pid).ok().map(|(id, _)| (id.started, id.pid))
     });
     children.first().copied().context("no child")
 }
