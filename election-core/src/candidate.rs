@@ -1,9 +1,11 @@
 //! [`Candidate`] and the validated names: [`ElectionName`] and [`CandidateId`].
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::error::{Error, Kind, Operation};
 
@@ -64,6 +66,25 @@ macro_rules! name_type {
             }
         }
 
+        impl Borrow<str> for $name {
+            fn borrow(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&self.0)
+            }
+        }
+
+        /// Validates the name.
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                Self::new(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+            }
+        }
+
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 fmt::Debug::fmt(&self.0, f)
@@ -90,6 +111,16 @@ name_type! {
     /// The name of an election: 1–128 bytes of `[A-Za-z0-9._-]`, not starting with `.`.
     ///
     /// On etcd and ZooKeeper, the root path of all elections (`/election` by default) is a setting of the backend.
+    ///
+    /// A name in a configuration file is validated when it is deserialised:
+    ///
+    /// ```
+    /// # use election_core::ElectionName;
+    /// # use serde::{Deserialize, de::value::{Error, StrDeserializer}};
+    /// # let read = |text| ElectionName::deserialize(StrDeserializer::<Error>::new(text));
+    /// assert_eq!(read("billing").unwrap().as_str(), "billing");
+    /// assert!(read("a/b").is_err());
+    /// ```
     ElectionName, "election name"
 }
 
@@ -101,6 +132,12 @@ name_type! {
     CandidateId, "candidate id"
 }
 
+impl From<CandidateId> for Candidate {
+    fn from(id: CandidateId) -> Self {
+        Self { id, value: Bytes::new() }
+    }
+}
+
 /// A participant in an election: a human-readable id, and an opaque value such as the process's address.
 ///
 /// ```
@@ -109,7 +146,7 @@ name_type! {
 /// assert_eq!(candidate.value().as_ref(), b"10.0.0.7:8080");
 /// # Ok::<(), election_core::Error>(())
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Candidate {
     id: CandidateId,
     value: Bytes,
@@ -121,7 +158,7 @@ impl Candidate {
     /// # Errors
     /// [`Kind::InvalidConfig`] if the id is invalid (see [`CandidateId::new`]).
     pub fn new(id: impl AsRef<str>) -> Result<Self, Error> {
-        Ok(Self { id: CandidateId::new(id)?, value: Bytes::new() })
+        CandidateId::new(id).map(Self::from)
     }
 
     /// Sets the value that observers see while this candidate leads.

@@ -178,6 +178,9 @@ impl CandidateStatus {
 }
 
 /// An item of the stream returned by [`Elector::observe`].
+///
+/// It will not gain variants or fields: an observer knows of a leader, knows that there is none, or does not know. More
+/// about a leader goes into [`Leader`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderEvent {
     /// This candidate is the current leader. It may have been elected before the observation began.

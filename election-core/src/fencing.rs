@@ -48,6 +48,8 @@ pub use sql::SqlFence;
 
 use std::collections::HashMap;
 use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -78,6 +80,20 @@ impl FencingToken {
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
+    }
+}
+
+/// Parses what `Display` prints, as a resource does that gets the token in a header.
+///
+/// ```
+/// # use election_core::FencingToken;
+/// assert_eq!("41".parse(), Ok(FencingToken::new(41)));
+/// ```
+impl FromStr for FencingToken {
+    type Err = ParseIntError;
+
+    fn from_str(s: &str) -> Result<Self, ParseIntError> {
+        s.parse().map(Self)
     }
 }
 
