@@ -21,7 +21,7 @@
 //!     leadership.lost().await;
 //!     Ok::<_, election::Error>(())
 //! });
-//! let layer = LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Redirect);
+//! let layer = LeaderLayer::new(elector.clone(), NotLeader::Redirect);
 //! let app = Router::new().route("/charge", post(charge)).layer(layer);
 //!
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
@@ -81,7 +81,7 @@ pub enum NotLeader {
 /// response is 503 without `retry-after`, because the request may have been partly processed.
 ///
 /// The leader's address is its candidate's [value](crate::Candidate::with_value): `10.0.0.7:8080`, or a URL that starts
-/// with `http://`.
+/// with `http://`. A process that does not lead never names its own address as the leader's.
 #[derive(Clone)]
 pub struct LeaderLayer {
     status: LeaderStatus,
@@ -94,16 +94,16 @@ pub struct LeaderLayer {
 impl LeaderLayer {
     /// Creates a layer for routes that only the leader of `elector`'s election may handle.
     ///
-    /// Get `status` from [`LeadUntil::status`](crate::LeadUntil::status), or pass `LeaderStatus::default()` in a
+    /// It follows the elector's [status](Elector::status), so it may be created before or after the worker, or in a
     /// process that never leads. The layer observes the election until its last clone is dropped.
     ///
     /// # Panics
     /// If called outside a tokio runtime.
     #[must_use]
-    pub fn new(elector: Arc<dyn Elector>, status: LeaderStatus, not_leader: NotLeader) -> Self {
+    pub fn new(elector: Arc<dyn Elector>, not_leader: NotLeader) -> Self {
         let (sender, route) = watch::channel(None);
         let layer = Self {
-            status,
+            status: elector.status(),
             route,
             not_leader,
             #[cfg(feature = "axum-forward")]
@@ -130,10 +130,13 @@ impl LeaderLayer {
         if let Some(OriginalUri(uri)) = request.extensions().get().cloned() {
             *request.uri_mut() = uri;
         }
+        // This process's record can be first although its leadership has ended or not yet begun.
         let route = self.route.borrow().clone();
+        let route =
+            route.filter(|route| !self.status.is_self(&route.leader) && !route.points_to_host_of(&request));
         match (self.not_leader, route) {
             (NotLeader::Pass, _) => next.run(request).await,
-            (NotLeader::Redirect, Some(route)) if !route.points_to_host_of(&request) => {
+            (NotLeader::Redirect, Some(route)) => {
                 let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
                 Redirect::temporary(&format!("{}{path}", route.url)).into_response()
             }
@@ -181,8 +184,7 @@ impl Route {
         Some(Self { leader: leader.clone(), url })
     }
 
-    /// Whether the request was already sent to the leader's address, so that a redirect would loop. This happens when
-    /// this process's record is first but its leadership has ended or not yet begun.
+    /// Whether the request was already sent to the leader's address, which is then one of this process.
     fn points_to_host_of(&self, request: &Request) -> bool {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         let host = host.or_else(|| request.uri().authority().map(|host| host.as_str()));

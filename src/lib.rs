@@ -55,9 +55,9 @@ pub mod clock {
 pub use election_core::session_file::SessionFile;
 pub use election_core::{
     Candidate, CandidateId, CandidateStatus, Coordinator, Credential, ElectionName, Elector, ElectorExt,
-    Error, FencingToken, Kind, LeadUntil, Leader, LeaderEvent, LeaderEvents, LeaderStatus, Leadership,
-    LeadershipGuard, LeadershipHandle, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result,
-    SessionOptions, Timing, TlsOptions, fencing, memory,
+    Error, FencingToken, Kind, Leader, LeaderEvent, LeaderEvents, LeaderStatus, Leadership, LeadershipGuard,
+    LeadershipHandle, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, SessionOptions, Timing,
+    TlsOptions, fencing, memory,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;

@@ -1,6 +1,7 @@
 //! Tests of `LeaderLayer` on two simulated processes, with real HTTP on loopback and the memory backend.
 #![forbid(unsafe_code)]
 
+use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +12,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use election::axum::{LeaderLayer, NotLeader};
 use election::memory::{MemoryCoordinator, Service};
-use election::{Candidate, Coordinator, ElectorExt, Leadership, LeadershipGuard, LeadershipHandle};
+use election::{Candidate, Coordinator, Elector, ElectorExt, Leadership, LeadershipGuard, LeadershipHandle};
 use reqwest::{Client, Response, StatusCode, redirect};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot};
@@ -71,32 +72,33 @@ async fn loopback() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
+async fn campaign(
+    elector: Arc<dyn Elector>,
+    id: &str,
+    address: SocketAddr,
+    shutdown: impl Future + Send,
+) -> election::Result<()> {
+    let me = Candidate::new(id)?.with_value(address.to_string())?;
+    let work = async |leadership: LeadershipHandle| {
+        leadership.lost().await;
+        Ok::<_, election::Error>(())
+    };
+    elector.lead_until(shutdown, me, work).await
+}
+
 async fn serve(listener: TcpListener, service: &Service, id: &'static str, not_leader: NotLeader) -> Process {
     let coordinator = service.connect();
     let address = listener.local_addr().unwrap();
     let elector = coordinator.elector("e").unwrap();
     let (shutdown, on_shutdown) = oneshot::channel::<()>();
-    let (status, worker) = {
-        let (sender, status) = oneshot::channel();
-        let elector = elector.clone();
-        let me = Candidate::new(id).unwrap().with_value(address.to_string()).unwrap();
-        let worker = tokio::spawn(async move {
-            let worker = elector.lead_until(on_shutdown, me, async |leadership: LeadershipHandle| {
-                leadership.lost().await;
-                Ok::<_, election::Error>(())
-            });
-            sender.send(worker.status()).unwrap();
-            worker.await
-        });
-        (status.await.unwrap(), worker)
-    };
+    let worker = tokio::spawn(campaign(elector.clone(), id, address, on_shutdown));
     let requests = Arc::<Requests>::default();
     let app = Router::new()
         .route("/slow", get(slow))
         .nest("/api", Router::new().route("/whoami", post(whoami)))
         .with_state(requests.clone())
         .layer(Extension(id));
-    let app = app.layer(LeaderLayer::new(elector, status, not_leader));
+    let app = app.layer(LeaderLayer::new(elector, not_leader));
     tokio::spawn(axum::serve(listener, app).into_future());
     Process { coordinator, address, worker, shutdown, requests }
 }
@@ -179,17 +181,45 @@ async fn behind(value: String, listener: TcpListener, not_leader: NotLeader) -> 
     (serve(listener, &service, "b", not_leader).await, leadership)
 }
 
-/// The leader's record points to a process whose leadership has ended or not yet begun.
+/// Panics unless, for a while, the process refuses requests to `host` without naming a leader.
+async fn names_no_leader(address: SocketAddr, host: &str) {
+    for _ in 0..10 {
+        let request = client().post(format!("http://{address}/api/whoami")).header("host", host);
+        let response = request.send().await.unwrap();
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(response.headers()["retry-after"], "1");
+        assert_eq!(response.headers().get("election-leader"), None);
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// The leader's record points to this process, as the record of its previous run does.
 #[tokio::test]
 async fn requests_are_not_forwarded_or_redirected_in_a_loop() {
-    for not_leader in [NotLeader::Forward, NotLeader::Redirect] {
+    for not_leader in [NotLeader::Forward, NotLeader::Redirect, NotLeader::Refuse] {
         let listener = loopback().await;
         let own = listener.local_addr().unwrap().to_string();
         let (process, _leadership) = behind(own, listener, not_leader).await;
-        let response = answer(&process).await;
-        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE, "{not_leader:?}");
-        assert_eq!(response.headers()["retry-after"], "1");
+        names_no_leader(process.address, "billing.example").await;
     }
+    // By another name than the candidate's value.
+    for (not_leader, asked_by_that_name) in [(NotLeader::Forward, false), (NotLeader::Redirect, true)] {
+        let listener = loopback().await;
+        let alias = format!("localhost:{}", listener.local_addr().unwrap().port());
+        let (process, _leadership) = behind(alias.clone(), listener, not_leader).await;
+        names_no_leader(process.address, if asked_by_that_name { &alias } else { "billing.example" }).await;
+    }
+}
+
+#[tokio::test]
+async fn the_layer_follows_a_second_worker() {
+    let mut process = start(&Service::default(), "a", NotLeader::Refuse).await;
+    until_it_leads(&process).await;
+    let (unused, _) = oneshot::channel();
+    std::mem::replace(&mut process.shutdown, unused).send(()).unwrap();
+    (&mut process.worker).await.unwrap().unwrap();
+    tokio::spawn(campaign(process.coordinator.elector("e").unwrap(), "a", process.address, pending::<()>()));
+    timeout(TIMEOUT, until_it_leads(&process)).await.unwrap();
 }
 
 #[tokio::test]
@@ -244,6 +274,7 @@ async fn the_leader_resigns_after_its_last_response() {
     leader.shutdown.send(()).unwrap();
     sleep(Duration::from_millis(200)).await;
     assert!(!leader.worker.is_finished(), "it has resigned in the middle of a request");
+    names_no_leader(leader.address, "billing.example").await;
     leader.requests.may_end.notify_one();
     assert_eq!(request.await.unwrap().text().await.unwrap(), "done");
     leader.worker.await.unwrap().unwrap();

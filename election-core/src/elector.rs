@@ -11,6 +11,7 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
 use crate::error::Result;
 use crate::fencing::FencingToken;
+use crate::leader_status::LeaderStatus;
 use crate::leadership::Leadership;
 
 /// A process's handle to one election.
@@ -35,7 +36,7 @@ use crate::leadership::Leadership;
 /// # Implementing
 /// Build on [`backend`](crate::backend), and run the conformance suite (feature `conformance`).
 ///
-/// The trait is used as `Arc<dyn Elector>`. A wrapper must delegate all four methods; otherwise the default `resign`
+/// The trait is used as `Arc<dyn Elector>`. A wrapper must delegate all methods; otherwise the default `resign`
 /// bypasses the inner elector's.
 #[async_trait]
 pub trait Elector: fmt::Debug + Send + Sync {
@@ -84,6 +85,10 @@ pub trait Elector: fmt::Debug + Send + Sync {
     /// # Cancel safety
     /// Dropping the stream ends the observation.
     fn observe(&self) -> LeaderEvents;
+
+    /// Returns a view through which other tasks, such as request handlers, can tell whether this process leads, and act
+    /// as the leader. This sends no request.
+    fn status(&self) -> LeaderStatus;
 }
 
 /// The connection and session shared by the electors of one process.

@@ -1,19 +1,12 @@
 //! [`ElectorExt`]: helpers that campaign, run the leader's work and resign, in the safe order.
 
 use std::any::Any;
-use std::convert::Infallible;
 use std::fmt;
 use std::future::{pending, poll_fn};
-use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, resume_unwind};
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use tokio::sync::mpsc;
 use tracing::Instrument;
 
 use crate::backoff::Backoff;
@@ -41,14 +34,16 @@ pub trait ElectorExt: Elector {
     /// Two processes never run the work at the same time, provided that:
     ///
     /// - The work does not outlive its future. Tasks, threads and request handlers that act as the leader must finish
-    ///   before the work returns; keep tasks in a [`JoinSet`]. `lead` then resigns, and the next leader starts within
-    ///   milliseconds, even if a [`check`](LeadershipHandle::check) has just succeeded here.
+    ///   before the work returns, or hold a guard from [`Elector::status`]; keep tasks in a [`JoinSet`]. `lead` then
+    ///   resigns, and the next leader starts within milliseconds, even if a
+    ///   [`check`](LeadershipHandle::check) has just succeeded here.
     /// - No administrator deletes the leader's record or session. The next leader could start before this process
     ///   notices.
     /// - The work is not in the middle of a step when the leadership ends. A process that was paused, or that blocks
     ///   its thread, continues to its next `await` while its successor leads. Only a [fence](crate::fencing) can reject
     ///   what it writes in that time.
     ///
+    /// [`LeadershipGuard`]: crate::LeadershipGuard
     /// [`JoinSet`]: https://docs.rs/tokio/1/tokio/task/struct.JoinSet.html
     ///
     /// ```
@@ -87,8 +82,7 @@ pub trait ElectorExt: Elector {
     {
         async move {
             let leadership = campaign_until_elected(self, candidate).await?;
-            let done =
-                work_and_resign(self, leadership, &LeaderStatus::default(), work, pending::<()>()).await;
+            let done = work_and_resign(self, leadership, work, pending::<()>()).await;
             done.unwrap_or_else(|panic| resume_unwind(panic))
         }
     }
@@ -110,6 +104,8 @@ pub trait ElectorExt: Elector {
     /// [`check`](LeadershipHandle::check) fails and [`lost`](LeadershipHandle::lost) returns. It resigns once the work
     /// has returned and every [`LeadershipGuard`] is dropped, however long that takes. If the process is killed before
     /// then, the next leader starts when the session expires.
+    ///
+    /// [`LeadershipGuard`]: crate::LeadershipGuard
     ///
     /// ```no_run
     /// # use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, Result};
@@ -134,15 +130,51 @@ pub trait ElectorExt: Elector {
     ///
     /// # Cancel safety
     /// As [`lead`](Self::lead).
-    fn lead_until<'a, S, W, F, E>(&'a self, shutdown: S, candidate: Candidate, work: W) -> LeadUntil<'a>
+    fn lead_until<S, W, F, E>(
+        &self,
+        shutdown: S,
+        candidate: Candidate,
+        mut work: W,
+    ) -> impl Future<Output = Result<()>> + Send
     where
-        S: Future + Send + 'a,
-        W: FnMut(LeadershipHandle) -> F + Send + 'a,
-        F: Future<Output = Result<(), E>> + Send + 'a,
-        E: fmt::Display + Send + 'a,
+        S: Future + Send,
+        W: FnMut(LeadershipHandle) -> F + Send,
+        F: Future<Output = Result<(), E>> + Send,
+        E: fmt::Display + Send,
     {
-        let status = LeaderStatus::default();
-        LeadUntil { future: Box::pin(lead_loop(self, shutdown, candidate, work, status.clone())), status }
+        async move {
+            let election = self.election();
+            let mut backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
+            let shutdown = shutdown.map(drop).shared();
+            loop {
+                let leadership = tokio::select! {
+                    biased;
+                    () = shutdown.clone() => return Ok(()),
+                    elected = campaign_until_elected(self, candidate.clone()) => elected?,
+                };
+                let began = tokio::time::Instant::now();
+                let done = work_and_resign(self, leadership, &mut work, shutdown.clone()).await;
+                match done {
+                    Err(panic) => {
+                        tracing::error!(%election, panic = message_of(&*panic), "the leader's work panicked")
+                    }
+                    Ok(_) if shutdown.peek().is_some() => return Ok(()),
+                    Ok(Err(error)) if error.is_retryable() => continue,
+                    Ok(Err(error)) => return Err(error),
+                    Ok(Ok(Ok(()))) => backoff.reset(),
+                    Ok(Ok(Err(error))) => {
+                        tracing::error!(%election, error = format!("{error:#}"), "the leader's work failed");
+                    }
+                }
+                if began.elapsed() > MAX_BACKOFF {
+                    backoff.reset();
+                }
+                tokio::select! {
+                    () = shutdown.clone() => return Ok(()),
+                    () = tokio::time::sleep(backoff.next_delay()) => {}
+                }
+            }
+        }
     }
 
     /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first.
@@ -207,82 +239,6 @@ pub trait ElectorExt: Elector {
 
 impl<E: Elector + ?Sized> ElectorExt for E {}
 
-/// The future returned by [`ElectorExt::lead_until`].
-#[must_use = "a worker does nothing until it is awaited"]
-pub struct LeadUntil<'a> {
-    future: BoxFuture<'a, Result<()>>,
-    status: LeaderStatus,
-}
-
-impl LeadUntil<'_> {
-    /// Returns a handle through which other tasks, such as request handlers, can tell whether this worker leads.
-    #[must_use]
-    pub fn status(&self) -> LeaderStatus {
-        self.status.clone()
-    }
-}
-
-impl Future for LeadUntil<'_> {
-    type Output = Result<()>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.future.as_mut().poll(context)
-    }
-}
-
-impl fmt::Debug for LeadUntil<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeadUntil").field("status", &self.status).finish_non_exhaustive()
-    }
-}
-
-async fn lead_loop<L, S, W, F, E>(
-    elector: &L,
-    shutdown: S,
-    candidate: Candidate,
-    mut work: W,
-    status: LeaderStatus,
-) -> Result<()>
-where
-    L: Elector + ?Sized,
-    S: Future + Send,
-    W: FnMut(LeadershipHandle) -> F + Send,
-    F: Future<Output = Result<(), E>> + Send,
-    E: fmt::Display + Send,
-{
-    let election = elector.election();
-    let mut backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
-    let shutdown = shutdown.map(drop).shared();
-    loop {
-        let leadership = tokio::select! {
-            biased;
-            () = shutdown.clone() => return Ok(()),
-            elected = campaign_until_elected(elector, candidate.clone()) => elected?,
-        };
-        let began = tokio::time::Instant::now();
-        let done = work_and_resign(elector, leadership, &status, &mut work, shutdown.clone()).await;
-        match done {
-            Err(panic) => {
-                tracing::error!(%election, panic = message_of(&*panic), "the leader's work panicked")
-            }
-            Ok(_) if shutdown.peek().is_some() => return Ok(()),
-            Ok(Err(error)) if error.is_retryable() => continue,
-            Ok(Err(error)) => return Err(error),
-            Ok(Ok(Ok(()))) => backoff.reset(),
-            Ok(Ok(Err(error))) => {
-                tracing::error!(%election, error = format!("{error:#}"), "the leader's work failed");
-            }
-        }
-        if began.elapsed() > MAX_BACKOFF {
-            backoff.reset();
-        }
-        tokio::select! {
-            () = shutdown.clone() => return Ok(()),
-            () = tokio::time::sleep(backoff.next_delay()) => {}
-        }
-    }
-}
-
 fn message_of(panic: &(dyn Any + Send)) -> Option<&str> {
     panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str))
 }
@@ -292,6 +248,7 @@ async fn campaign_until_elected<E: Elector + ?Sized>(
     candidate: Candidate,
 ) -> Result<Leadership> {
     tracing::info!(election = %elector.election(), candidate = %candidate.id(), "campaigning");
+    elector.status().set_candidate(&candidate);
     let mut backoff = Backoff::default();
     loop {
         match elector.campaign(candidate.clone()).await {
@@ -314,7 +271,6 @@ async fn campaign_until_elected<E: Elector + ?Sized>(
 async fn work_and_resign<L, W, F, T>(
     elector: &L,
     leadership: Leadership,
-    status: &LeaderStatus,
     work: W,
     shutdown: impl Future + Send,
 ) -> std::thread::Result<Result<T>>
@@ -328,12 +284,12 @@ where
     let election = handle.election();
     let token = handle.token();
     tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected");
-    let mut published = status.publish(leadership);
+    let mut published = elector.status().publish(leadership);
     let done = {
         // The span tags the work's log lines with the election and the token.
         let span = tracing::info_span!("leadership", %election, %token);
         let work = async { work(handle.clone()).await }.instrument(span);
-        let work = AssertUnwindSafe(warn_if_late(&handle, run_while_leading(&handle, work))).catch_unwind();
+        let work = AssertUnwindSafe(warn_if_late(&handle, handle.run_while_leading(work))).catch_unwind();
         tokio::pin!(work);
         tokio::select! {
             biased;
@@ -395,143 +351,6 @@ async fn warn_if_late<F: Future>(handle: &LeadershipHandle, future: F) -> F::Out
         polled
     })
     .await
-}
-
-/// Runs the work until it completes or the leadership is lost.
-///
-/// The deadline is checked before each poll: after a pause of the process, the work's I/O can be ready before the
-/// deadline's timer has fired.
-async fn run_while_leading<F: Future>(handle: &LeadershipHandle, work: F) -> Result<F::Output> {
-    tokio::pin!(work);
-    let work = poll_fn(|context| match handle.still_valid() {
-        Ok(_) => work.as_mut().poll(context).map(Ok),
-        Err(loss) => Poll::Ready(Err(loss)),
-    });
-    let loss = tokio::select! {
-        // The work is polled last: work that is always ready exhausts the task's coop budget, and would starve any
-        // branch after it.
-        biased;
-        loss = handle.ended() => loss,
-        done = work => match done {
-            Ok(done) => return Ok(done),
-            Err(loss) => loss,
-        },
-    };
-    Err(Error::from(loss).with_election(handle.election()))
-}
-
-/// A shared view of whether a worker leads. Returned by [`LeadUntil::status`].
-#[derive(Clone, Default)]
-pub struct LeaderStatus(Arc<Mutex<Option<LeadershipGuard>>>);
-
-impl LeaderStatus {
-    /// Returns `true` if the worker leads at the moment of the call. To act as the leader, use
-    /// [`leadership`](Self::leadership) instead.
-    #[must_use]
-    pub fn is_leader(&self) -> bool {
-        self.current().as_ref().is_some_and(|current| current.check().is_ok())
-    }
-
-    /// Returns a guard for the current leadership, or `None` if the worker does not lead.
-    ///
-    /// The worker does not resign until all guards are dropped, so the next leader does not start in the middle of a
-    /// request. A guard cannot prevent the loss of the leadership: call [`check`](LeadershipHandle::check) before every
-    /// action.
-    #[must_use]
-    pub fn leadership(&self) -> Option<LeadershipGuard> {
-        self.current().as_ref().filter(|current| current.check().is_ok()).cloned()
-    }
-
-    fn publish(&self, leadership: Leadership) -> PublishedLeadership {
-        let handle = leadership.handle();
-        let leadership = Arc::new(Mutex::new(Some(leadership)));
-        let (held, released) = mpsc::channel(1);
-        *self.current() =
-            Some(LeadershipGuard { handle: handle.clone(), _leadership: leadership.clone(), _held: held });
-        PublishedLeadership { status: self.clone(), handle, leadership, released }
-    }
-
-    fn current(&self) -> MutexGuard<'_, Option<LeadershipGuard>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl fmt::Debug for LeaderStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("LeaderStatus").field(&*self.current()).finish()
-    }
-}
-
-/// A [`LeadershipHandle`] that delays the worker's resignation until it is dropped. See [`LeaderStatus::leadership`].
-#[derive(Clone)]
-pub struct LeadershipGuard {
-    handle: LeadershipHandle,
-    /// Keeps the leadership if the worker is dropped: the last guard then resigns by dropping it.
-    _leadership: Arc<Mutex<Option<Leadership>>>,
-    /// The channel closes when the last guard is dropped.
-    _held: mpsc::Sender<Infallible>,
-}
-
-impl LeadershipGuard {
-    /// Runs `work` to completion, or drops it when the leadership is lost, as [`lead`](ElectorExt::lead) does. A
-    /// graceful shutdown lets the work finish.
-    ///
-    /// # Errors
-    /// [`Kind::SessionLost`] if the leadership was lost, [`Kind::Closed`] if its coordinator was closed. The work may
-    /// be partly done.
-    ///
-    /// # Cancel safety
-    /// Dropping the future drops the work.
-    pub async fn run_until_lost<F: Future>(&self, work: F) -> Result<F::Output> {
-        run_while_leading(self, work).await
-    }
-}
-
-impl Deref for LeadershipGuard {
-    type Target = LeadershipHandle;
-
-    fn deref(&self) -> &LeadershipHandle {
-        &self.handle
-    }
-}
-
-impl fmt::Debug for LeadershipGuard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.handle.fmt(f)
-    }
-}
-
-/// A worker's leadership, shared with its guards.
-struct PublishedLeadership {
-    status: LeaderStatus,
-    handle: LeadershipHandle,
-    leadership: Arc<Mutex<Option<Leadership>>>,
-    released: mpsc::Receiver<Infallible>,
-}
-
-impl PublishedLeadership {
-    /// Makes checks fail, and stops issuing guards.
-    fn withdraw(&self) {
-        self.handle.stop();
-        *self.status.current() = None;
-    }
-
-    /// Waits until all guards are dropped. Call [`withdraw`](Self::withdraw) first.
-    async fn released(&mut self) {
-        self.released.recv().await;
-    }
-
-    /// Takes the leadership away from the guards that are left.
-    fn into_leadership(self) -> Leadership {
-        let leadership = self.leadership.lock().unwrap_or_else(PoisonError::into_inner).take();
-        leadership.expect("it is taken only here")
-    }
-}
-
-impl Drop for PublishedLeadership {
-    fn drop(&mut self) {
-        self.withdraw();
-    }
 }
 
 #[cfg(test)]

@@ -4,9 +4,11 @@ mod watchdog;
 
 use std::any::Any;
 use std::fmt;
+use std::future::poll_fn;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -328,6 +330,29 @@ impl LeadershipHandle {
     pub(crate) fn record(&self) -> Result<Arc<dyn Any + Send + Sync>, Loss> {
         self.still_valid()?;
         self.0.record().as_ref().map(|record| record.as_any()).ok_or(Loss::Closed)
+    }
+
+    /// Runs the work until it completes or the leadership is lost.
+    ///
+    /// The deadline is checked before each poll: after a pause of the process, the work's I/O can be ready before the
+    /// deadline's timer has fired.
+    pub(crate) async fn run_while_leading<F: Future>(&self, work: F) -> Result<F::Output> {
+        tokio::pin!(work);
+        let work = poll_fn(|context| match self.still_valid() {
+            Ok(_) => work.as_mut().poll(context).map(Ok),
+            Err(loss) => Poll::Ready(Err(loss)),
+        });
+        let loss = tokio::select! {
+            // The work is polled last: work that is always ready exhausts the task's coop budget, and would starve any
+            // branch after it.
+            biased;
+            loss = self.ended() => loss,
+            done = work => match done {
+                Ok(done) => return Ok(done),
+                Err(loss) => loss,
+            },
+        };
+        Err(Error::from(loss).with_election(self.election()))
     }
 
     /// Begins a graceful shutdown: [`check`](Self::check) fails from now on, but the leadership is held until it is

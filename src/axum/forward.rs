@@ -64,9 +64,12 @@ impl Forwarder {
                 return (StatusCode::BAD_GATEWAY, body).into_response();
             }
         };
-        let never_sent = response.extensions().get().is_some_and(ProxyError::is_connect);
-        if never_sent || response.status() == StatusCode::LOOP_DETECTED {
+        if response.extensions().get().is_some_and(ProxyError::is_connect) {
             return refuse(Some(route));
+        }
+        // The process at that address does not lead either, and may be this one.
+        if response.status() == StatusCode::LOOP_DETECTED {
+            return refuse(None);
         }
         response
     }

@@ -16,6 +16,7 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::clock::{BootClock, Clock};
 use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
 use crate::error::{Error, Operation, Result};
+use crate::leader_status::{LeaderStatus, Statuses};
 use crate::leadership::Leadership;
 use crate::log_throttle::log_due;
 use crate::runtime::{run_on, runtime};
@@ -116,6 +117,7 @@ pub(crate) struct Shared<B: Backend> {
     pub(crate) sessions: Sessions<B>,
     pub(super) runtime: Handle,
     observers: Observers,
+    statuses: Statuses,
     clock: Arc<dyn Clock>,
 }
 
@@ -153,8 +155,14 @@ impl<B: Backend> GenericCoordinator<B> {
         let backend = Arc::new(backend);
         let SessionOptions { timeout, file, .. } = backend.options();
         let sessions = Sessions::spawn(backend.clone(), *timeout, file.clone());
-        let shared =
-            Shared { backend, sessions, runtime: Handle::current(), observers: Observers::new(), clock };
+        let shared = Shared {
+            backend,
+            sessions,
+            runtime: Handle::current(),
+            observers: Observers::new(),
+            statuses: Statuses::default(),
+            clock,
+        };
         Arc::new(Self(Arc::new(shared)))
     }
 
@@ -205,7 +213,8 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
 
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
         let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
-        Ok(Arc::new(GenericElector { shared: self.0.clone(), election }))
+        let status = self.0.statuses.of(&election);
+        Ok(Arc::new(GenericElector { shared: self.0.clone(), election, status }))
     }
 
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
@@ -227,6 +236,7 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
 struct GenericElector<B: Backend> {
     shared: Arc<Shared<B>>,
     election: ElectionName,
+    status: LeaderStatus,
 }
 
 impl<B: Backend> fmt::Debug for GenericElector<B> {
@@ -248,6 +258,10 @@ impl<B: Backend> Elector for GenericElector<B> {
 
     fn observe(&self) -> LeaderEvents {
         observe(self.shared.clone(), self.election.clone())
+    }
+
+    fn status(&self) -> LeaderStatus {
+        self.status.clone()
     }
 }
 

@@ -7,10 +7,10 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::Loss;
 use crate::clock::TokioClock;
 use crate::elector::Coordinator;
 use crate::memory::{MemoryCoordinator, Service};
+use crate::{LeadershipGuard, Loss};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -176,7 +176,7 @@ async fn a_request_that_acts_as_the_leader_ends_before_the_next_one_leads() {
         Ok::<_, Error>(())
     };
     let worker = leads.lead_until(sleep(Duration::from_secs(1)), candidate("a"), work);
-    let status = worker.status();
+    let status = leads.status();
     assert!(!status.is_leader());
     let request = async {
         sleep(Duration::from_millis(500)).await;
@@ -217,7 +217,7 @@ async fn a_request_finishes_at_a_shutdown_and_is_dropped_at_a_loss() {
         };
         let (shut_down, shutdown) = oneshot::channel();
         let worker = elector.lead_until(shutdown, candidate("a"), work);
-        let status = worker.status();
+        let status = elector.status();
         let request = async {
             sleep(Duration::from_millis(1)).await;
             let leadership = status.leadership().expect("it leads");
@@ -289,7 +289,7 @@ async fn a_dropped_worker_resigns_after_its_guards() {
     let elector = first.elector("e").unwrap();
     let mut worker =
         Box::pin(elector.lead_until(pending::<()>(), candidate("a"), |_| pending::<Result<()>>()));
-    let status = worker.status();
+    let status = elector.status();
     timeout(SECOND, &mut worker).await.unwrap_err();
     let guard = status.leadership().expect("it leads");
     drop(worker);
@@ -307,7 +307,7 @@ async fn a_worker_whose_work_panics_resigns_after_its_guards() {
     let (first, second) = two_processes();
     let elector = first.elector("e").unwrap();
     let worker = elector.lead_until(sleep(SECOND * 100), candidate("a"), panics_after_a_second);
-    let status = worker.status();
+    let status = elector.status();
     let request = async {
         sleep(SECOND / 2).await;
         let guard = status.leadership().expect("it leads");
@@ -330,4 +330,54 @@ async fn a_worker_campaigns_again_after_a_panic_and_backs_off() {
     };
     elector.lead_until(sleep(SECOND * 3), candidate("a"), work).await.unwrap();
     assert!((5..=6).contains(&turns), "{turns}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lead_resigns_after_its_guards_and_then_passes_a_panic_on() {
+    let (first, second) = two_processes();
+    let elector = first.elector("e").unwrap();
+    let status = elector.status();
+    let leading = tokio::spawn(async move { elector.lead(candidate("a"), panics_after_a_second).await });
+    sleep(SECOND / 2).await;
+    let guard = status.leadership().expect("it leads");
+    sleep(SECOND).await;
+    assert!(!leading.is_finished());
+    hands_over_after(guard, &*second.elector("e").unwrap()).await;
+    assert_eq!(message_of(&*leading.await.unwrap_err().into_panic()), Some("a bug in the work"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_status_follows_every_worker_of_its_election_and_coordinator() {
+    let (process, other) = two_processes();
+    let status = process.elector("e").unwrap().status();
+    let unrelated = [process.elector("f").unwrap().status(), other.elector("e").unwrap().status()];
+    for round in 0..20 {
+        // Makes the coordinator forget unused elections.
+        drop(process.elector(&format!("unused-{round}")));
+        let elector = process.elector("e").unwrap();
+        let worker = tokio::spawn(async move {
+            let work = async |leadership: LeadershipHandle| leadership.sleep(SECOND * 2).await;
+            elector.lead_until(sleep(SECOND), candidate("a"), work).await
+        });
+        sleep(SECOND / 2).await;
+        assert!(status.is_leader() && !unrelated.iter().any(|status| status.is_leader()));
+        worker.await.unwrap().unwrap();
+        assert!(!status.is_leader());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_status_recognises_its_own_record_and_its_own_value() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let status = elector.status();
+    let stranger = |value| Leader::new("a", value, crate::FencingToken::new(u64::MAX));
+    assert!(!status.is_self(&stranger("")));
+    let work = async |leadership: LeadershipHandle| {
+        leadership.set_value("moved").await.unwrap();
+        elector.leader().await.unwrap().unwrap()
+    };
+    let own = elector.lead(candidate("a").with_value("here").unwrap(), work).await.unwrap();
+    assert!(status.is_self(&own) && status.is_self(&stranger("here")));
+    assert!(!status.is_self(&stranger("there")));
 }

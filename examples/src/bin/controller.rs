@@ -41,7 +41,7 @@ async fn main() -> anyhow::Result<()> {
     let worker = elector.lead_until(shutdown_signal(), Candidate::new(name.clone())?, work);
 
     // The label that the Service routes by follows the leadership a moment late, so check each request as well.
-    let status = worker.status();
+    let status = elector.status();
     let serve = async move || match status.is_leader() {
         true => (StatusCode::OK, format!("{name} leads\n")),
         false => (StatusCode::SERVICE_UNAVAILABLE, format!("{name} does not lead\n")),

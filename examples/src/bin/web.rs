@@ -31,7 +31,7 @@ async fn main() -> anyhow::Result<()> {
     let app = Router::new()
         .route("/charge", post(charge))
         // Applies to the routes above. Every process serves the routes below.
-        .layer(LeaderLayer::new(elector.clone(), worker.status(), NotLeader::Forward))
+        .layer(LeaderLayer::new(elector.clone(), NotLeader::Forward))
         .route("/health", get(async || "ok\n"))
         .with_state(address);
     let server = axum::serve(listener, app).with_graceful_shutdown(shutdown_signal());

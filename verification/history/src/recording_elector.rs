@@ -14,8 +14,8 @@ use std::{
 use anyhow::Result;
 use async_trait::async_trait;
 use election_core::{
-    Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, Leadership, LeadershipHandle,
-    Loss, Operation, fencing::Fenced,
+    Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, LeaderStatus, Leadership,
+    LeadershipHandle, Loss, Operation, fencing::Fenced,
 };
 use futures::FutureExt;
 use rand::RngExt;
@@ -287,6 +287,10 @@ impl Elector for RecordingElector<'_> {
 
     fn observe(&self) -> LeaderEvents {
         self.elector.observe()
+    }
+
+    fn status(&self) -> LeaderStatus {
+        self.elector.status()
     }
 }
 

@@ -1,0 +1,186 @@
+//! [`LeaderStatus`] and [`LeadershipGuard`]: how other tasks, such as request handlers, act under a worker's leadership.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::fmt;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use crate::candidate::{Candidate, ElectionName};
+use crate::elector::Leader;
+use crate::error::Result;
+use crate::fencing::FencingToken;
+use crate::leadership::{Leadership, LeadershipHandle};
+
+/// A shared view of whether this process leads an election. Returned by [`Elector::status`](crate::Elector::status).
+///
+/// It follows every earlier and later call of [`lead`](crate::ElectorExt::lead) and
+/// [`lead_until`](crate::ElectorExt::lead_until) in that election, on any elector of the same coordinator. It does not
+/// show a [`Leadership`] that you won with `campaign`, because only you can delay its resignation.
+#[derive(Clone)]
+pub struct LeaderStatus(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// One for each worker whose work runs. At most one is valid; the others have yet to notice their loss.
+    guards: Vec<LeadershipGuard>,
+    /// The value of the latest candidate.
+    value: Bytes,
+    /// The token of the latest leadership, also after its end.
+    token: Option<FencingToken>,
+}
+
+impl LeaderStatus {
+    /// Returns `true` if this process leads at the moment of the call. To act as the leader, use
+    /// [`leadership`](Self::leadership) instead.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.state().guards.iter().any(|guard| guard.check().is_ok())
+    }
+
+    /// Returns a guard for the current leadership, or `None` if this process does not lead.
+    ///
+    /// The worker does not resign until all guards are dropped, even if its work panics or it is dropped itself. So the
+    /// next leader does not start in the middle of a request. A guard cannot prevent the loss of the leadership: call
+    /// [`check`](LeadershipHandle::check) before every action.
+    #[must_use]
+    pub fn leadership(&self) -> Option<LeadershipGuard> {
+        self.state().guards.iter().find(|guard| guard.check().is_ok()).cloned()
+    }
+
+    /// Returns `true` if `leader` stands for this process: it has the token of its latest leadership, or the value of
+    /// its latest candidate, unless that is empty.
+    ///
+    /// Observers see a process as the leader before its work starts and after it stops, and may see the record of its
+    /// previous run. Use this so as not to send clients back to a process that has just refused them.
+    #[must_use]
+    pub fn is_self(&self, leader: &Leader) -> bool {
+        let state = self.state();
+        state.token == Some(leader.token) || (!state.value.is_empty() && state.value == leader.value)
+    }
+
+    pub(crate) fn set_candidate(&self, candidate: &Candidate) {
+        self.state().value = candidate.value().clone();
+    }
+
+    pub(crate) fn publish(&self, leadership: Leadership) -> PublishedLeadership {
+        let handle = leadership.handle();
+        let leadership = Arc::new(Mutex::new(Some(leadership)));
+        let (held, released) = mpsc::channel(1);
+        let mut state = self.state();
+        state.token = Some(handle.token());
+        state.guards.push(LeadershipGuard {
+            handle: handle.clone(),
+            leadership: leadership.clone(),
+            _held: held,
+        });
+        PublishedLeadership { status: self.clone(), handle, leadership, released }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for LeaderStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LeaderStatus").field(&self.state().guards).finish()
+    }
+}
+
+/// A coordinator's statuses, one for each election that is in use.
+#[derive(Default)]
+pub(crate) struct Statuses(Mutex<HashMap<ElectionName, Weak<Mutex<State>>>>);
+
+impl Statuses {
+    pub(crate) fn of(&self, election: &ElectionName) -> LeaderStatus {
+        let mut statuses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(state) = statuses.get(election).and_then(Weak::upgrade) {
+            return LeaderStatus(state);
+        }
+        // Forget unused elections before the map grows. The spare room makes this amortised constant time.
+        if statuses.len() == statuses.capacity() {
+            statuses.retain(|_, state| state.strong_count() > 0);
+            let used = statuses.len();
+            statuses.reserve(used);
+        }
+        let state = Arc::default();
+        statuses.insert(election.clone(), Arc::downgrade(&state));
+        LeaderStatus(state)
+    }
+}
+
+/// A [`LeadershipHandle`] that delays the worker's resignation until it is dropped. See [`LeaderStatus::leadership`].
+#[derive(Clone)]
+pub struct LeadershipGuard {
+    handle: LeadershipHandle,
+    /// Keeps the leadership if the worker is dropped: the last guard then resigns by dropping it.
+    leadership: Arc<Mutex<Option<Leadership>>>,
+    /// The channel closes when the last guard is dropped.
+    _held: mpsc::Sender<Infallible>,
+}
+
+impl LeadershipGuard {
+    /// Runs `work` to completion, or drops it when the leadership is lost, as [`lead`](crate::ElectorExt::lead) does. A
+    /// graceful shutdown lets the work finish.
+    ///
+    /// # Errors
+    /// [`SessionLost`](crate::Kind::SessionLost) if the leadership was lost, [`Closed`](crate::Kind::Closed) if its coordinator was closed. The work may
+    /// be partly done.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the work.
+    pub async fn run_until_lost<F: Future>(&self, work: F) -> Result<F::Output> {
+        self.run_while_leading(work).await
+    }
+}
+
+impl Deref for LeadershipGuard {
+    type Target = LeadershipHandle;
+
+    fn deref(&self) -> &LeadershipHandle {
+        &self.handle
+    }
+}
+
+impl fmt::Debug for LeadershipGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.handle.fmt(f)
+    }
+}
+
+/// A worker's leadership, shared with its guards.
+pub(crate) struct PublishedLeadership {
+    status: LeaderStatus,
+    handle: LeadershipHandle,
+    leadership: Arc<Mutex<Option<Leadership>>>,
+    released: mpsc::Receiver<Infallible>,
+}
+
+impl PublishedLeadership {
+    /// Makes checks fail, and stops issuing guards.
+    pub(crate) fn withdraw(&self) {
+        self.handle.stop();
+        self.status.state().guards.retain(|guard| !Arc::ptr_eq(&guard.leadership, &self.leadership));
+    }
+
+    /// Waits until all guards are dropped. Call [`withdraw`](Self::withdraw) first.
+    pub(crate) async fn released(&mut self) {
+        self.released.recv().await;
+    }
+
+    /// Takes the leadership away from the guards that are left.
+    pub(crate) fn into_leadership(self) -> Leadership {
+        let leadership = self.leadership.lock().unwrap_or_else(PoisonError::into_inner).take();
+        leadership.expect("it is taken only here")
+    }
+}
+
+impl Drop for PublishedLeadership {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
