@@ -59,6 +59,18 @@ pub trait Elector: fmt::Debug + Send + Sync {
     /// otherwise within the TTL.
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership>;
 
+    /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first.
+    ///
+    /// Of several concurrent calls in an empty election exactly one wins, even if their candidates share an id. If they
+    /// share one and also queue behind a record that is about to go, all of them may return `None`.
+    ///
+    /// # Errors
+    /// Those of [`campaign`](Self::campaign) and [`observe`](Self::observe).
+    ///
+    /// # Cancel safety
+    /// As [`campaign`](Self::campaign).
+    async fn try_campaign(&self, candidate: Candidate) -> Result<Option<Leadership>>;
+
     /// Ends a leadership. It ends even if this returns an error: see [`Leadership::resign`].
     ///
     /// # Errors

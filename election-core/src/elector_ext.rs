@@ -177,41 +177,6 @@ pub trait ElectorExt: Elector {
         }
     }
 
-    /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first.
-    ///
-    /// Candidates are told apart by their ids, so each must have a unique one.
-    ///
-    /// # Errors
-    /// Those of [`campaign`](Elector::campaign) and [`observe`](Elector::observe).
-    ///
-    /// # Cancel safety
-    /// As [`campaign`](Elector::campaign).
-    fn try_campaign(&self, candidate: Candidate) -> impl Future<Output = Result<Option<Leadership>>> + Send {
-        async move {
-            if self.leader().await?.is_some() {
-                return Ok(None);
-            }
-            let id = candidate.id().clone();
-            let campaign = self.campaign(candidate);
-            let another = async {
-                let mut events = self.observe();
-                loop {
-                    match events.next().await {
-                        Some(Ok(LeaderEvent::Elected(leader))) if leader.id != id.as_str() => return,
-                        Some(Ok(_)) => {}
-                        // The campaign reports the error.
-                        Some(Err(_)) | None => pending().await,
-                    }
-                }
-            };
-            tokio::select! {
-                biased;
-                won = campaign => won.map(Some),
-                () = another => Ok(None),
-            }
-        }
-    }
-
     /// Returns the current leader, or `None` if there is none.
     ///
     /// Each call queries the service. To route requests or display the leader, keep one

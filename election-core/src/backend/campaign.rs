@@ -24,17 +24,18 @@ const SESSIONS: usize = 3;
 
 type Position<B> = <<B as Backend>::Record as CandidateRecord>::Position;
 
-/// Implements [`Elector::campaign`](crate::Elector::campaign).
+/// Implements [`Elector::campaign`](crate::Elector::campaign). Calls `behind` if the record has to wait for its turn.
 pub(super) async fn campaign<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
     candidate: Candidate,
+    behind: impl FnOnce() + Send + 'static,
 ) -> Result<Leadership> {
     let (sender, outcome) = oneshot::channel();
     let campaign = Campaign { shared: shared.clone(), election: election.clone(), candidate };
     shared.runtime.spawn(Box::pin(async move {
         let mut caller = Caller(sender);
-        let won = campaign.run(&mut caller).await;
+        let won = campaign.run(&mut caller, behind).await;
         // If the caller is gone, this drops the leadership, which resigns it.
         drop(caller.0.send(won));
     }));
@@ -48,7 +49,7 @@ struct Campaign<B: Backend> {
 }
 
 impl<B: Backend> Campaign<B> {
-    async fn run(self, caller: &mut Caller) -> Result<Leadership> {
+    async fn run(self, caller: &mut Caller, behind: impl FnOnce()) -> Result<Leadership> {
         let mut sessions = 0;
         let (state, candidacy, joined) = loop {
             sessions += 1;
@@ -66,7 +67,10 @@ impl<B: Backend> Campaign<B> {
         let record = candidacy.record().clone();
         let token = match joined {
             Joined::First(token) => token,
-            Joined::Behind(position) => caller.unless_gone(state.campaign(record.wait(position))).await?,
+            Joined::Behind(position) => {
+                behind();
+                caller.unless_gone(state.campaign(record.wait(position))).await?
+            }
         };
         let leadership = candidacy.win(self.election, self.candidate, token)?;
         record.elected(leadership.handle());

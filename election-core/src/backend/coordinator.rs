@@ -2,11 +2,14 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::TryStreamExt;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::campaign::campaign;
@@ -15,6 +18,7 @@ use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::{BootClock, Clock};
 use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
+use crate::elector_ext::ElectorExt;
 use crate::error::{Error, Operation, Result};
 use crate::leader_status::{LeaderStatus, Statuses};
 use crate::leadership::Leadership;
@@ -239,6 +243,26 @@ struct GenericElector<B: Backend> {
     status: LeaderStatus,
 }
 
+impl<B: Backend> GenericElector<B> {
+    /// Waits until there is a leader that may be another than the queued candidate `id`. Being queued does not show that:
+    /// the records ahead may be of dead processes.
+    async fn until_another_leads(&self, id: &str) -> Result<()> {
+        let coordinator = GenericCoordinator(self.shared.clone());
+        let mut events = self.observe();
+        while let Some(event) = events.try_next().await? {
+            let Some(leader) = event.leader() else { continue };
+            if leader.id != id {
+                break;
+            }
+            let queue = coordinator.candidates(self.election.as_str()).await?;
+            if queue.iter().filter(|candidate| candidate.id == id).count() > 1 {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl<B: Backend> fmt::Debug for GenericElector<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Elector").field("backend", &B::BACKEND).field("election", &self.election).finish()
@@ -252,7 +276,29 @@ impl<B: Backend> Elector for GenericElector<B> {
     }
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
-        let won = campaign(&self.shared, &self.election, candidate).await;
+        let won = campaign(&self.shared, &self.election, candidate, || ()).await;
+        won.map_err(|error| error.within(B::BACKEND, Operation::Campaign, self.election.as_str()))
+    }
+
+    async fn try_campaign(&self, candidate: Candidate) -> Result<Option<Leadership>> {
+        if self.leader().await?.is_some() {
+            return Ok(None);
+        }
+        let id = candidate.id().clone();
+        let (behind, is_behind) = oneshot::channel();
+        let campaign = campaign(&self.shared, &self.election, candidate, move || _ = behind.send(()));
+        let beaten = async {
+            // A record that is first is never given up, although observers may see it before the campaign returns.
+            if is_behind.await.is_err() {
+                return pending().await;
+            }
+            self.until_another_leads(id.as_str()).await
+        };
+        let won = tokio::select! {
+            biased;
+            won = campaign => won.map(Some),
+            beaten = beaten => beaten.map(|()| None),
+        };
         won.map_err(|error| error.within(B::BACKEND, Operation::Campaign, self.election.as_str()))
     }
 

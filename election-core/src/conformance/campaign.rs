@@ -1,12 +1,14 @@
 //! Campaigns: candidates are elected one at a time, in order of arrival.
 
+use futures::future::join_all;
+
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, candidate, elector, lead, name, on_temporary_runtime, records, renewed, setup,
-    within,
+    Campaign, HANG_TIMEOUT, candidate, elector, eventually, lead, name, on_temporary_runtime, records,
+    renewed, setup, within,
 };
 use crate::clock::Instant;
-use crate::{Kind, Loss};
+use crate::{ElectorExt, Kind, Loss};
 
 /// A sole candidate is elected, and its leadership has the right election, candidate and deadline.
 pub async fn a_sole_candidate_is_elected(fixture: &dyn Fixture) {
@@ -109,6 +111,24 @@ pub async fn one_process_may_run_many_campaigns(fixture: &dyn Fixture) {
     }
     leader.resign().await.expect("confirmed");
     records(fixture, &election, 0, fixture.prompt()).await;
+}
+
+/// Of two concurrent calls of `try_campaign` exactly one wins, and the other returns and leaves no record.
+pub async fn one_of_two_attempts_with_the_same_id_wins(fixture: &dyn Fixture) {
+    let (processes, election) = setup::<2>(fixture).await;
+    let [one, other] = processes.each_ref().map(|process| elector(&**process, &election));
+    for _ in 0..10 {
+        // An observation may lag behind the last resignation.
+        let vacant = || async { matches!((one.leader().await, other.leader().await), (Ok(None), Ok(None))) };
+        eventually(HANG_TIMEOUT, "a vacancy", vacant).await;
+        let attempts = join_all([&one, &other].map(|elector| elector.try_campaign(candidate("same"))));
+        let attempts = within(HANG_TIMEOUT, "two attempts", attempts).await;
+        let mut won: Vec<_> = attempts.into_iter().filter_map(|attempt| attempt.expect("no fault")).collect();
+        assert_eq!(won.len(), 1, "{won:?}");
+        records(fixture, &election, 1, fixture.prompt()).await;
+        won.remove(0).resign().await.expect("confirmed");
+        records(fixture, &election, 0, fixture.prompt()).await;
+    }
 }
 
 /// A coordinator's tasks do not depend on the runtime of the first campaign.

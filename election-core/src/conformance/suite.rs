@@ -22,6 +22,7 @@ macro_rules! conformance_tests {
                 a_second_candidate_waits_until_the_first_resigns
                 candidates_lead_in_the_order_of_arrival
                 one_process_may_run_many_campaigns
+                one_of_two_attempts_with_the_same_id_wins
                 a_leadership_outlives_the_runtime_that_it_was_won_on
                 an_invalid_name_is_rejected
             }

@@ -212,6 +212,33 @@ impl<'a> RecordingElector<'a> {
         Ok(())
     }
 
+    fn begin_campaign(&self, candidate: Candidate) -> election_core::Result<Candidate> {
+        let number = self.campaigns.fetch_add(1, Ordering::SeqCst) + 1;
+        let candidate = candidate.with_value(format!("{}/{number}", self.id))?;
+        self.record(self.event(Phase::Invoke))?;
+        *self.state() = State::Campaigning;
+        Ok(candidate)
+    }
+
+    fn end_campaign(&self, ended: Result<&Leadership, &Error>) -> election_core::Result<()> {
+        match ended {
+            Ok(leadership) => {
+                self.record(Event {
+                    token: Some(leadership.token().get()),
+                    clock_ns: Some(leadership.now().as_nanos()),
+                    valid_until: leadership.valid_until().ok().map(|at| at.as_nanos()),
+                    ..self.event(Phase::Ok)
+                })?;
+                *self.state() = State::Leading(self.recorded(leadership.handle()));
+                Ok(())
+            }
+            Err(error) => {
+                *self.state() = State::Idle;
+                self.record(failed(error, self.event(Phase::Fail)))
+            }
+        }
+    }
+
     fn event(&self, phase: Phase) -> Event {
         Event { number: Some(self.campaigns.load(Ordering::SeqCst)), ..Event::new(Op::Campaign, phase) }
     }
@@ -237,25 +264,16 @@ impl Elector for RecordingElector<'_> {
     }
 
     async fn campaign(&self, candidate: Candidate) -> election_core::Result<Leadership> {
-        let number = self.campaigns.fetch_add(1, Ordering::SeqCst) + 1;
-        let candidate = candidate.with_value(format!("{}/{number}", self.id))?;
-        self.record(self.event(Phase::Invoke))?;
-        *self.state() = State::Campaigning;
-        let ended = self.elector.campaign(candidate).await;
-        match &ended {
-            Ok(leadership) => {
-                self.record(Event {
-                    token: Some(leadership.token().get()),
-                    clock_ns: Some(leadership.now().as_nanos()),
-                    valid_until: leadership.valid_until().ok().map(|at| at.as_nanos()),
-                    ..self.event(Phase::Ok)
-                })?;
-                *self.state() = State::Leading(self.recorded(leadership.handle()));
-            }
-            Err(error) => {
-                *self.state() = State::Idle;
-                self.record(failed(error, self.event(Phase::Fail)))?;
-            }
+        let ended = self.elector.campaign(self.begin_campaign(candidate)?).await;
+        self.end_campaign(ended.as_ref())?;
+        ended
+    }
+
+    async fn try_campaign(&self, candidate: Candidate) -> election_core::Result<Option<Leadership>> {
+        let ended = self.elector.try_campaign(self.begin_campaign(candidate)?).await;
+        match ended.as_ref().map(Option::as_ref).transpose() {
+            Some(ended) => self.end_campaign(ended)?,
+            None => self.abandon((), "another leads").map_err(recording_error)?,
         }
         ended
     }
