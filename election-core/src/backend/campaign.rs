@@ -122,3 +122,6 @@ impl Caller {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -324,6 +324,3 @@ fn unconfirmed() -> Error {
         "the removal of the record is not confirmed; it is removed at the latest when the session expires",
     )
 }
-
-#[cfg(test)]
-mod tests;

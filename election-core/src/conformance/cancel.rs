@@ -1,5 +1,7 @@
 //! Cancel safety: a campaign dropped at any await point leaves no record behind.
 
+use tokio::task::yield_now;
+
 use super::fixture::Fixture;
 use super::helpers::{
     Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, QUIET, candidate, cycle, drop_at_poll, elector, lead,
@@ -29,6 +31,35 @@ pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
         assert!(polls + 1 < MAX_POLLS, "the campaign never ended");
     }
     records(fixture, &election, 0, fixture.prompt()).await;
+}
+
+/// Drops an uncontested campaign later and later. A campaign runs on a task of its own, so the caller's await points do
+/// not reach the moments at which its requests are in flight.
+pub async fn a_campaign_dropped_after_any_delay_leaves_nothing(fixture: &dyn Fixture) {
+    let ([process, other], election) = setup(fixture).await;
+    cycle(&*process, &election).await;
+    cycle(&*other, &election).await;
+    let elector = elector(&*process, &election);
+    // Timers are too coarse. A yield takes about a microsecond, or one step of a backend on this thread.
+    let mut yields = 0;
+    let mut is_won = false;
+    while !is_won {
+        let delay = async {
+            for _ in 0..yields {
+                yield_now().await;
+            }
+        };
+        is_won = tokio::select! {
+            biased;
+            won = elector.campaign(candidate("dropped")) => won.map(|_| true).expect("elected"),
+            () = delay => false,
+        };
+        // A record created by a request that was still in flight would block this campaign.
+        let after = Campaign::start(&*other, &election).wins(fixture.prompt()).await;
+        after.resign().await.expect("confirmed");
+        records(fixture, &election, 0, fixture.prompt()).await;
+        yields += 1 + yields / 2;
+    }
 }
 
 /// Drops a process's first campaign, which opens the session, at every await point.

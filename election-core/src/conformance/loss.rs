@@ -1,11 +1,17 @@
 //! Loss of a leadership: how it is reported, and that it is final.
 
+use std::convert::Infallible;
+use std::future::pending;
+
+use tokio::sync::Notify;
+
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, LastClaim, expires, lead, lead_retrying, records, renewed, setup, within,
+    Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, expires, lead, lead_retrying, records, renewed,
+    setup, within,
 };
-use crate::Loss;
 use crate::clock::Instant;
+use crate::{ElectorExt, LeadershipHandle, Loss};
 
 /// `lost()` completes when the session expires, returns immediately when called later, and the loss is final.
 pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn Fixture) {
@@ -110,4 +116,28 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     assert_eq!(leader.check(), Err(Loss::Stalled), "a late restart revives nothing");
     drop(leader);
     successor.check().expect("it leads");
+}
+
+/// A leader that is shutting down is deposed like any other, so work that is slow to stop is dropped.
+pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
+    let ([process], election) = setup(fixture).await;
+    let elector = elector(&*process, &election);
+    let shutdown = Notify::new();
+    let (stopping, mut is_stopping) = tokio::sync::mpsc::unbounded_channel();
+    let work = async |leadership: LeadershipHandle| {
+        shutdown.notify_one();
+        leadership.lost().await;
+        stopping.send(leadership).expect("the law is running");
+        pending::<Result<(), Infallible>>().await
+    };
+    let mut worker = elector.lead_until(shutdown.notified(), candidate("stopping"), &work);
+    let leadership = tokio::select! {
+        end = &mut worker => panic!("{end:?} before the work has stopped"),
+        leadership = is_stopping.recv() => leadership.expect("the work keeps its sender"),
+    };
+    fixture.delete_record(&election, leadership.token()).await;
+    within(fixture.prompt(), "the end of a shutdown whose record was deleted", worker)
+        .await
+        .expect("no error");
+    assert_eq!(leadership.check(), Err(Loss::Deposed));
 }

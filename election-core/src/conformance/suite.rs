@@ -28,6 +28,7 @@ macro_rules! conformance_tests {
             }
             cancel Shared {
                 a_campaign_dropped_anywhere_leaves_nothing
+                a_campaign_dropped_after_any_delay_leaves_nothing
                 a_first_campaign_dropped_anywhere_leaves_nothing
                 a_waiting_campaign_dropped_anywhere_leaves_nothing
                 a_campaign_dropped_while_it_wins_leaves_nothing
@@ -61,6 +62,7 @@ macro_rules! conformance_tests {
                 an_expired_session_ends_its_leaderships_permanently
                 a_partitioned_leader_stops_at_its_deadline
                 a_deleted_record_deposes_its_leader
+                a_deleted_record_ends_a_graceful_shutdown
                 a_deposed_leader_in_a_partition_stops_at_its_deadline
                 a_leader_whose_work_hangs_is_replaced
             }
