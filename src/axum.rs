@@ -227,7 +227,8 @@ async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>
 }
 
 fn refuse(route: Option<&Route>) -> Response {
-    let (status, retry) = (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")]);
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let retry = [(RETRY_AFTER, "1")];
     match route {
         Some(Route { url, .. }) => {
             let body = format!("this process is not the leader; the leader is at {url}\n");

@@ -32,7 +32,8 @@
 //!
 //! | feature | enables |
 //! | --- | --- |
-//! | `postgres`, `kubernetes`, `etcd`, `zk`, `raft`, `paxos` | a backend, and its module (for `zk`: `zookeeper`) with the settings that a URL cannot express |
+//! | `postgres`, `kubernetes`, `etcd`, `zk`, `raft`, `paxos` | a backend, and the module of that name with its `Config` |
+//! | `zk-tls` | `zk`, and TLS for it (`zks://`) |
 //! | `kubernetes-any-version` | in place of `kubernetes`, if your application selects a version feature of k8s-openapi other than `latest` |
 //! | `axum` | `election::axum`: middleware that rejects or redirects requests on non-leaders |
 //! | `axum-forward` | the same, and `NotLeader::Forward`, which forwards them to the leader |
@@ -46,12 +47,16 @@
 
 #[cfg(feature = "axum")]
 pub mod axum;
+mod scheme;
 
 /// The clock of all deadlines, which keeps counting while the machine is suspended, and clocks for tests with [`memory`].
 pub mod clock {
     pub use election_core::clock::{BootClock, Clock, Instant, ManualClock, TokioClock};
 }
 
+use std::sync::Arc;
+
+pub use election_core::backend::GenericCoordinator;
 pub use election_core::session_file::SessionFile;
 pub use election_core::{
     Candidate, CandidateId, CandidateStatus, Coordinator, Credential, ElectionName, Elector, ElectorExt,
@@ -83,11 +88,9 @@ pub use election_zk as zk;
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 ///
-/// The URL parameters are described in `postgres::Config`, `kubernetes::Config`, `etcd::Config`, `zk::Config`,
-/// `raft::Config` and `paxos::Config`.
-/// All backends accept `ttl`, the lifetime of a session without renewal, and `timeout`,
-/// the limit for one operation. Durations need a unit: `500ms`, `5s`, `1m`. They also accept
-/// [`session_file`](SessionFile), with which a takeover after a crash does not wait for the TTL.
+/// All backends accept the parameters of [`SessionOptions`], such as `ttl=5s`. The others are described with each one's
+/// `Config`: `postgres::Config`, `etcd::Config` and so on. Use that type to read the settings with serde, to give a
+/// [`Credential`] from memory or a callback, or to use a client of your own; then call [`GenericCoordinator::connect`].
 ///
 /// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
 /// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which [`lead`](ElectorExt::lead)
@@ -99,39 +102,8 @@ pub use election_zk as zk;
 ///
 /// # Cancel safety
 /// Cancel safe: a session that was being opened expires with its TTL.
-pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
-    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
-    match scheme {
-        #[cfg(feature = "raft")]
-        "raft" | "rafts" => Ok(raft::RaftCoordinator::connect(url.parse()?).await?),
-        #[cfg(feature = "paxos")]
-        "paxos" | "paxos+tls" => Ok(paxos::PaxosCoordinator::connect(url.parse()?).await?),
-        #[cfg(feature = "etcd")]
-        "etcd" | "etcds" => Ok(etcd::EtcdCoordinator::connect(url.parse()?).await?),
-        #[cfg(feature = "zk")]
-        "zk" | "zks" => Ok(zk::ZkCoordinator::connect(url.parse()?).await?),
-        #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => Ok(postgres::PostgresCoordinator::connect(url.parse()?).await?),
-        #[cfg(feature = "kubernetes-any-version")]
-        "kubernetes" => Ok(kubernetes::KubernetesCoordinator::connect(url.parse()?).await?),
-        #[cfg(not(feature = "kubernetes-any-version"))]
-        "kubernetes" => Err(feature_off(scheme, "kubernetes")),
-        #[cfg(not(feature = "postgres"))]
-        "postgres" | "postgresql" => Err(feature_off(scheme, "postgres")),
-        #[cfg(not(feature = "raft"))]
-        "raft" | "rafts" => Err(feature_off(scheme, "raft")),
-        #[cfg(not(feature = "paxos"))]
-        "paxos" | "paxos+tls" => Err(feature_off(scheme, "paxos")),
-        #[cfg(not(feature = "etcd"))]
-        "etcd" | "etcds" => Err(feature_off(scheme, "etcd")),
-        #[cfg(not(feature = "zk"))]
-        "zk" => Err(feature_off(scheme, "zk")),
-        #[cfg(not(feature = "zk"))]
-        "zks" => Err(feature_off(scheme, "zk-tls")),
-        _ => Err(Error::invalid_config(format!(
-            "unknown scheme {scheme:?} in the URL: expected paxos+tls://, paxos://, kubernetes://, postgres://, rafts://, raft://, etcd://, etcds://, zk:// or zks://"
-        ))),
-    }
+pub async fn connect(url: &str) -> Result<Arc<dyn Coordinator>> {
+    (scheme::backend_of(url)?.connect)(url).await
 }
 
 /// Ends the session that a [session file](SessionFile) names, unless it has already ended. This is for supervisors,
@@ -146,24 +118,7 @@ pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
 /// # Cancel safety
 /// Cancel safe: the session ends now or with its TTL.
 pub async fn end_session(url: &str, handle: &str) -> Result<()> {
-    match url.split_once("://").map_or("", |(scheme, _)| scheme) {
-        #[cfg(feature = "raft")]
-        "raft" | "rafts" => raft::RaftCoordinator::end_session(url.parse()?, handle).await,
-        #[cfg(feature = "paxos")]
-        "paxos" | "paxos+tls" => paxos::PaxosCoordinator::end_session(url.parse()?, handle).await,
-        #[cfg(feature = "etcd")]
-        "etcd" | "etcds" => etcd::EtcdCoordinator::end_session(url.parse()?, handle).await,
-        #[cfg(feature = "zk")]
-        "zk" | "zks" => zk::ZkCoordinator::end_session(url.parse()?, handle).await,
-        #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => postgres::PostgresCoordinator::end_session(url.parse()?, handle).await,
-        #[cfg(feature = "kubernetes-any-version")]
-        "kubernetes" => kubernetes::KubernetesCoordinator::end_session(url.parse()?, handle).await,
-        scheme => {
-            let _ = handle;
-            Err(Error::invalid_config(format!("no backend of this build has the scheme {scheme:?}")))
-        }
-    }
+    (scheme::backend_of(url)?.end_session)(url, handle).await
 }
 
 /// Completes on Ctrl-C or SIGTERM (as sent by systemd, Docker and Kubernetes). Pass it to
@@ -186,14 +141,6 @@ pub async fn shutdown_signal() {
     }
     #[cfg(not(unix))]
     tokio::signal::ctrl_c().await.expect("failed to install the Ctrl-C handler");
-}
-
-#[allow(dead_code, reason = "unused if every backend is enabled")]
-fn feature_off(scheme: &str, feature: &str) -> Error {
-    Error::invalid_config(format!(
-        "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: \
-         build with `--features {feature}`"
-    ))
 }
 
 /// Runs the Rust blocks of these pages as doc tests.

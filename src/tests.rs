@@ -6,10 +6,7 @@ async fn an_unknown_scheme_is_rejected_with_the_known_ones() {
         let error = connect(url).await.unwrap_err();
         assert_eq!(error.kind(), Kind::InvalidConfig);
         let text = error.to_string();
-        assert!(
-            text.contains("postgres://, rafts://, raft://, etcd://, etcds://, zk:// or zks://"),
-            "{text}"
-        );
+        assert!(text.contains("expected postgres://, postgresql://, kubernetes://, etcd://"), "{text}");
         assert!(!text.contains("secret"), "{text}");
     }
 }

@@ -86,7 +86,7 @@ pub(crate) fn follow(
         elector.observe().chain(pause)
     };
     let states = stream::repeat(elector).flat_map(observation).map(|event| match event {
-        Ok(LeaderEvent::Elected(election::Leader { id, value, token })) => {
+        Ok(LeaderEvent::Elected(election::Leader { id, value, token, .. })) => {
             Ok(State::Elected(Leader { candidate: Candidate::new(&id, &value), token }))
         }
         Ok(LeaderEvent::Vacant) => Ok(State::Vacant),

@@ -18,6 +18,7 @@ const FIRST_DEADLINE: u64 = 16;
 
 /// The reason a leadership ended. A loss is final: to lead again, start a new campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+#[non_exhaustive]
 pub enum Loss {
     /// The service ended the session.
     #[error("the service ended the session")]

@@ -157,6 +157,7 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
 /// service. Only its own [`check`](crate::LeadershipHandle::check) is authoritative. If you forward requests to the
 /// leader, avoid loops: reject a request that was already forwarded to you.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Leader {
     /// The candidate's id. For a candidate of another client (`etcdctl elect`, Curator's `LeaderLatch`) it
     /// is the name of its record.
@@ -177,6 +178,7 @@ impl Leader {
 
 /// An entry of an election's queue, as returned by [`Coordinator::candidates`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CandidateStatus {
     /// The candidate's id, as in [`Leader`].
     pub id: String,

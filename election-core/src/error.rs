@@ -10,6 +10,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum Kind {
     /// The coordination service cannot be reached, or has no quorum. Retryable.
     Unavailable,
@@ -76,6 +77,7 @@ impl fmt::Display for Kind {
 
 /// The operation that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum Operation {
     /// Parsing or validating a configuration, a name or a URL.
     Configure,

@@ -29,7 +29,7 @@ use crate::fencing::FencingToken;
 use crate::timing::Timing;
 use watchdog::{Wait, Watchdog};
 
-/// A type-erased [`Candidacy`](crate::backend::Candidacy): the leader's record in the coordination service.
+/// A type-erased `Candidacy`: the leader's record in the coordination service.
 pub(crate) trait LeaderRecord: Send + Sync {
     /// As [`CandidateRecord::set_value`](crate::backend::CandidateRecord::set_value).
     fn set_value(&self, value: Bytes) -> BoxFuture<'static, Result<()>>;
@@ -305,7 +305,8 @@ impl LeadershipHandle {
     #[must_use]
     pub fn cancellation_token(&self) -> CancellationToken {
         let cancelled = self.0.cancelled.get_or_init(|| {
-            let (handle, cancelled) = (self.clone(), CancellationToken::new());
+            let handle = self.clone();
+            let cancelled = CancellationToken::new();
             let cancel = cancelled.clone();
             self.0.session.spawn(async move {
                 handle.lost().await;

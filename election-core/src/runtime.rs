@@ -31,24 +31,6 @@ pub fn runtime() -> Handle {
     RUNTIME.handle().clone()
 }
 
-/// Runs `future` on a task of [`runtime`], and returns its output.
-///
-/// Use it for work that must go on if the caller stops polling without dropping its future. Run directly, such a future
-/// could keep a session open after `close`, or leave a response unread that blocks all later ones on its connection.
-///
-/// # Errors
-/// The error of `future`, or [`Kind::Unexpected`] during `operation` if it panics.
-///
-/// # Cancel safety
-/// Dropping the returned future drops `future`, soon afterwards.
-pub async fn run_on_task<T: Send + 'static>(
-    operation: Operation,
-    future: impl Future<Output = Result<T>> + Send + 'static,
-) -> Result<T> {
-    let _ = operation;
-    run_on(&runtime(), future).await
-}
-
 /// Runs `future` on a task of `runtime`, and returns its output. Dropping the returned future drops it, soon afterwards.
 ///
 /// On the caller's task, a future that is no longer polled could keep a session open after `close`, or leave a response

@@ -115,7 +115,8 @@ impl SessionFile {
 
     /// No `fsync`: the file is of no use after a reboot.
     fn write(&self, session: String) -> io::Result<()> {
-        let (url, directory) = (self.url.clone(), self.directory.clone());
+        let url = self.url.clone();
+        let directory = self.directory.clone();
         let contents = Contents { url, directory, session, owner: Owner::current()? };
         if Contents::read(&self.path).is_ok_and(|found| found == contents) {
             return Ok(());

@@ -10,6 +10,7 @@ use crate::error::{Error, Result};
 /// [`validity`](Self::validity): `ttl` × (1 − `drift`) − `margin`. This is a lease as in Gray and Cheriton, "Leases"
 /// (SOSP 1989), except that it assumes a bound on how far the clocks' rates differ, not on their offset.
 #[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
 pub struct Timing {
     /// How long the service keeps a session that is not renewed. Must not exceed the TTL that the service granted.
     pub ttl: Duration,
@@ -47,8 +48,8 @@ impl Timing {
             return Self { drift, ..self };
         }
         let left = (1.0 - drift) / (1.0 - self.drift);
-        let (renew_every, attempt_timeout) =
-            (self.renew_every.mul_f64(left), self.attempt_timeout.mul_f64(left));
+        let renew_every = self.renew_every.mul_f64(left);
+        let attempt_timeout = self.attempt_timeout.mul_f64(left);
         Self { drift, renew_every, attempt_timeout, ..self }
     }
 
@@ -95,7 +96,8 @@ impl Timing {
                  both must be above zero"
             )));
         }
-        let (found, needed) = (self.validity(), self.needed(proof_lag));
+        let found = self.validity();
+        let needed = self.needed(proof_lag);
         if found < needed {
             return Err(Error::invalid_config(format!(
                 "these timings lose leadership when one renewal fails: ttl {ttl:?} × (1 − drift {drift}) − \

@@ -25,27 +25,19 @@ fn drift() -> impl Strategy<Value = f64> {
     prop_oneof![4 => 0.0..0.5, 1 => 0.0..1.0, 1 => any::<f64>(), 1 => Just(f64::NAN), 1 => Just(1.0 - f64::EPSILON)]
 }
 
+fn timing_of(fields: (Duration, Duration, Duration, f64, Duration)) -> Timing {
+    let mut timing = Timing::for_ttl(Duration::ZERO);
+    (timing.ttl, timing.renew_every, timing.attempt_timeout, timing.drift, timing.margin) = fields;
+    timing
+}
+
 fn timing() -> impl Strategy<Value = Timing> {
-    let any = (duration(), duration(), duration(), drift(), duration()).prop_map(
-        |(ttl, renew_every, attempt_timeout, drift, margin)| Timing {
-            ttl,
-            renew_every,
-            attempt_timeout,
-            drift,
-            margin,
-        },
-    );
+    let any = (duration(), duration(), duration(), drift(), duration()).prop_map(timing_of);
     // Close to the default proportions; otherwise almost every case would be rejected.
     let near = (20u64..100_000, 1u32..8, 1u32..12, 0.0..0.3, 0u32..30).prop_map(
         |(ttl, renew, attempt, drift, margin)| {
             let ttl = Duration::from_millis(ttl);
-            Timing {
-                ttl,
-                renew_every: ttl / renew,
-                attempt_timeout: ttl / attempt,
-                drift,
-                margin: ttl * margin / 100,
-            }
+            timing_of((ttl, ttl / renew, ttl / attempt, drift, ttl * margin / 100))
         },
     );
     prop_oneof![any, near]
@@ -62,7 +54,7 @@ proptest! {
     fn a_timing_is_refused_with_a_reason_or_safe(timing in timing(), proof_lag in prop_oneof![0u32..3, any::<u32>()]) {
         // Neither may panic on any input.
         let (validity, needed) = (timing.validity(), timing.needed(proof_lag));
-        let Timing { ttl, renew_every, attempt_timeout, drift, margin } = timing;
+        let Timing { ttl, renew_every, attempt_timeout, drift, margin, .. } = timing;
         match timing.validate(proof_lag) {
             Ok(()) => {
                 // Even on the slowest clock that the drift allows, validity plus margin must not exceed the TTL.

@@ -234,7 +234,7 @@ fn session_timings_are_valid_for_every_ttl_and_drift() {
         for drift in [0.0, 0.01, 0.3] {
             let mut config = Config::new(["[::1]:1"]).with_ttl(Duration::from_millis(millis));
             config.session.drift = drift;
-            config.validate().unwrap();
+            config.group().timing().validate(0).unwrap();
         }
     }
 }

@@ -149,7 +149,7 @@ async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
                 _ => (RaftOptions::new(ELECT), ttl),
             };
             let member = options.nodes(1).embedded_in(ELECT.as_ref(), arguments);
-            Arc::new(RaftService::over(RaftCluster::start(member).await?, ttl)?)
+            Arc::new(RaftService::over(RaftCluster::start(member).await?, ttl).await?)
         }
         other => bail!("{other} cannot be shared by processes"),
     };

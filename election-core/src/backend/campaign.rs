@@ -72,7 +72,7 @@ impl<B: Backend> Campaign<B> {
                 caller.unless_gone(state.campaign(record.wait(position))).await?
             }
         };
-        let leadership = candidacy.win(self.election, self.candidate, token)?;
+        let leadership = candidacy.win(self.candidate, token)?;
         record.elected(leadership.handle());
         Ok(leadership)
     }

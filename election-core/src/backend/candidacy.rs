@@ -1,7 +1,6 @@
-//! [`Candidacy`]: a guard that removes a candidate's record, however its campaign or leadership ends.
+//! [`CandidateRecord`], and [`Candidacy`]: the guard that removes the record, however its campaign or leadership ends.
 
 use std::any::Any;
-use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -37,25 +36,18 @@ pub trait CandidateRecord: Send + Sync + 'static {
     ///
     /// Return [`Break`](ControlFlow::Break) with the outcome, or [`Continue`](ControlFlow::Continue) if it is safe to
     /// try again. That is done with backoff, until the timeout has passed or the campaign is dropped.
-    fn join(&self) -> impl Future<Output = ControlFlow<Result<Joined<Self::Position>>, Error>> + Send {
-        pending()
-    }
+    fn join(&self) -> impl Future<Output = ControlFlow<Result<Joined<Self::Position>>, Error>> + Send;
 
     /// Waits until the record is first in the queue, and returns the token. It is dropped when the campaign is, and when
     /// the session ends.
     ///
     /// # Errors
     /// [`Kind::SessionLost`] as soon as the record is known to be gone.
-    fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send {
-        drop(position);
-        pending()
-    }
+    fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send;
 
     /// Takes the leadership that the record has won. [`depose`](super::depose) it as soon as the record is gone, which
     /// it may be already.
-    fn elected(&self, leadership: LeadershipHandle) {
-        drop(leadership);
-    }
+    fn elected(&self, leadership: LeadershipHandle);
 
     /// Makes one attempt to replace the record's value. Calls never overlap, but can be dropped at any point.
     ///
@@ -124,7 +116,7 @@ pub(super) async fn acquire(
 /// Create it **before** sending the request that creates the record. The record is removed when the guard is dropped,
 /// or when the leadership returned by [`win`](Self::win) ends. Removal is retried in the background, with backoff,
 /// until it is confirmed or the session ends, which removes all its records.
-pub struct Candidacy<R: CandidateRecord> {
+pub(super) struct Candidacy<R: CandidateRecord> {
     /// Taken when the removal begins.
     record: Option<Arc<R>>,
     context: Arc<Context>,
@@ -151,21 +143,6 @@ impl Context {
 
 impl<R: CandidateRecord> Candidacy<R> {
     /// Arms the removal of `record`.
-    #[must_use]
-    pub fn new(session: Arc<SessionState>, timeout: Duration, record: R) -> Self {
-        let election = ElectionName::new("unknown").expect("valid");
-        let context = Context {
-            session,
-            backend: "unknown",
-            election,
-            timeout,
-            writing: Default::default(),
-            _coordinator: Arc::new(()),
-        };
-        Self { record: Some(Arc::new(record)), context: Arc::new(context) }
-    }
-
-    /// Arms the removal of `record`.
     pub(super) fn arm<B: Backend>(
         coordinator: &Arc<Shared<B>>,
         session: Arc<SessionState>,
@@ -184,23 +161,14 @@ impl<R: CandidateRecord> Candidacy<R> {
     }
 
     /// Returns the record.
-    #[must_use]
-    pub fn record(&self) -> &Arc<R> {
+    pub(super) fn record(&self) -> &Arc<R> {
         self.record.as_ref().expect("the record is taken only when the candidacy ends")
     }
 
-    /// Converts the candidacy into a leadership. Call this only after one read, at a single revision, has shown that
-    /// the record exists and is first in the queue.
-    ///
-    /// # Errors
-    /// If the session has ended.
-    pub fn win(
-        self,
-        election: ElectionName,
-        candidate: Candidate,
-        token: FencingToken,
-    ) -> Result<Leadership> {
-        Leadership::new(election, candidate, token, self.context.session.clone(), Box::new(self))
+    /// Converts the candidacy into a leadership. Fails if the session has ended.
+    pub(super) fn win(self, candidate: Candidate, token: FencingToken) -> Result<Leadership> {
+        let Context { election, session, .. } = &*self.context;
+        Leadership::new(election.clone(), candidate, token, session.clone(), Box::new(self))
     }
 
     fn remove_in_background(&mut self, confirm: Option<oneshot::Sender<Result<()>>>) {
@@ -249,12 +217,6 @@ impl<R: CandidateRecord> LeaderRecord for Candidacy<R> {
 impl<R: CandidateRecord> Drop for Candidacy<R> {
     fn drop(&mut self) {
         self.remove_in_background(None);
-    }
-}
-
-impl<R: CandidateRecord> fmt::Debug for Candidacy<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Candidacy").field("session", &self.context.session).finish_non_exhaustive()
     }
 }
 

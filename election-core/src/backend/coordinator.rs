@@ -1,28 +1,24 @@
 //! [`GenericCoordinator`]: the one implementation of [`Coordinator`] and [`Elector`], on any [`Backend`].
 
-use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::TryStreamExt;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::time::sleep;
 
 use super::campaign::campaign;
-use super::{CandidateRecord, LeaderFeed, Observe, Observers, SessionService, Sessions, observe};
-use crate::backoff::Backoff;
+use super::observe::{Observers, observe};
+use super::{CandidateRecord, LeaderFeed, SessionService, Sessions};
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::{BootClock, Clock};
 use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
 use crate::elector_ext::ElectorExt;
-use crate::error::{Error, Operation, Result};
+use crate::error::{Operation, Result};
 use crate::leader_status::{LeaderStatus, Statuses};
 use crate::leadership::Leadership;
-use crate::log_throttle::log_due;
 use crate::runtime::{run_on, runtime};
 use crate::session_options::SessionOptions;
 
@@ -120,9 +116,9 @@ pub(crate) struct Shared<B: Backend> {
     pub(crate) backend: Arc<B>,
     pub(crate) sessions: Sessions<B>,
     pub(super) runtime: Handle,
-    observers: Observers,
+    pub(super) observers: Observers,
     statuses: Statuses,
-    clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<dyn Clock>,
 }
 
 impl<B: Backend> GenericCoordinator<B> {
@@ -163,7 +159,7 @@ impl<B: Backend> GenericCoordinator<B> {
             backend,
             sessions,
             runtime: Handle::current(),
-            observers: Observers::new(),
+            observers: Observers::default(),
             statuses: Statuses::default(),
             clock,
         };
@@ -225,7 +221,7 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
         let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
         let shared = self.0.clone();
         let list = async move {
-            shared.sessions.check_open(Operation::Observe)?;
+            shared.sessions.check_open()?;
             shared.backend.list(&shared.sessions, &election).await
         };
         let listed = run_on(&self.0.runtime, list).await;
@@ -308,49 +304,5 @@ impl<B: Backend> Elector for GenericElector<B> {
 
     fn status(&self) -> LeaderStatus {
         self.status.clone()
-    }
-}
-
-impl<B: Backend> Observe for Shared<B> {
-    const BACKEND: &'static str = B::BACKEND;
-
-    fn observers(&self) -> &Observers {
-        &self.observers
-    }
-
-    async fn closed(&self) {
-        self.sessions.closed().await;
-    }
-
-    /// Follows an election across outages.
-    async fn follow(&self, election: &ElectionName, feed: &mut LeaderFeed) -> Result<Infallible> {
-        let longest = (self.backend.options().ttl / 6).min(Duration::from_secs(1));
-        let mut backoff = Backoff::new(longest / 64, longest);
-        loop {
-            let followed = self.backend.follow(&self.sessions, election, feed).await;
-            if feed.take_progress() {
-                backoff.reset();
-            }
-            let is_outage = followed.is_err();
-            if let Err(error) = followed {
-                if !error.is_retryable() || feed.has_failed() {
-                    return Err(error);
-                }
-                log_outage(&error.within(B::BACKEND, Operation::Observe, election.as_str()));
-                feed.disconnected(self.clock.now());
-            }
-            tokio::select! {
-                () = sleep(backoff.next_delay()) => {}
-                // The service may be back, so try before a new observer is told anything.
-                () = feed.read_requested(), if is_outage => {}
-            }
-        }
-    }
-}
-
-fn log_outage(error: &Error) {
-    // By reason, not by election: an outage affects all elections.
-    if log_due(&error.reason()) {
-        tracing::warn!(%error, "cannot observe, retrying");
     }
 }

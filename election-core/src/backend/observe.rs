@@ -1,81 +1,30 @@
 //! Observers: one task watches an election on behalf of all its observers in the process.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
 use futures::stream::{self, StreamExt, unfold};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::time::sleep;
 
+use super::Backend;
+use super::coordinator::Shared;
+use crate::backoff::Backoff;
 use crate::candidate::ElectionName;
 use crate::clock::Instant;
 use crate::elector::{Leader, LeaderEvent, LeaderEvents};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
+use crate::log_throttle::log_due;
 
-/// The backend's part of observing an election. [`observe`] builds the observers' streams on it.
-pub trait Observe: Send + Sync + 'static {
-    /// The name of the backend, for errors.
-    const BACKEND: &'static str;
+/// The elections that are observed through one coordinator.
+#[derive(Default)]
+pub(super) struct Observers(Mutex<HashMap<ElectionName, Weak<SharedWatch>>>);
 
-    /// Returns the coordinator's registry of observed elections.
-    fn observers(&self) -> &Observers;
-
-    /// Waits until the coordinator is closed.
-    fn closed(&self) -> impl Future<Output = ()> + Send;
-
-    /// Watches an election for all its observers in the process. The future is dropped with the last observer.
-    ///
-    /// An implementation must:
-    ///
-    /// - [publish](LeaderFeed::publish) each change that the service reports, in order;
-    /// - respond to a [read request](LeaderFeed::read_requested) with a linearizable read, and
-    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because the watch may lag, and not
-    ///   yet show a leader that was elected before the observation began;
-    /// - report [`disconnected`](LeaderFeed::disconnected) while the service is unreachable, and keep trying.
-    ///
-    /// # Errors
-    /// If watching cannot continue. If the error is retryable, a new observation may succeed.
-    fn follow(
-        &self,
-        election: &ElectionName,
-        feed: &mut LeaderFeed,
-    ) -> impl Future<Output = Result<Infallible>> + Send;
-}
-
-/// The registry of the elections observed through one coordinator.
-pub struct Observers {
-    watches: Mutex<HashMap<ElectionName, Weak<SharedWatch>>>,
-    runtime: Handle,
-}
-
-impl Observers {
-    /// Creates an empty registry. Its watches run on the current runtime: see [`runtime`](super::runtime).
-    ///
-    /// # Panics
-    /// If called outside a tokio runtime.
-    #[must_use]
-    pub fn new() -> Self {
-        Self { watches: Mutex::default(), runtime: Handle::current() }
-    }
-}
-
-impl Default for Observers {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl fmt::Debug for Observers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Observers").finish_non_exhaustive()
-    }
-}
-
-/// Implements [`Elector::observe`](crate::Elector::observe) for a backend. The stream keeps the coordinator alive.
-pub fn observe<O: Observe>(coordinator: Arc<O>, election: ElectionName) -> LeaderEvents {
+/// Implements [`Elector::observe`](crate::Elector::observe). The stream keeps the coordinator alive.
+pub(super) fn observe<B: Backend>(coordinator: Arc<Shared<B>>, election: ElectionName) -> LeaderEvents {
     let begin = async move {
         let observer = Observer::new(shared_watch(&coordinator, &election));
         unfold(Some((coordinator, election, observer)), |observation| async {
@@ -83,9 +32,7 @@ pub fn observe<O: Observe>(coordinator: Arc<O>, election: ElectionName) -> Leade
             match observer.next().await {
                 Ok(event) => Some((Ok(event), Some((coordinator, election, observer)))),
                 Err(error) => {
-                    let error =
-                        error.with_backend(O::BACKEND).during(Operation::Observe).with_election(&election);
-                    Some((Err(error), None))
+                    Some((Err(error.within(B::BACKEND, Operation::Observe, election.as_str())), None))
                 }
             }
         })
@@ -94,9 +41,8 @@ pub fn observe<O: Observe>(coordinator: Arc<O>, election: ElectionName) -> Leade
 }
 
 /// Returns the shared watch of an election, and starts it if there is none.
-fn shared_watch<O: Observe>(coordinator: &Arc<O>, election: &ElectionName) -> Arc<SharedWatch> {
-    let observers = coordinator.observers();
-    let mut all = observers.watches.lock().unwrap_or_else(PoisonError::into_inner);
+fn shared_watch<B: Backend>(coordinator: &Arc<Shared<B>>, election: &ElectionName) -> Arc<SharedWatch> {
+    let mut all = coordinator.observers.0.lock().unwrap_or_else(PoisonError::into_inner);
     // A watch that has failed is replaced, because a new one may succeed.
     if let Some(shared) =
         all.get(election).and_then(Weak::upgrade).filter(|one| !one.read_requests.is_closed())
@@ -109,22 +55,55 @@ fn shared_watch<O: Observe>(coordinator: &Arc<O>, election: &ElectionName) -> Ar
     }
     let (mut feed, shared) = LeaderFeed::new();
     all.insert(election.clone(), Arc::downgrade(&shared));
-    let (coordinator, election, mut observers_left) =
-        (coordinator.clone(), election.clone(), feed.read_requests.clone());
-    observers.runtime.spawn(async move {
+    let mut observers_left = feed.read_requests.clone();
+    let election = election.clone();
+    let runtime = &coordinator.runtime;
+    let coordinator = coordinator.clone();
+    runtime.spawn(async move {
         let unobserved = async { while observers_left.changed().await.is_ok() {} };
         let error = tokio::select! {
             biased;
-            () = coordinator.closed() => Error::new(Kind::Closed, Operation::Observe),
+            () = coordinator.sessions.closed() => Error::new(Kind::Closed, Operation::Observe),
             () = unobserved => return,
-            stopped = coordinator.follow(&election, &mut feed) => {
-                let Err(error) = stopped;
-                error
-            }
+            error = follow(&coordinator, &election, &mut feed) => error,
         };
         feed.state.send_modify(|state| state.ended = Some(error));
     });
     shared
+}
+
+/// Follows an election across outages, and returns the error that ends the observation.
+async fn follow<B: Backend>(
+    coordinator: &Shared<B>,
+    election: &ElectionName,
+    feed: &mut LeaderFeed,
+) -> Error {
+    let Shared { backend, sessions, clock, .. } = coordinator;
+    let longest = (backend.options().ttl / 6).min(Duration::from_secs(1));
+    let mut backoff = Backoff::new(longest / 64, longest);
+    loop {
+        let followed = backend.follow(sessions, election, feed).await;
+        if std::mem::take(&mut feed.has_published) {
+            backoff.reset();
+        }
+        let is_outage = followed.is_err();
+        if let Err(error) = followed {
+            if !error.is_retryable() || feed.has_failed {
+                return error;
+            }
+            // By reason, not by election: an outage affects all elections.
+            if log_due(&format!("observe: {}", error.reason())) {
+                let error = error.within(B::BACKEND, Operation::Observe, election.as_str());
+                tracing::warn!(%error, "cannot observe, retrying");
+            }
+            feed.disconnected(clock.now());
+        }
+        tokio::select! {
+            () = sleep(backoff.next_delay()) => {}
+            // The service may be back, so try before a new observer is told anything.
+            () = feed.read_requested(), if is_outage => {}
+        }
+    }
 }
 
 /// The watch shared by the observers of one election. Its task ends when the last observer is dropped.
@@ -144,14 +123,15 @@ struct WatchState {
     ended: Option<Error>,
 }
 
-/// The channel through which [`Observe::follow`] publishes an election's state to its observers.
+/// The channel through which [`Backend::follow`] publishes an election's state to its observers.
 pub struct LeaderFeed {
     read_requests: watch::Receiver<u64>,
     state: watch::Sender<WatchState>,
     served: u64,
     highest: Option<FencingToken>,
     down_since: Option<Instant>,
-    has_progressed: bool,
+    /// Whether the current call of `follow` has published a state.
+    has_published: bool,
     has_failed: bool,
 }
 
@@ -169,7 +149,7 @@ impl LeaderFeed {
             served: 0,
             highest: None,
             down_since: None,
-            has_progressed: false,
+            has_published: false,
             has_failed: false,
         };
         (feed, Arc::new(SharedWatch { read_requests, state: receiver }))
@@ -230,7 +210,7 @@ impl LeaderFeed {
             self.highest = Some(token);
         }
         self.down_since = None;
-        self.has_progressed = true;
+        self.has_published = true;
         self.send(leader.map_or(LeaderEvent::Vacant, LeaderEvent::Elected));
         Ok(())
     }
@@ -243,19 +223,10 @@ impl LeaderFeed {
     }
 
     /// Makes `error` end the observers' streams although it is retryable: this watch cannot go on, but a new one may
-    /// succeed. Return it from [`follow`](super::Backend::follow).
+    /// succeed. Return it from [`Backend::follow`].
     pub fn fail(&mut self, error: Error) -> Error {
         self.has_failed = true;
         error
-    }
-
-    pub(super) fn has_failed(&self) -> bool {
-        self.has_failed
-    }
-
-    /// Returns whether a state was published since the last call.
-    pub(super) fn take_progress(&mut self) -> bool {
-        std::mem::take(&mut self.has_progressed)
     }
 
     fn send(&self, event: LeaderEvent) {

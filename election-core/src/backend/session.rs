@@ -64,22 +64,12 @@ pub trait SessionService: Send + Sync + 'static {
     }
 
     /// Returns the session's id as the service's own tools show it, for the log. It must not be a secret.
-    fn id(session: &Self::Session) -> String {
-        let _ = session;
-        String::new()
-    }
+    fn id(session: &Self::Session) -> String;
 
-    /// Returns the coordinator's session file, if it has one. [`Sessions`] keeps the [`handle`](Self::handle) in it.
-    fn session_file(&self) -> Option<&SessionFile> {
-        None
-    }
-
-    /// Returns what another process needs, besides the URL, to end this session with the backend's `end_session`. It
+    /// Returns what another process needs, besides the URL, to end this session with
+    /// [`Backend::end_session`](super::Backend::end_session). It
     /// must never come to mean another session, and must grant no more than this process may do.
-    fn handle(session: &Self::Session) -> String {
-        let _ = session;
-        String::new()
-    }
+    fn handle(session: &Self::Session) -> String;
 }
 
 /// Returns the error for a [handle](SessionService::handle) that `backend` cannot parse. It may contain a secret, so it
@@ -119,17 +109,6 @@ pub struct Sessions<S: SessionService> {
 }
 
 impl<S: SessionService> Sessions<S> {
-    /// Spawns the session task on the current runtime: see [`runtime`](super::runtime). `timeout` is how long a
-    /// campaign waits for a session.
-    ///
-    /// # Panics
-    /// If called outside a tokio runtime.
-    #[must_use]
-    pub fn start(service: S, timeout: Duration) -> Self {
-        let file = service.session_file().cloned();
-        Self::spawn(Arc::new(service), timeout, file)
-    }
-
     /// Spawns the session task on the current runtime. `timeout` is how long a campaign waits for a session.
     pub(super) fn spawn(service: Arc<S>, timeout: Duration, file: Option<SessionFile>) -> Self {
         let (phase, phases) = watch::channel(Phase::Opening(None));
@@ -148,26 +127,10 @@ impl<S: SessionService> Sessions<S> {
         Self { phase: phases, wanted, closing, timeout, task }
     }
 
-    /// Waits for the first session. Call this before returning a new coordinator.
-    ///
-    /// A retryable error is logged and not returned, because the service may start after this process.
-    ///
-    /// # Errors
-    /// If opening the session failed with a non-retryable error.
-    pub async fn connected(&self) -> Result<()> {
-        match self.current(Operation::Connect).await {
-            Err(error) if error.is_retryable() => {
-                tracing::warn!(%error, "not connected yet: retrying in the background");
-                Ok(())
-            }
-            connected => connected.map(drop),
-        }
-    }
-
     /// Returns the current session, waiting for one if necessary.
     ///
     /// # Errors
-    /// [`Kind::Closed`] after [`close`](Self::close). Otherwise the error of the last attempt to open a session: after
+    /// [`Kind::Closed`] if the coordinator is closed. Otherwise the error of the last attempt to open a session: after
     /// the timeout if it is retryable, immediately if not.
     ///
     /// # Cancel safety
@@ -181,7 +144,8 @@ impl<S: SessionService> Sessions<S> {
     /// decides: `true` returns that error, `false` triggers one new attempt first.
     async fn find(&self, mut accept_error: bool) -> Result<Arc<S::Session>> {
         let mut phases = self.phase.clone();
-        let (mut until, mut overdue) = (Instant::now() + self.timeout, false);
+        let mut until = Instant::now() + self.timeout;
+        let mut overdue = false;
         loop {
             // The task has panicked, or its runtime has ended.
             let gone = phases.has_changed().is_err();
@@ -219,14 +183,8 @@ impl<S: SessionService> Sessions<S> {
         }
     }
 
-    /// Immediately ends all leaderships, then removes the session and its records from the service.
-    ///
-    /// # Errors
-    /// If the service did not confirm the removal. The session then expires with its TTL.
-    ///
-    /// # Cancel safety
-    /// Once the future has been polled, dropping it loses only the confirmation.
-    pub async fn close(&self) -> Result<()> {
+    /// Implements [`Coordinator::close`](crate::Coordinator::close).
+    pub(super) async fn close(&self) -> Result<()> {
         self.closing.send_replace(true);
         // End the leaderships now, not when the task next runs.
         if let Phase::Open(session) = &*self.phase.borrow() {
@@ -244,33 +202,13 @@ impl<S: SessionService> Sessions<S> {
     }
 
     /// Waits until the coordinator is closed.
-    ///
-    /// # Cancel safety
-    /// Cancel safe.
-    pub fn closed(&self) -> impl Future<Output = ()> + Send + use<S> {
-        let mut phases = self.phase.clone();
-        async move {
-            let _ = phases.wait_for(|phase| matches!(phase, Phase::Closed(_))).await;
-        }
+    pub(super) async fn closed(&self) {
+        let _ = self.phase.clone().wait_for(|phase| matches!(phase, Phase::Closed(_))).await;
     }
 
-    /// Waits until a closed or dropped coordinator has removed its last session, or has failed to.
-    ///
-    /// # Cancel safety
-    /// Cancel safe.
-    pub fn finished(&self) -> impl Future<Output = ()> + Send + use<S> {
-        let mut phases = self.phase.clone();
-        async move {
-            let _ = phases.wait_for(|phase| matches!(phase, Phase::Closed(Some(_)))).await;
-        }
-    }
-
-    /// Checks that the coordinator is not closed.
-    ///
-    /// # Errors
-    /// [`Kind::Closed`] if [`close`](Self::close) was called.
-    pub fn check_open(&self, operation: Operation) -> Result<()> {
-        if *self.closing.borrow() { Err(closed().with_backend(S::BACKEND).during(operation)) } else { Ok(()) }
+    /// Fails if [`close`](Self::close) was called.
+    pub(super) fn check_open(&self) -> Result<()> {
+        if *self.closing.borrow() { Err(closed()) } else { Ok(()) }
     }
 
     /// Aborts the task without any cleanup, to simulate a process crash.
@@ -416,7 +354,8 @@ impl<S: SessionService> SessionTask<S> {
     /// Renews the session periodically. Returns only if it is unused and [`SessionService::ENDS_UNUSED`] is set.
     async fn renew(&self, session: &Arc<S::Session>) {
         let state = state::<S>(session);
-        let (clock, timing) = (state.clock(), state.timing());
+        let clock = state.clock();
+        let timing = state.timing();
         let longest = timing.attempt_timeout.min(Duration::from_millis(500));
         let mut backoff = Backoff::new(longest / 64, longest);
         let mut sent = state.opened();
@@ -466,7 +405,9 @@ impl<S: SessionService> SessionTask<S> {
 
     /// Removes an ended session from the service after the delay `after`.
     fn close(&mut self, session: Arc<S::Session>, after: Duration) {
-        let (service, timeout, state) = (self.service.clone(), self.timeout, state::<S>(&session).clone());
+        let service = self.service.clone();
+        let timeout = self.timeout;
+        let state = state::<S>(&session).clone();
         self.cleanup.begin(after, async move {
             // Let pending resignations be confirmed before the session is closed.
             let _ = time::timeout(timeout, state.removed()).await;

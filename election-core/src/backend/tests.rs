@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::url::{decode, duration, encode, fraction, number, parameters};
+use super::url::{Parameter, decode, duration, encode, parameters};
 use super::{RequestLimiter, check_record_format, record_id};
 use crate::{Error, Kind, Result};
 
@@ -93,11 +93,14 @@ fn durations_and_numbers_are_parsed() {
         let error = duration("ttl", text).unwrap_err().to_string();
         assert!(error.contains(&format!("ttl is {text:?}: give a number and its unit")), "{error}");
     }
-    assert_eq!(fraction("drift", "0.05").unwrap(), 0.05);
+    assert_eq!(f64::parse("drift", "0.05".into()).unwrap(), 0.05);
     assert!(
-        fraction("drift", "fast").unwrap_err().to_string().contains("drift is \"fast\": expected a fraction")
+        f64::parse("drift", "fast".into())
+            .unwrap_err()
+            .to_string()
+            .contains("drift is \"fast\": expected a fraction")
     );
-    assert!(number::<u64>("node", "one", "give a whole number").unwrap_err().to_string().contains("node is"));
+    assert!(u64::parse("node", "one".into()).unwrap_err().to_string().contains("node is"));
 }
 
 #[test]

@@ -109,7 +109,8 @@ impl Syntax {
             let why = format!("the URL repeats its scheme: write it once, as in {scheme}://host1,host2");
             return Err(Error::invalid_config(why));
         }
-        given.push((SERVERS, decode(SERVERS, servers)?));
+        // Only a path needs encoding. Elsewhere a '%' begins the zone of an IPv6 address.
+        given.push((SERVERS, if self.has_sockets { decode(SERVERS, servers)? } else { servers.into() }));
         for parameter in parameters(query) {
             given.push(parameter?);
         }
@@ -290,22 +291,8 @@ impl Parameter for u64 {
 /// A fraction. Its range is not checked.
 impl Parameter for f64 {
     fn parse(name: &str, value: String) -> Result<Self> {
-        fraction(name, &value)
+        number(name, &value, "expected a fraction, such as 0.01 for one percent")
     }
-}
-
-/// Splits a URL into the part before the `?` and the query.
-///
-/// # Errors
-/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig) if the query contains an `@`. The `?` is then probably part of a
-/// password, which would be mistaken for a host name and logged.
-pub fn split_query(text: &str) -> Result<(&str, &str)> {
-    let (authority, query) = text.split_once('?').unwrap_or((text, ""));
-    if query.contains('@') {
-        let why = "there is an '@' after the '?': write %3F for a question mark in a password, and %40 for an '@' in a parameter";
-        return Err(Error::invalid_config(why));
-    }
-    Ok((authority, query))
 }
 
 /// Iterates over the parameters of a query, in order. Values are decoded, names are not.
@@ -360,18 +347,6 @@ pub fn duration(name: &str, text: &str) -> Result<Duration> {
     })
 }
 
-/// Parses a number. `hint` describes the expected input in the error message.
-///
-/// # Errors
-/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), quoting `name`, `text` and `hint`.
-pub fn number<T: FromStr>(name: &str, text: &str, hint: &str) -> Result<T> {
+fn number<T: FromStr>(name: &str, text: &str, hint: &str) -> Result<T> {
     text.parse().map_err(|_| Error::invalid_config(format!("{name} is {text:?}: {hint}")))
-}
-
-/// Parses a fraction, such as a drift. The range is not checked.
-///
-/// # Errors
-/// As [`number`].
-pub fn fraction(name: &str, text: &str) -> Result<f64> {
-    number(name, text, "expected a fraction, such as 0.01 for one percent")
 }

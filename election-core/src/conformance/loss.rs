@@ -130,7 +130,7 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
         stopping.send(leadership).expect("the law is running");
         pending::<Result<(), Infallible>>().await
     };
-    let mut worker = elector.lead_until(shutdown.notified(), candidate("stopping"), &work);
+    let mut worker = Box::pin(elector.lead_until(shutdown.notified(), candidate("stopping"), &work));
     let leadership = tokio::select! {
         end = &mut worker => panic!("{end:?} before the work has stopped"),
         leadership = is_stopping.recv() => leadership.expect("the work keeps its sender"),

@@ -194,7 +194,8 @@ impl State {
 
     pub(super) fn leader(&self, name: &ElectionName) -> Option<Leader> {
         let (token, record) = self.elections.get(name)?.queue.first_key_value()?;
-        let (id, value) = (record.candidate.id().to_string(), record.candidate.value().clone());
+        let id = record.candidate.id().to_string();
+        let value = record.candidate.value().clone();
         Some(Leader { id, value, token: *token })
     }
 

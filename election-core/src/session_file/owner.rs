@@ -28,7 +28,8 @@ impl Owner {
         let namespace =
             |kind| fs::read_link(format!("/proc/self/ns/{kind}")).map(|link| link.display().to_string());
         let (process, mut parent) = stat("self")?;
-        let (mut ancestors, mut child) = (Vec::new(), process);
+        let mut ancestors = Vec::new();
+        let mut child = process;
         // A "parent" that is younger than its child has reused the pid of the real one.
         while let Ok((ancestor, next)) = stat(parent)
             && ancestor.started <= child.started

@@ -71,12 +71,24 @@ impl SessionService for Service {
     async fn close(&self, _: Arc<Session>) -> Result<()> {
         self.record("close")
     }
+
+    async fn stop(&self) {
+        drop(self.record("stop"));
+    }
+
+    fn id(_: &Session) -> String {
+        String::new()
+    }
+
+    fn handle(_: &Session) -> String {
+        String::new()
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_used_session_is_renewed_and_an_unused_one_is_closed() {
     let service = Service::new();
-    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     let held = sessions.current(Operation::Campaign).await.unwrap();
     sleep(TTL * 10).await;
     assert!(held.0.valid().is_ok() && service.count("renew") >= 29);
@@ -92,8 +104,11 @@ async fn a_used_session_is_renewed_and_an_unused_one_is_closed() {
 async fn a_non_retryable_error_fails_fast_and_only_a_campaign_retries() {
     let service = Service::new();
     *service.error.lock().unwrap() = Some(Kind::PermissionDenied);
-    let sessions = Sessions::start(service.clone(), TIMEOUT);
-    assert_eq!(sessions.connected().await.unwrap_err().kind(), Kind::PermissionDenied);
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
+    assert_eq!(
+        sessions.current(Operation::Connect).await.map(drop).unwrap_err().kind(),
+        Kind::PermissionDenied
+    );
     sleep(TTL).await;
     assert_eq!(service.count("open"), 1);
     let start = Instant::now();
@@ -108,9 +123,9 @@ async fn a_non_retryable_error_fails_fast_and_only_a_campaign_retries() {
 async fn connecting_tolerates_an_outage_and_recovers() {
     let service = Service::new();
     *service.error.lock().unwrap() = Some(Kind::Unavailable);
-    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     let start = Instant::now();
-    sessions.connected().await.unwrap();
+    assert!(sessions.current(Operation::Connect).await.map(drop).unwrap_err().is_retryable());
     assert_eq!(start.elapsed(), TIMEOUT);
     *service.error.lock().unwrap() = None;
     sessions.current(Operation::Campaign).await.unwrap();
@@ -120,7 +135,7 @@ async fn connecting_tolerates_an_outage_and_recovers() {
 async fn a_session_that_was_opened_late_is_renewed_at_once() {
     let open_delay = TTL * 9 / 10;
     let service = Service { open_delay, ..Service::new() };
-    let sessions = Sessions::start(service.clone(), TTL);
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TTL, None);
     let session = sessions.current(Operation::Campaign).await.unwrap();
     sleep(Duration::from_millis(1)).await;
     assert_eq!(service.count("renew"), 1);
@@ -130,7 +145,7 @@ async fn a_session_that_was_opened_late_is_renewed_at_once() {
 #[tokio::test(start_paused = true)]
 async fn failed_renewals_are_retried_with_backoff_until_the_deadline() {
     let service = Service { renews: false, ..Service::new() };
-    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     let session = sessions.current(Operation::Campaign).await.unwrap();
     let deadline = session.0.valid().unwrap();
     assert_eq!(session.0.ended().await, Loss::Unproven);
@@ -146,7 +161,7 @@ async fn failed_renewals_are_retried_with_backoff_until_the_deadline() {
 #[tokio::test(start_paused = true)]
 async fn close_ends_the_claims_first_and_reports_to_every_caller() {
     let service = Service::new();
-    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     let session = sessions.current(Operation::Campaign).await.unwrap();
     *service.error.lock().unwrap() = Some(Kind::Unavailable);
     let closing = sessions.close();
@@ -162,12 +177,11 @@ async fn close_ends_the_claims_first_and_reports_to_every_caller() {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_coordinator_closes_its_session() {
     let service = Service::new();
-    let sessions = Sessions::start(service.clone(), TIMEOUT);
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     drop(sessions.current(Operation::Campaign).await.unwrap());
-    let finished = sessions.finished();
     drop(sessions);
-    finished.await;
-    assert_eq!(service.count("close"), 1);
+    sleep(TIMEOUT).await;
+    assert_eq!(*service.requests.lock().unwrap(), ["open", "close", "stop"]);
 }
 
 fn failure() -> Result<()> {

@@ -52,7 +52,7 @@ fn password(config: &Config) -> &[u8] {
 #[test]
 fn a_url_has_servers_a_login_and_parameters() {
     let config: Config =
-        "kv://me:p@s/s:%3F@a,b:1,[::1],[fe80::1%25eth0]:2/?ttl=1s&ttl=2s&root=/a%20b".parse().unwrap();
+        "kv://me:p@s/s:%3F@a,b:1,[::1],[fe80::1%eth0]:2/?ttl=1s&ttl=2s&root=/a%20b".parse().unwrap();
     assert_eq!(config.servers, ["a:7", "b:1", "[::1]:7", "[fe80::1%eth0]:2"]);
     assert_eq!((config.user.as_deref(), password(&config)), (Some("me"), &b"p@s/s:?"[..]));
     assert_eq!((config.session.ttl, config.root.as_deref()), (Duration::from_secs(2), Some("/a b")));

@@ -1,0 +1,75 @@
+//! Which backend a URL selects.
+
+use std::pin::Pin;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use election_core::backend::{Backend, GenericCoordinator};
+use election_core::{Coordinator, Error, Result};
+
+/// Every scheme, and the feature that it needs.
+const SCHEMES: [(&str, &str); 11] = [
+    ("postgres", "postgres"),
+    ("postgresql", "postgres"),
+    ("kubernetes", "kubernetes"),
+    ("etcd", "etcd"),
+    ("etcds", "etcd"),
+    ("zk", "zk"),
+    ("zks", "zk-tls"),
+    ("raft", "raft"),
+    ("rafts", "raft"),
+    ("paxos", "paxos"),
+    ("paxos+tls", "paxos"),
+];
+
+pub(crate) fn backend_of(url: &str) -> Result<Functions> {
+    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
+    let Some((_, feature)) = SCHEMES.into_iter().find(|(known, _)| *known == scheme) else {
+        let known = SCHEMES.map(|(scheme, _)| format!("{scheme}://")).join(", ");
+        return Err(Error::invalid_config(format!("unknown scheme {scheme:?} in the URL: expected {known}")));
+    };
+    let enabled: &[(&str, Functions)] = &[
+        #[cfg(feature = "postgres")]
+        ("postgres", Functions::of::<election_postgres::Postgres>()),
+        #[cfg(feature = "kubernetes-any-version")]
+        ("kubernetes", Functions::of::<election_kubernetes::Kubernetes>()),
+        #[cfg(feature = "etcd")]
+        ("etcd", Functions::of::<election_etcd::Etcd>()),
+        #[cfg(feature = "zk")]
+        ("zk", Functions::of::<election_zk::Zk>()),
+        #[cfg(feature = "zk-tls")]
+        ("zk-tls", Functions::of::<election_zk::Zk>()),
+        #[cfg(feature = "raft")]
+        ("raft", Functions::of::<election_raft::Raft>()),
+        #[cfg(feature = "paxos")]
+        ("paxos", Functions::of::<election_paxos::Paxos>()),
+    ];
+    enabled.iter().find(|(name, _)| *name == feature).map(|(_, functions)| *functions).ok_or_else(|| {
+        Error::invalid_config(format!(
+            "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: build with `--features \
+             {feature}`"
+        ))
+    })
+}
+
+/// Boxed, so that a backend is compiled once, here, and not in every crate that awaits it.
+type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+
+/// What the facade does with a backend's URL.
+#[derive(Clone, Copy)]
+pub(crate) struct Functions {
+    pub(crate) connect: fn(&str) -> Call<'_, Arc<dyn Coordinator>>,
+    pub(crate) end_session: for<'a> fn(&'a str, &'a str) -> Call<'a, ()>,
+}
+
+impl Functions {
+    #[allow(dead_code, reason = "unused if no backend is enabled")]
+    fn of<B: Backend<Config: FromStr<Err = Error>>>() -> Self {
+        Self {
+            connect: |url| Box::pin(async { Ok(GenericCoordinator::<B>::connect(url.parse()?).await? as _) }),
+            end_session: |url, handle| {
+                Box::pin(async { GenericCoordinator::<B>::end_session(url.parse()?, handle).await })
+            },
+        }
+    }
+}
