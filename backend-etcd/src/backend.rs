@@ -1,10 +1,10 @@
 //! [`Etcd`]: the backend, as core's coordinator sees it.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Sessions};
+use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Mutex, Sessions};
 use election_core::{Candidate, CandidateStatus, ElectionName, Result, SessionOptions};
 use tokio::task::JoinSet;
 

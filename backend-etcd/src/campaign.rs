@@ -10,11 +10,11 @@
 
 use std::convert::Infallible;
 use std::ops::ControlFlow::{self, Break, Continue};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, RequestLimiter, log_due, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mutex, RequestLimiter, log_due, log_waiting};
 use election_core::{
     Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
@@ -85,22 +85,18 @@ impl OwnKey {
         self.record.get().expect("the join has succeeded")
     }
 
-    fn attempts(&self) -> MutexGuard<'_, Attempts> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the current lease, and keeps it from being revoked.
     fn hold_lease(&self) -> i64 {
         let lease = self.session.lease();
         let id = lease.0;
-        self.attempts().held.push(lease);
+        self.attempts.lock().held.push(lease);
         id
     }
 
     /// Registers the new record with the session, moving it to the current lease if necessary.
     async fn register(&self, created: Created) -> Result<Joined<(Predecessor, i64)>> {
         let Created { created, version, revision, view, once } = created;
-        self.attempts().create_uncertain |= !once;
+        self.attempts.lock().create_uncertain |= !once;
         let new = || Arc::new(Record::new(self.election.clone(), self.key.key.clone(), created, version));
         let record = self.record.get_or_init(new);
         while !self.session.register(record) {
@@ -111,21 +107,21 @@ impl OwnKey {
                 return Err(error::new(Kind::SessionLost, Operation::Campaign));
             }
         }
-        self.attempts().held = Vec::new();
+        self.attempts.lock().held = Vec::new();
         self.etcd.own_records.watch(record);
         let (revision, ahead) = match view {
             Some(ahead) => (revision, ahead),
             // The create response did not identify the predecessor, so read it.
             None => self.read(revision).await?,
         };
-        let mut attempts = self.attempts();
+        let mut attempts = self.attempts.lock();
         attempts.is_reusable = !attempts.create_uncertain;
         Ok(ahead.map_or(Joined::First(record.token()), |ahead| Joined::Behind((ahead, revision))))
     }
 
     /// Stops renewing and watching the record.
     fn unregister(&self) {
-        self.attempts().held.clear();
+        self.attempts.lock().held.clear();
         if let Some(record) = self.record.get() {
             self.session.unregister(record);
             if record.mark_ended() {
@@ -148,7 +144,7 @@ impl CandidateRecord for OwnKey {
     async fn join(&self) -> ControlFlow<Result<Joined<Self::Position>>, Error> {
         let servers = &self.etcd.servers;
         let timeouts = self.etcd.timeouts();
-        let is_first_attempt = self.attempts().held.is_empty();
+        let is_first_attempt = self.attempts.lock().held.is_empty();
         if is_first_attempt {
             servers.yield_to_renewal(timeouts.total).await;
         }
@@ -161,7 +157,7 @@ impl CandidateRecord for OwnKey {
         };
         match error.kind() {
             Kind::Unavailable | Kind::Timeout => {
-                self.attempts().create_uncertain = true;
+                self.attempts.lock().create_uncertain = true;
                 return Continue(servers.retries_exhausted(error, timeouts.total));
             }
             // The lease is gone. If a renewal has replaced it, retry with the new one; otherwise it expired, or an
@@ -171,7 +167,7 @@ impl CandidateRecord for OwnKey {
                 self.session.state.end(Loss::SessionExpired);
             }
             // After a malformed response, the request may still have been applied.
-            Kind::Unexpected => self.attempts().create_uncertain = true,
+            Kind::Unexpected => self.attempts.lock().create_uncertain = true,
             _ => {}
         }
         Break(Err(error))
@@ -204,14 +200,14 @@ impl CandidateRecord for OwnKey {
         let record = self.record.get();
         // An unanswered create may have been applied, so its key is deleted too. If the create is applied after this
         // delete, its record goes when the next renewal revokes the lease it names.
-        if record.is_none() && !self.attempts().create_uncertain {
+        if record.is_none() && !self.attempts.lock().create_uncertain {
             return Break(Ok(()));
         }
         let servers = &self.etcd.servers;
         let timeouts = self.etcd.timeouts();
         let once = Timeouts::once(timeouts.attempt);
         let deleted = requests::delete(servers, Operation::Resign, once, &self.key.key).await;
-        let Attempts { delete_uncertain, is_reusable, .. } = *self.attempts();
+        let Attempts { delete_uncertain, is_reusable, .. } = *self.attempts.lock();
         // We may have removed the record ourselves: a renewal skips records that are being deleted and then revokes
         // their lease, and closing the session revokes it too.
         let may_be_revoked =
@@ -228,7 +224,7 @@ impl CandidateRecord for OwnKey {
             Ok(_) => Break(Err(error::new(Kind::NotLeader, Operation::Resign)
                 .with_message("the record was already deleted: another candidate may have led since"))),
             Err(error) if error.is_retryable() => {
-                self.attempts().delete_uncertain = true;
+                self.attempts.lock().delete_uncertain = true;
                 Continue(servers.retries_exhausted(error, timeouts.total))
             }
             Err(error) => {

@@ -4,10 +4,10 @@
 //! read again after each failure. That runs in the background, and the old client serves until there is a new one: a
 //! slow or failing callback must not hold up a connection that works. Only a refusal waits for the outcome.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Credentials, Secrets, runtime};
+use election_core::backend::{Credentials, Mutex, Secrets, runtime};
 use election_core::{Error, Kind, Operation, Result};
 use etcd_client::{Certificate, Client, ConnectOptions, Error as EtcdError, Identity, TlsOptions};
 use futures::FutureExt;
@@ -75,13 +75,9 @@ impl Endpoint {
         Ok(names.into_iter().map(endpoint).collect())
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The current client, if there is one.
     pub(crate) fn client(&self) -> Option<Arc<Client>> {
-        self.state().client.clone()
+        self.state.lock().client.clone()
     }
 
     /// Sends a request once. A refusal of credentials that have been replaced since is a retryable error.
@@ -124,7 +120,7 @@ impl Endpoint {
     /// The task outlives a request that times out, and the next request waits for the same task. The password check is
     /// deliberately slow: if every process kept restarting its login, none would finish.
     pub(crate) fn connect(self: &Arc<Self>) -> Connecting {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some((connecting, task)) = &state.connecting
             && !task.is_finished()
         {
@@ -144,11 +140,11 @@ impl Endpoint {
     async fn update(&self) -> Result<Arc<Client>> {
         if let Some((url, credentials)) = &self.source {
             let options = credentials.load().await?;
-            if !self.state().options.as_ref().is_some_and(|used| Arc::ptr_eq(used, &options)) {
+            if !self.state.lock().options.as_ref().is_some_and(|used| Arc::ptr_eq(used, &options)) {
                 let client = Client::connect([url], Some((*options).clone())).await;
                 let client =
                     client.map_err(|error| error::from_server(&self.name, error, Operation::Connect))?;
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 state.client = Some(Arc::new(client));
                 state.options = Some(options);
             }

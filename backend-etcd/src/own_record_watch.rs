@@ -4,10 +4,10 @@
 //! it compares every record.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::log_due;
+use election_core::backend::{Mutex, log_due};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
@@ -53,7 +53,7 @@ impl OwnRecordWatch {
 
     /// Watches a record until [`forget`](Self::forget) is called.
     pub(crate) fn watch(&self, record: &Arc<Record>) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         pending.push_back((Instant::now() + DELAY, record.clone()));
         if pending.len() == 1 {
             let _ = self.messages.send(Message::Pending);
@@ -82,7 +82,7 @@ struct Watched {
 impl Task {
     async fn run(mut self, mut received: mpsc::UnboundedReceiver<Message>) {
         loop {
-            let due = lock(&self.pending).front().map(|(due, _)| *due);
+            let due = self.pending.lock().front().map(|(due, _)| *due);
             tokio::select! {
                 message = received.recv() => match message {
                     Some(message) => self.handle(message),
@@ -97,7 +97,7 @@ impl Task {
         // Handle all due records at once. In a busy process many have ended by now and need no watch.
         let now = Instant::now();
         loop {
-            let mut pending = lock(&self.pending);
+            let mut pending = self.pending.lock();
             let record = match pending.front() {
                 Some((due, _)) if *due <= now => pending.pop_front(),
                 _ => return,
@@ -159,10 +159,6 @@ impl Task {
             }
         }
     }
-}
-
-fn lock(pending: &Pending) -> MutexGuard<'_, VecDeque<(Instant, Arc<Record>)>> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -9,10 +9,10 @@
 //! A later version may append fields to the id (see [`record_id`]). The part before the id must never change: an
 //! older version would not recognise the key as a candidate's, and there would be two leaders.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 
-use election_core::backend::{check_record_format, depose, log_due, record_id};
+use election_core::backend::{Mutex, check_record_format, depose, log_due, record_id};
 use election_core::{CandidateId, ElectionName, FencingToken, LeadershipHandle, Result};
 use tokio::sync::Notify;
 
@@ -115,16 +115,16 @@ impl Record {
     }
 
     pub(crate) fn version(&self) -> Version {
-        *self.version.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.version.lock()
     }
 
     pub(crate) fn set_version(&self, version: Version) {
-        *self.version.lock().unwrap_or_else(PoisonError::into_inner) = version;
+        *self.version.lock() = version;
     }
 
     /// Notes a write at this revision that did not change the lease.
     pub(crate) fn set_modified(&self, revision: i64) {
-        let mut version = self.version.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut version = self.version.lock();
         version.modified = version.modified.max(revision);
     }
 

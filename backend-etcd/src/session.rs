@@ -16,11 +16,11 @@
 //!   registering it ([`Session::register`]). The old lease is not revoked before that.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::{Retry, SessionService, SessionState, log_due, malformed_handle};
+use election_core::backend::{Mutex, Retry, SessionService, SessionState, log_due, malformed_handle};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::session_file::SessionFile;
 use election_core::{CandidateId, ElectionName, Kind, Loss, Operation, Result};
@@ -130,7 +130,7 @@ impl SessionService for Etcd {
     }
 
     async fn stop(&self) {
-        self.comparison.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
+        self.comparison.lock().abort_all();
     }
 
     /// The current lease, so it changes with each renewal.
@@ -214,18 +214,14 @@ impl Session {
         Self { state, cluster, file: None, inner: Mutex::new(inner) }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The current lease.
     pub(crate) fn lease(&self) -> Arc<Lease> {
-        self.inner().lease.clone()
+        self.inner.lock().lease.clone()
     }
 
     /// Returns the key that this candidate has released on the current lease, or else a new one.
     pub(crate) fn take_key(&self, root: &str, owner: (ElectionName, CandidateId)) -> Key {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let lease = inner.lease.0;
         let spare = inner.spare_keys.remove(&owner);
         let key = spare.unwrap_or_else(|| record::new_key(&record::prefix(root, &owner.0), lease, &owner.1));
@@ -234,7 +230,7 @@ impl Session {
 
     /// Makes a key available for reuse. No request for it may be in flight, or be sent by its previous user.
     pub(crate) fn release_key(&self, key: &Key) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if key.lease == inner.lease.0 {
             inner.spare_keys.insert(key.owner.clone(), key.key.clone());
         }
@@ -242,7 +238,7 @@ impl Session {
 
     /// The handle for a session file: all leases that may carry records, and `next`, to which they are about to move.
     fn handle(&self, next: Option<i64>) -> String {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let leases = inner.retired.iter().chain([&inner.lease]).map(|lease| lease.0).chain(next);
         leases.map(|lease| lease.to_string()).collect::<Vec<_>>().join(" ")
     }
@@ -250,7 +246,7 @@ impl Session {
     /// Registers a record for renewal, if it is on the current lease. Otherwise returns `false`, and the caller must
     /// move it and try again: the deadline covers every registered record, so none may be left on a retired lease.
     pub(crate) fn register(&self, record: &Arc<Record>) -> bool {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let on_current_lease = record.version().lease == inner.lease.0;
         if on_current_lease {
             inner.records.insert(record.created, record.clone());
@@ -260,28 +256,28 @@ impl Session {
 
     /// Stops renewing a record that was deleted or is being deleted.
     pub(crate) fn unregister(&self, record: &Record) {
-        self.inner().records.remove(&record.created);
+        self.inner.lock().records.remove(&record.created);
     }
 
     /// Whether we may have revoked `lease`, and so deleted the records on it.
     pub(crate) fn may_have_revoked(&self, lease: i64) -> bool {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         inner.closed || inner.lease.0 != lease
     }
 
     /// The registered record with this create revision.
     pub(crate) fn record(&self, created: i64) -> Option<Arc<Record>> {
-        self.inner().records.get(&created).cloned()
+        self.inner.lock().records.get(&created).cloned()
     }
 
     /// The create revision of the newest record; 0 if there is none.
     pub(crate) fn newest(&self) -> i64 {
-        self.inner().records.last_key_value().map_or(0, |(created, _)| *created)
+        self.inner.lock().records.last_key_value().map_or(0, |(created, _)| *created)
     }
 
     /// Makes `lease` the current lease. New records use it, and the caller must move the registered ones.
     fn switch_lease(&self, lease: i64) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let old = std::mem::replace(&mut inner.lease, Arc::new(Lease(lease)));
         inner.retired.push(old);
         inner.spare_keys = HashMap::new();
@@ -289,14 +285,14 @@ impl Session {
 
     /// The records that are not on the current lease.
     fn unmoved(&self) -> Vec<Arc<Record>> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let unmoved = |record: &&Arc<Record>| record.version().lease != inner.lease.0;
         inner.records.values().filter(unmoved).cloned().collect()
     }
 
     /// Takes the retired leases that no request in flight uses. Once all records are moved, they are safe to revoke.
     fn take_revocable(&self) -> Vec<i64> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         // A reference count of one means that no request uses the lease. None can start to: `lease()` hands out only
         // the current one.
         let (unused, used) = inner.retired.drain(..).partition(|lease| Arc::strong_count(lease) == 1);
@@ -307,7 +303,7 @@ impl Session {
 
     /// Marks the session as closed, and returns all its leases for revocation.
     fn close(&self) -> Vec<i64> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.closed = true;
         let present = inner.lease.0;
         inner.retired.drain(..).map(|lease| lease.0).chain([present]).collect()

@@ -1,9 +1,9 @@
 //! [`Api`]: requests to the API server, each bounded by a timeout and held back while the server asks for that.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::Retry;
+use election_core::backend::{Mutex, Retry};
 use election_core::clock::rounded;
 use election_core::{Kind, Result};
 use futures::StreamExt;
@@ -142,7 +142,7 @@ impl Api {
                 head.headers.get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.parse().ok())
             {
                 let pause = Duration::from_secs(seconds).min(self.longest_pause);
-                *self.resumes.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + pause;
+                *self.resumes.lock() = Instant::now() + pause;
             }
             let status = serde_json::from_slice::<Value>(&body).unwrap_or_default();
             let message =
@@ -190,7 +190,7 @@ impl Api {
         action: &str,
         exchange: impl FnOnce(kube::Client) -> F,
     ) -> Result<kube::Result<T>> {
-        let resumes = *self.resumes.lock().unwrap_or_else(PoisonError::into_inner);
+        let resumes = *self.resumes.lock();
         if resumes > Instant::now() {
             sleep_until(resumes).await;
         }

@@ -2,11 +2,11 @@
 
 use std::fmt;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, RequestLimiter, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mutex, RequestLimiter, log_waiting};
 use election_core::clock::Instant;
 use election_core::{
     Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
@@ -85,7 +85,7 @@ impl CandidateRecord for Contender {
         }
         let duties =
             lead(self.backend.clone(), self.session.clone(), self.election.clone(), self.record.clone());
-        self.duties.lock().unwrap_or_else(PoisonError::into_inner).spawn(duties);
+        self.duties.lock().spawn(duties);
     }
 
     async fn set_value(&self, value: Bytes) -> Result<()> {
@@ -175,7 +175,7 @@ impl Contender {
     /// a write of our own starts the TTL.
     fn lead_or_wait(&self, claimed: Written<FencingToken>) -> Joined<Wait> {
         if let Some((token, sent)) = claimed {
-            if let Some(holder) = self.expired().take() {
+            if let Some(holder) = self.expired.lock().take() {
                 session_leases::delete_if_dead(&self.backend.api, &holder.session, holder.ttl());
             }
             if self.session.hold(self.record.serial, sent) {
@@ -192,17 +192,13 @@ impl Contender {
         match lease.position(&self.record)? {
             Position::Holder => lease.renew(),
             Position::Waiting(0) if view.is_free() => {
-                *self.expired() = lease.holder_record().cloned();
+                *self.expired.lock() = lease.holder_record().cloned();
                 lease.name_next();
             }
             Position::Waiting(_) => return None,
         }
         lease.set_value(&self.value);
         lease.grant()
-    }
-
-    fn expired(&self) -> MutexGuard<'_, Option<Record>> {
-        self.expired.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the record is named, or is first in the queue of a Lease that is free.

@@ -10,10 +10,10 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use election_core::backend::{SessionService, SessionState, depose, malformed_handle};
+use election_core::backend::{Mutex, SessionService, SessionState, depose, malformed_handle};
 use election_core::clock::{BootClock, Instant};
 use election_core::{Candidate, LeadershipHandle, Operation, Result, Timing};
 use futures::future::join;
@@ -75,7 +75,7 @@ impl Session {
     /// Registers a record before it is written, so that closing the session removes it.
     pub(crate) fn add(&self, serial: u64, election: &Arc<Election>) -> Result<()> {
         let entry = Entry { election: election.clone(), renewed: None, leadership: None };
-        self.records().entry(serial).or_insert(entry);
+        self.records.lock().entry(serial).or_insert(entry);
         // If the session has ended, closing it may already have missed this record.
         self.state.valid().map(drop).map_err(|loss| loss.during(Operation::Campaign))
     }
@@ -90,7 +90,7 @@ impl Session {
     ///
     /// Returns `false` if the deadline has meanwhile moved beyond what that write proves. Write again in that case.
     pub(crate) fn hold(&self, serial: u64, sent: Instant) -> bool {
-        let mut records = self.records();
+        let mut records = self.records.lock();
         let is_covered =
             self.state.valid().is_ok_and(|deadline| deadline <= sent + self.state.timing().validity());
         let entry = records.get_mut(&serial).filter(|_| is_covered);
@@ -99,14 +99,14 @@ impl Session {
 
     /// Registers the leadership of a record that is held.
     pub(crate) fn elected(&self, serial: u64, leadership: LeadershipHandle) {
-        if let Some(entry) = self.records().get_mut(&serial) {
+        if let Some(entry) = self.records.lock().get_mut(&serial) {
             entry.leadership = Some(leadership);
         }
     }
 
     /// Ends the leadership of a record that is no longer the holder.
     pub(crate) fn depose(&self, serial: u64) {
-        let mut records = self.records();
+        let mut records = self.records.lock();
         // If the leadership is not registered yet, keep the entry: its last renewal must still limit the deadline.
         if let Some(leadership) = records.get(&serial).and_then(|entry| entry.leadership.as_ref()) {
             depose(leadership);
@@ -116,20 +116,20 @@ impl Session {
 
     /// Stops renewing a record whose leadership has ended.
     pub(crate) fn release(&self, serial: u64) {
-        if let Some(entry) = self.records().get_mut(&serial) {
+        if let Some(entry) = self.records.lock().get_mut(&serial) {
             (entry.renewed, entry.leadership) = (None, None);
         }
     }
 
     /// Forgets a record that has been removed.
     pub(crate) fn forget(&self, serial: u64) {
-        self.records().remove(&serial);
+        self.records.lock().remove(&serial);
     }
 
     /// Renews each Lease that the session holds.
     async fn renew_held(&self) -> Result<()> {
         let held: Vec<_> = {
-            let records = self.records();
+            let records = self.records.lock();
             let held = records.iter().filter(|(_, entry)| entry.renewed.is_some());
             held.map(|(serial, entry)| (*serial, entry.election.clone())).collect()
         };
@@ -141,7 +141,7 @@ impl Session {
             };
             match election.renew(is_ours).await? {
                 Some(sent) => {
-                    if let Some(Entry { renewed: Some(renewed), .. }) = self.records().get_mut(&serial) {
+                    if let Some(Entry { renewed: Some(renewed), .. }) = self.records.lock().get_mut(&serial) {
                         *renewed = sent;
                     }
                 }
@@ -154,29 +154,24 @@ impl Session {
 
     /// Renews the session's own Lease, if a record needs it to keep its place in a queue.
     async fn renew_own(&self) -> Result<()> {
-        if self.records().values().all(|entry| entry.renewed.is_some()) {
+        if self.records.lock().values().all(|entry| entry.renewed.is_some()) {
             return Ok(());
         }
         self.has_leases.store(true, Ordering::SeqCst);
         let timing = self.state.timing();
         let api = self.api.with_timeout(timing.attempt_timeout);
-        let own = || self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = own().clone();
+        let last = self.own.lock().clone();
         let stored = session_leases::renew(&api, (&self.id, timing.ttl), self.owner.as_ref(), last).await?;
-        *own() = Some(stored);
+        *self.own.lock() = Some(stored);
         Ok(())
     }
 
     /// Extends the deadline, counting from the earliest of `sent` and the last renewal of each held Lease.
     fn prove(&self, sent: Instant) {
-        let records = self.records();
+        let records = self.records.lock();
         let oldest = records.values().filter_map(|entry| entry.renewed).fold(sent, Instant::min);
         // Fails only if the session has already ended.
         let _ = self.state.prove(oldest);
-    }
-
-    fn records(&self) -> MutexGuard<'_, HashMap<u64, Entry>> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -221,7 +216,7 @@ impl SessionService for Kubernetes {
     }
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {
-        let elections = session.records().drain().map(|(_, entry)| entry.election).collect();
+        let elections = session.records.lock().drain().map(|(_, entry)| entry.election).collect();
         remove_records(&self.api, &session.id, elections).await?;
         if session.has_leases.load(Ordering::SeqCst) {
             retry(self.api.timeout).run(|| session_leases::delete(&self.api, &session.id)).await?;

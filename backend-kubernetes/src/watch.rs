@@ -4,10 +4,10 @@
 //! restart of the server, or an expired resource version.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use election_core::backend::log_due;
+use election_core::backend::{Mutex, log_due};
 use election_core::clock::Instant;
 use election_core::{Backoff, Error, Result, Timing};
 use futures::StreamExt;
@@ -42,7 +42,7 @@ impl Elections {
     /// Returns an election, which is watched until its last user drops it.
     pub(crate) fn get(&self, election: &str) -> Arc<Election> {
         let name = lease_name(election);
-        let mut used = self.used();
+        let mut used = self.used.lock();
         used.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
             let election = Election::new(name.clone(), self.api.clone(), self.timing);
             // Prune only before the map grows, to amortise the cost over thousands of elections.
@@ -140,7 +140,7 @@ impl Elections {
                 Err(_) => continue,
             };
             delivered = revision(lease.metadata.resource_version.as_deref())?;
-            let election = self.used().get(&lease.name_any()).and_then(Weak::upgrade);
+            let election = self.used.lock().get(&lease.name_any()).and_then(Weak::upgrade);
             if let Some(election) = election {
                 election.learn((!is_deleted).then_some(lease), delivered, None)?;
             }
@@ -154,7 +154,7 @@ impl Elections {
         let versions = leases.iter().filter_map(|lease| revision(lease.resource_version().as_deref()).ok());
         let newest = versions.max().unwrap_or(0);
         let mut leases: HashMap<_, _> = leases.into_iter().map(|lease| (lease.name_any(), lease)).collect();
-        let elections: Vec<_> = self.used().values().filter_map(Weak::upgrade).collect();
+        let elections: Vec<_> = self.used.lock().values().filter_map(Weak::upgrade).collect();
         for election in elections {
             if !matches!(selector, Selector::Name(name) if name != election.name) {
                 election.learn(leases.remove(&election.name), read_at, Some(sent))?;
@@ -165,12 +165,8 @@ impl Elections {
 
     /// Drops unused elections, and returns up to two of the remaining names.
     fn in_use(&self) -> Vec<String> {
-        let mut used = self.used();
+        let mut used = self.used.lock();
         used.retain(|_, election| election.strong_count() > 0);
         used.keys().take(2).cloned().collect()
-    }
-
-    fn used(&self) -> MutexGuard<'_, HashMap<String, Weak<Election>>> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

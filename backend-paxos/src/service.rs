@@ -2,11 +2,11 @@
 //! about sessions and elections to the [`ClientService`].
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::log_due;
+use election_core::backend::{Mutex, log_due};
 use election_embedded::network::{
     Answer, BootInfo, Failure, HandshakeError, Hello, Identity, LocalNode, Principal, Request, Response,
     Security, Sender, Status,
@@ -122,7 +122,7 @@ impl PaxosService {
     /// Logs when a process speaks again after another one has spoken under its id. A living group counts only one of
     /// the two, but each could take part in a founding.
     fn detect_duplicate(&self, node: NodeId, process: u64) {
-        let mut processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut processes = self.processes.lock();
         let [latest, previous] = processes.entry(node).or_insert([process; 2]);
         if process == *latest {
             return;

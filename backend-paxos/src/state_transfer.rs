@@ -2,9 +2,9 @@
 //! because it may be larger than a frame, and is encoded and decoded off the thread that answers heartbeats.
 
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_embedded::blocking;
 use election_embedded::network::Failure;
@@ -58,7 +58,7 @@ impl Receiver {
     pub(crate) async fn receive(&self, ctx: &Context, chunk: Chunk) -> Result<bool, Failure> {
         let Chunk { ballot, index, seats, offset, bytes, is_last } = chunk;
         let encoded = {
-            let (snapshot, received) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let (snapshot, received) = &mut *self.0.lock();
             if offset == 0 {
                 (*snapshot, *received) = ((ballot, index), Vec::new());
             }

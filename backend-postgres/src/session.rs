@@ -23,11 +23,11 @@
 //! elected until `max_ttl` has passed, and a session is renewed only in the epoch that opened it. By then A's deadline
 //! has passed, provided that the old primary acknowledged no renewal that was sent after the promotion.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::{SessionService, SessionState, malformed_handle};
+use election_core::backend::{Mutex, SessionService, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant};
 use election_core::{Error, Kind, Loss, Operation, Result};
 use rand::RngExt;
@@ -94,17 +94,11 @@ pub(crate) struct KnownEpoch {
     system: AtomicI64,
 }
 
-impl KnownEpoch {
-    fn number(&self) -> MutexGuard<'_, Option<(i64, Instant)>> {
-        self.number.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Postgres {
     async fn try_open(&self) -> Result<Session> {
         let config = &self.database.config;
         let id = rand::rng().random_range(1..i64::MAX);
-        let known = self.epoch.number().map_or(0, |(epoch, _)| epoch);
+        let known = self.epoch.number.lock().map_or(0, |(epoch, _)| epoch);
         let ttl = millis(config.session.ttl);
         let system = self.epoch.system.load(Ordering::Relaxed);
         let call = format!("open_session({FORMAT}, {id}, {known}, {ttl}, {system})");
@@ -113,7 +107,7 @@ impl Postgres {
         let epoch = row.get(0)?;
         let is_open = row.flag(1)?;
         let wait = outlast(row.get(2)?, config.session.drift);
-        let mut highest = self.epoch.number();
+        let mut highest = self.epoch.number.lock();
         highest.take_if(|(known, _)| *known != epoch);
         let (_, since) = *highest.get_or_insert((epoch, Instant::now()));
         self.epoch.system.store(row.get(3)?, Ordering::Relaxed);
@@ -145,7 +139,7 @@ impl SessionService for Postgres {
     async fn open(&self) -> Result<Session> {
         // Only before the first session. Later, `open_session` rejects another cluster, and a schema that was dropped
         // would start its tokens again.
-        let is_first = self.epoch.number().is_none();
+        let is_first = self.epoch.number.lock().is_none();
         if is_first {
             self.database.check_servers().await?;
         }

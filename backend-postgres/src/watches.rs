@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use election_core::backend::depose;
+use election_core::backend::{Mutex, depose};
 use election_core::{ElectionName, LeadershipHandle};
 use tokio::sync::{Notify, watch};
 
@@ -50,10 +50,6 @@ struct Entry {
 }
 
 impl Watches {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Watches the candidate with this token or, without a token, the election's leader.
     pub(crate) fn add(
         &self,
@@ -64,7 +60,7 @@ impl Watches {
     ) -> watch::Receiver<Status> {
         let key = (election.to_string(), serial);
         let (sender, receiver) = watch::channel(status);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.entries.insert(key.clone(), Entry { token, ahead: None, status: sender, leader: None });
         if status != Status::Leading {
             state.due.insert(key);
@@ -75,7 +71,7 @@ impl Watches {
 
     /// Ends `leader` as soon as its row is gone.
     pub(crate) fn elected(&self, serial: u64, leader: LeadershipHandle) {
-        match self.state().entries.get_mut(&(leader.election().to_string(), serial)) {
+        match self.state.lock().entries.get_mut(&(leader.election().to_string(), serial)) {
             Some(entry) if *entry.status.borrow() != Status::Gone => entry.leader = Some(leader),
             _ => depose(&leader),
         }
@@ -86,7 +82,7 @@ impl Watches {
     pub(crate) fn notified(&self, payload: &str) -> bool {
         let Some((election, token)) = payload.split_once(' ') else { return false };
         let changed = token.parse().ok();
-        let State { entries, due } = &mut *self.state();
+        let State { entries, due } = &mut *self.state.lock();
         for (key, entry) in entries.range((election.to_owned(), 0)..=(election.to_owned(), u64::MAX)) {
             if changed == entry.token || changed == entry.ahead || entry.token.or(entry.ahead).is_none() {
                 due.insert(key.clone());
@@ -97,7 +93,7 @@ impl Watches {
 
     /// Returns the watches to poll, with their tokens: all of them, or only those that are due.
     pub(crate) fn take(&self, all: bool) -> Vec<(Key, Option<u64>)> {
-        let State { entries, due } = &mut *self.state();
+        let State { entries, due } = &mut *self.state.lock();
         let due = mem::take(due);
         if all {
             return entries.iter().map(|(key, entry)| (key.clone(), entry.token)).collect();
@@ -107,7 +103,7 @@ impl Watches {
 
     /// Publishes the result of a poll.
     pub(crate) fn update(&self, key: &Key, status: Status, ahead: Option<u64>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(entry) = state.entries.get_mut(key) else { return };
         entry.ahead = ahead;
         // An observer hears of every poll, because its own reads may have seen a state between two equal polls.
@@ -119,7 +115,7 @@ impl Watches {
 
     /// Tells the observers that a poll failed.
     pub(crate) fn unreachable(&self) {
-        for entry in self.state().entries.values().filter(|entry| entry.token.is_none()) {
+        for entry in self.state.lock().entries.values().filter(|entry| entry.token.is_none()) {
             entry.status.send_replace(Status::Unreachable);
         }
     }
@@ -135,7 +131,7 @@ pub(crate) struct WatchGuard(Arc<Watches>, Key);
 impl WatchGuard {
     pub(crate) fn remove(&self) {
         // Dropped after the lock is released: it may hold the last handle of a leadership.
-        let entry = self.0.state().entries.remove(&self.1);
+        let entry = self.0.state.lock().entries.remove(&self.1);
         drop(entry);
     }
 }

@@ -26,9 +26,10 @@ pub(crate) mod supervisor;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_embedded::config::{Group, ListenError, RELEASE_TIMEOUT, RETRY_INTERVAL};
 use election_embedded::host::{Listener, MemberRuntime, host};

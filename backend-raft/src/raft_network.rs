@@ -5,10 +5,11 @@ pub(crate) mod snapshot_receiver;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use election_core::backend::Mutex;
 use election_embedded::network::{
     CallError, Hello, NodeClient, NodeClientConfig, Request, Response, Security, Sender, Status, VerifyPeer,
     limits,
@@ -86,7 +87,7 @@ impl Peers {
     /// The clients for short messages to all members. Each carries a probe or a heartbeat every few seconds, so their
     /// handshake errors are current.
     pub(crate) fn clients(&self) -> Vec<(NodeId, NodeClient)> {
-        let clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let clients = self.clients.lock();
         clients.iter().map(|(id, [control, ..])| (*id, control.clone())).collect()
     }
 
@@ -131,7 +132,7 @@ impl Peers {
     fn client_for(&self, traffic: Traffic, id: NodeId, address: &str) -> NodeClient {
         let PeersConfig { sender, verify, .. } = &*self.config;
         let connect = || std::array::from_fn(|_| self.connect(id, address, *sender, Some(verify.clone())));
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         let known = clients.entry(id).or_insert_with(connect);
         if known[0].address() != self.resolve(id, address) {
             *known = connect();

@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, RequestLimiter, depose, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mutex, RequestLimiter, depose, log_waiting};
 use election_core::{
     Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
@@ -81,7 +81,7 @@ impl Record {
 
     /// The znode, if it is known to have been created.
     pub(crate) fn own(&self) -> Option<OwnNode> {
-        match &*lock(&self.node) {
+        match &*self.node.lock() {
             Node::Created(own) => Some(own.clone()),
             Node::Absent | Node::Unknown => None,
         }
@@ -89,18 +89,18 @@ impl Record {
 
     /// Like [`own`](Self::own), but first asks the servers if a create has had no response.
     async fn find(&self, session: &Session) -> Result<Option<OwnNode>, zk::Error> {
-        if matches!(*lock(&self.node), Node::Unknown) {
+        if matches!(*self.node.lock(), Node::Unknown) {
             let found = OwnNode::find(session, &self.election, &self.prefix).await?;
-            *lock(&self.node) = found.map_or(Node::Absent, Node::Created);
+            *self.node.lock() = found.map_or(Node::Absent, Node::Created);
         }
         Ok(self.own())
     }
 
     async fn create(&self, session: &Session) -> Result<OwnNode, zk::Error> {
         // It stays so if the attempt times out.
-        *lock(&self.node) = Node::Unknown;
+        *self.node.lock() = Node::Unknown;
         let created = OwnNode::create(session, &self.election, &self.prefix, &self.value).await;
-        *lock(&self.node) = match &created {
+        *self.node.lock() = match &created {
             Ok(own) => Node::Created(own.clone()),
             Err(error) => {
                 let absent = had_no_effect(error);
@@ -170,13 +170,13 @@ impl CandidateRecord for Record {
     async fn wait(&self, (own, children): Self::Position) -> Result<FencingToken> {
         let session = self.session.upgrade().ok_or_else(session_ended)?;
         let watch = wait(&session, &own, children).await?;
-        *lock(&self.watch) = watch;
+        *self.watch.lock() = watch;
         Ok(own.token)
     }
 
     fn elected(&self, leadership: LeadershipHandle) {
         let own = self.own().expect("a record that has won was created");
-        tokio::spawn(watch_leader(leadership, self.session.clone(), own, lock(&self.watch).take()));
+        tokio::spawn(watch_leader(leadership, self.session.clone(), own, self.watch.lock().take()));
     }
 
     /// No version check is needed: no other record ever has this path, and a session's requests are applied in order.
@@ -224,10 +224,6 @@ impl CandidateRecord for Record {
             _ => None,
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether this error guarantees that the create had no effect.

@@ -2,9 +2,10 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::Mutex;
 use election_core::backend::url::{Syntax, Url};
 use election_core::{Credential, ElectionName, Error, Result, SessionOptions, Timing, TlsOptions};
 use futures::FutureExt;

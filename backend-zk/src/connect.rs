@@ -1,7 +1,7 @@
 //! [`SessionFactory`]: connects to a server and opens a session.
 
 use std::future::pending;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::{Credentials, log_due};
@@ -40,7 +40,7 @@ impl SessionFactory {
         let mut provided = None;
         if let Some(Clients::One(client)) = &config.clients {
             let why = "the provided client is already in use: give each coordinator its own";
-            let client = client.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let client = client.lock().take();
             provided = Some(client.ok_or_else(|| invalid(why))?);
             config.servers.clear();
         } else {

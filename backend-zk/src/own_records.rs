@@ -10,9 +10,10 @@
 //! do so again on every restart (ZOOKEEPER-4306).
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use election_core::backend::Mutex;
 use election_core::{Error, Kind, Operation, Result};
 use rand::seq::IteratorRandom;
 
@@ -53,7 +54,7 @@ impl OwnRecords {
     pub(crate) fn register(self: &Arc<Self>, prefix: Arc<str>) -> Result<Registration> {
         let bytes = self.size(&prefix);
         let used = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.prefixes().insert(prefix.clone());
+        self.prefixes.lock().insert(prefix.clone());
         // If the limit is exceeded, dropping this undoes the registration.
         let registration = Registration { records: self.clone(), prefix };
         if used <= MAX_PATH_BYTES { Ok(registration) } else { Err(limit_exceeded()) }
@@ -61,7 +62,7 @@ impl OwnRecords {
 
     /// The election of a randomly chosen record.
     pub(crate) fn random_election(&self) -> Option<String> {
-        let prefix = self.prefixes().iter().choose(&mut rand::rng()).cloned()?;
+        let prefix = self.prefixes.lock().iter().choose(&mut rand::rng()).cloned()?;
         prefix.rsplit_once('/').map(|(election, _)| election.to_owned())
     }
 
@@ -71,17 +72,13 @@ impl OwnRecords {
 
     /// Whether this path is a candidate record that is not registered.
     pub(crate) fn is_stale(&self, path: &str) -> bool {
-        znode_name::without_sequence(path).is_some_and(|prefix| !self.prefixes().contains(prefix))
-    }
-
-    fn prefixes(&self) -> MutexGuard<'_, HashSet<Arc<str>>> {
-        self.prefixes.lock().unwrap_or_else(PoisonError::into_inner)
+        znode_name::without_sequence(path).is_some_and(|prefix| !self.prefixes.lock().contains(prefix))
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.records.prefixes().remove(&self.prefix);
+        self.records.prefixes.lock().remove(&self.prefix);
         self.records.bytes.fetch_sub(self.records.size(&self.prefix), Ordering::Relaxed);
     }
 }

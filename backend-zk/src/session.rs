@@ -2,11 +2,11 @@
 //!
 #![doc = include_str!("proof.md")]
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::{RequestLimiter, RequestPermit, Retry, SessionService, SessionState};
+use election_core::backend::{Mutex, RequestLimiter, RequestPermit, Retry, SessionService, SessionState};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::{Error, Kind, Loss, Operation, Result, Timing};
 use futures::FutureExt;
@@ -243,11 +243,11 @@ impl Session {
     }
 
     pub(crate) fn last_renewal(&self) -> Committed {
-        *self.last_renewal.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last_renewal.lock()
     }
 
     pub(crate) fn set_last_renewal(&self, committed: Committed) {
-        *self.last_renewal.lock().unwrap_or_else(PoisonError::into_inner) = committed;
+        *self.last_renewal.lock() = committed;
     }
 
     /// The minimum time from one renewal's response to the start of the next. In between, the ensemble's leader must

@@ -9,9 +9,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
-use election_core::backend::depose;
+use election_core::backend::{Mutex, depose};
 use election_core::{Error, Kind, LeadershipHandle, Operation, Result};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -98,7 +98,7 @@ impl WatchBudget {
     /// request that it replaces; valgrind shows it).
     pub(crate) async fn lock_path(&self, path: &str) -> OwnedMutexGuard<()> {
         let path_lock = {
-            let mut path_locks = self.path_locks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut path_locks = self.path_locks.lock();
             path_locks.retain(|_, path_lock| path_lock.strong_count() > 0);
             let known = path_locks.get(path).and_then(Weak::upgrade);
             known.unwrap_or_else(|| {
@@ -124,14 +124,14 @@ impl WatchBudget {
 
     /// Registers a leader's record for polling by [`check_unwatched`](Self::check_unwatched).
     pub(crate) fn poll_record(&self, path: Arc<str>, leadership: LeadershipHandle) {
-        self.unwatched().insert(path, leadership);
+        self.unwatched.lock().insert(path, leadership);
     }
 
     /// Deposes the unwatched leaders whose records are gone.
     pub(crate) async fn check_unwatched(&self, client: &zk::Client, root: &str) -> Result<(), zk::Error> {
         // Collect the paths first: a record that is created after the request is not in its response.
         let expected: Vec<Arc<str>> = {
-            let mut unwatched = self.unwatched();
+            let mut unwatched = self.unwatched.lock();
             // Prune ended leaderships even if the request below fails, as it does on servers before 3.6.
             unwatched.retain(|_, leadership| leadership.check().is_ok());
             unwatched.keys().cloned().collect()
@@ -140,17 +140,13 @@ impl WatchBudget {
             return Ok(());
         }
         let present: HashSet<String> = client.list_ephemerals(root).await?.into_iter().collect();
-        let mut unwatched = self.unwatched();
+        let mut unwatched = self.unwatched.lock();
         for path in expected.iter().filter(|path| !present.contains(&***path)) {
             if let Some(leadership) = unwatched.remove(path) {
                 depose(&leadership);
             }
         }
         Ok(())
-    }
-
-    fn unwatched(&self) -> MutexGuard<'_, HashMap<Arc<str>, LeadershipHandle>> {
-        self.unwatched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

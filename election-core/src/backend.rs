@@ -33,6 +33,7 @@ pub mod url;
 pub use crate::deadline::SessionState;
 pub use crate::leadership::depose;
 pub use crate::log_throttle::{log_due, log_waiting};
+pub use crate::mutex::Mutex;
 pub use crate::runtime::runtime;
 pub use crate::session_options::check_range;
 pub use candidacy::{CandidateRecord, Joined, leader_record};

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fmt;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -14,6 +14,7 @@ use crate::elector::Leader;
 use crate::error::Result;
 use crate::fencing::FencingToken;
 use crate::leadership::{Leadership, LeadershipHandle};
+use crate::mutex::Mutex;
 
 /// A shared view of whether this process leads an election. Returned by [`Elector::status`](crate::Elector::status).
 ///
@@ -38,7 +39,7 @@ impl LeaderStatus {
     /// [`leadership`](Self::leadership) instead.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.state().guards.iter().any(|guard| guard.check().is_ok())
+        self.0.lock().guards.iter().any(|guard| guard.check().is_ok())
     }
 
     /// Returns a guard for the current leadership, or `None` if this process does not lead.
@@ -48,7 +49,7 @@ impl LeaderStatus {
     /// [`check`](LeadershipHandle::check) before every action.
     #[must_use]
     pub fn leadership(&self) -> Option<LeadershipGuard> {
-        self.state().guards.iter().find(|guard| guard.check().is_ok()).cloned()
+        self.0.lock().guards.iter().find(|guard| guard.check().is_ok()).cloned()
     }
 
     /// Returns `true` if `leader` stands for this process: it has the token of its latest leadership, or the value of
@@ -58,19 +59,19 @@ impl LeaderStatus {
     /// previous run. Use this so as not to send clients back to a process that has just refused them.
     #[must_use]
     pub fn is_self(&self, leader: &Leader) -> bool {
-        let state = self.state();
+        let state = self.0.lock();
         state.token == Some(leader.token) || (!state.value.is_empty() && state.value == leader.value)
     }
 
     pub(crate) fn set_candidate(&self, candidate: &Candidate) {
-        self.state().value = candidate.value().clone();
+        self.0.lock().value = candidate.value().clone();
     }
 
     pub(crate) fn publish(&self, leadership: Leadership) -> PublishedLeadership {
         let handle = leadership.handle();
         let leadership = Arc::new(Mutex::new(Some(leadership)));
         let (held, released) = mpsc::channel(1);
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.token = Some(handle.token());
         state.guards.push(LeadershipGuard {
             handle: handle.clone(),
@@ -79,15 +80,11 @@ impl LeaderStatus {
         });
         PublishedLeadership { status: self.clone(), handle, leadership, released }
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl fmt::Debug for LeaderStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("LeaderStatus").field(&self.state().guards).finish()
+        f.debug_tuple("LeaderStatus").field(&self.0.lock().guards).finish()
     }
 }
 
@@ -97,7 +94,7 @@ pub(crate) struct Statuses(Mutex<HashMap<ElectionName, Weak<Mutex<State>>>>);
 
 impl Statuses {
     pub(crate) fn of(&self, election: &ElectionName) -> LeaderStatus {
-        let mut statuses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut statuses = self.0.lock();
         if let Some(state) = statuses.get(election).and_then(Weak::upgrade) {
             return LeaderStatus(state);
         }
@@ -164,7 +161,7 @@ impl PublishedLeadership {
     /// Makes checks fail, and stops issuing guards.
     pub(crate) fn withdraw(&self) {
         self.handle.stop();
-        self.status.state().guards.retain(|guard| !Arc::ptr_eq(&guard.leadership, &self.leadership));
+        self.status.0.lock().guards.retain(|guard| !Arc::ptr_eq(&guard.leadership, &self.leadership));
     }
 
     /// Waits until all guards are dropped. Call [`withdraw`](Self::withdraw) first.
@@ -174,7 +171,7 @@ impl PublishedLeadership {
 
     /// Takes the leadership away from the guards that are left.
     pub(crate) fn into_leadership(self) -> Leadership {
-        let leadership = self.leadership.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let leadership = self.leadership.lock().take();
         leadership.expect("it is taken only here")
     }
 }

@@ -6,8 +6,8 @@ use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use crate::clock::Instant;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
+use crate::mutex::Mutex;
 use crate::timing::Timing;
 use watchdog::{Wait, Watchdog};
 
@@ -130,13 +131,13 @@ impl Shared {
         if lost == Some(Loss::Stalled) {
             return None;
         }
-        let record = self.record().take()?;
+        let record = self.record.lock().take()?;
         (lost != Some(Loss::Unproven)).then(|| record.remove())
     }
 
     /// Changes the watchdog's state, and publishes when it is due.
     fn update_watchdog<T>(&self, change: impl FnOnce(&mut Watchdog) -> T) -> T {
-        let mut countdown = self.countdown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut countdown = self.countdown.lock();
         // Records the loss if the watchdog is already due, so that the change cannot undo it.
         let _ = self.valid();
         let changed = change(&mut countdown);
@@ -149,10 +150,6 @@ impl Shared {
             self.changed.notify_waiters();
         }
         changed
-    }
-
-    fn record(&self) -> MutexGuard<'_, Option<Box<dyn LeaderRecord>>> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -330,7 +327,7 @@ impl LeadershipHandle {
     /// Returns the backend's record, as long as the leadership is [`still_valid`](Self::still_valid).
     pub(crate) fn record(&self) -> Result<Arc<dyn Any + Send + Sync>, Loss> {
         self.still_valid()?;
-        self.0.record().as_ref().map(|record| record.as_any()).ok_or(Loss::Closed)
+        self.0.record.lock().as_ref().map(|record| record.as_any()).ok_or(Loss::Closed)
     }
 
     /// Runs the work until it completes or the leadership is lost.
@@ -434,7 +431,7 @@ impl LeadershipHandle {
                         "the watchdog was not restarted in time: giving up the leadership"
                     );
                     tokio::time::sleep(timeout / 100).await;
-                    let record = handle.0.record().take();
+                    let record = handle.0.record.lock().take();
                     if let Some(record) = record {
                         drop(record.remove());
                     }
@@ -483,7 +480,7 @@ impl LeadershipHandle {
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
         let mut last = Error::new(Kind::Timeout, Operation::SetValue);
         loop {
-            let written = self.0.record().as_ref().map(|record| record.set_value(value.clone()));
+            let written = self.0.record.lock().as_ref().map(|record| record.set_value(value.clone()));
             let written = written.ok_or_else(|| ended(self.0.valid().err().unwrap_or(Loss::Closed)))?;
             let left = until.saturating_duration_since(self.now());
             match timeout(left, written).await {

@@ -32,6 +32,7 @@ mod leader_status;
 mod leadership;
 mod log_throttle;
 pub mod memory;
+mod mutex;
 mod runtime;
 pub mod session_file;
 mod session_options;

@@ -1,13 +1,13 @@
 //! Rate-limited logging, so that a lasting failure or wait does not flood the log.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::timeout;
 
 use crate::clock::{Instant, rounded};
 use crate::fencing::FencingToken;
+use crate::mutex::Mutex;
 
 /// The minimum interval between two log lines about the same failure.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// ```
 pub fn log_due(reason: &str) -> bool {
     static LOGGED: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
-    is_due(&mut LOGGED.lock().unwrap_or_else(PoisonError::into_inner), reason, Instant::now())
+    is_due(&mut LOGGED.lock(), reason, Instant::now())
 }
 
 /// `logged` maps each reason of the last [`PERIOD`] to the time it was logged.
@@ -52,7 +52,7 @@ pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: FencingT
     tokio::pin!(wait);
     loop {
         let line = {
-            let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut logged = LOGGED.lock();
             let now = Instant::now();
             if logged.0.is_none_or(|begun| now.saturating_duration_since(begun) >= PERIOD) {
                 *logged = (Some(now), 0);

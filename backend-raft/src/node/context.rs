@@ -1,9 +1,10 @@
 //! [`NodeContext`]: the state that all tasks of a node share, and common queries on it.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_embedded::network::BootInfo;
 use election_embedded::server::ReadIndex;

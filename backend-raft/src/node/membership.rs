@@ -11,9 +11,10 @@
 //! consensus, so that a dead member never counts against a larger majority.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_embedded::network::{Failure, MembershipChange};
 use election_embedded::state_machine::{Command, Incarnation, Member, Outcome};
@@ -67,7 +68,7 @@ impl MembershipChanger {
 
     /// Starts a task for the change, unless the same change is already running. Fails if a different one is.
     fn start_or_attach(self: &Arc<Self>, change: MembershipChange) -> Result<ChangeResult, Failure> {
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.lock();
         if let Some((running, result)) = &*latest
             && result.borrow().is_none()
             && result.has_changed().is_ok()

@@ -1,9 +1,10 @@
 //! [`RaftService`]: the node's request handler. It authenticates peers, passes their messages to openraft, and passes
 //! requests about sessions and elections to the [`ClientService`].
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_embedded::network::{
     Answer, BootInfo, Failure, HandshakeError, Hello, LocalNode, Principal, Request, Response, Security,
@@ -113,8 +114,7 @@ impl RaftService {
             RaftRequest::Append(rpc) => {
                 let response = raft.append_entries(rpc).await.map_err(fatal)?;
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    *last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =
-                        Some(Instant::now());
+                    *last_leader_contact.lock() = Some(Instant::now());
                 }
                 Ok(RaftResponse::Append(response, log.commits()))
             }
@@ -144,8 +144,7 @@ impl RaftService {
                 Ok(RaftResponse::Vote(vote, log.commits()))
             }
             RaftRequest::Snapshot(chunk) => {
-                let complete =
-                    self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).receive(sender, &chunk)?;
+                let complete = self.snapshot.lock().receive(sender, &chunk)?;
                 let Some(snapshot) = complete else { return Ok(RaftResponse::Done) };
                 let installed =
                     raft.install_full_snapshot(chunk.vote, Snapshot { meta: chunk.meta, snapshot }).await;

@@ -1,6 +1,6 @@
 //! What a node reports about itself: its status, whether a quorum backs it, and its gauges.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::clock::Instant;
@@ -143,7 +143,7 @@ fn set_raft_gauges(ctx: &NodeContext) {
         set(metrics::UNREACHABLE_MEMBERS, 0);
     }
     // A partitioned member remembers its old leader indefinitely, so require recent contact.
-    let contact = *ctx.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
+    let contact = *ctx.last_leader_contact.lock();
     let in_contact = serving || contact.is_some_and(|at| Instant::now() < at + leader::liveness_timeout(ctx));
     let raft = ctx.raft.metrics();
     let raft = raft.borrow_watched();

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::{LeaderRecord, Leadership, LeadershipHandle, Removed};
+use crate::mutex::Mutex;
 use crate::runtime::run_on;
 
 /// The requests that create, update and remove a candidate's record in the coordination service.
@@ -246,7 +247,7 @@ async fn remove(
                 },
                 Err(error) => error,
             };
-            *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *last.lock() = Some(error);
             sleep(backoff.next_delay()).await;
         }
     };
@@ -266,7 +267,7 @@ async fn remove(
             () = async { admitted.notified().await; sleep(timeout).await } => None,
         };
         let is_removed = outcome.is_some();
-        let last = || last.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let last = || last.lock().take();
         let outcome = outcome.unwrap_or_else(|| Err(last().unwrap_or_else(unconfirmed)));
         // The caller may have dropped the receiver.
         let _ = confirm.send(outcome.map_err(|error| context.annotate(error, Operation::Resign)));

@@ -6,7 +6,7 @@ mod tests;
 mod tls;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use secrecy::{ExposeSecret, SecretSlice};
 use tokio::runtime::Handle;
@@ -15,6 +15,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::credential::{Credential, Source, TlsOptions};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::log_throttle::log_due;
+use crate::mutex::Mutex;
 
 /// A backend's password and certificates, and the `T` that it builds from them: the options of its client library, say.
 pub struct Credentials<T> {
@@ -122,7 +123,7 @@ impl<T> Reader<T> {
     /// Blocks, unless all credentials are in memory.
     fn load(&self) -> Result<Arc<T>> {
         let read = self.read();
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let loaded = read.and_then(|secrets| match &*last {
             Some((known, built)) if *known == secrets => Ok(built.clone()),
             _ => {

@@ -1,6 +1,5 @@
 //! [`RequestLimiter`]: a bound on the requests in flight.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -8,6 +7,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::clock::rounded;
 use crate::error::{Error, Kind, Operation, Result};
+use crate::mutex::Mutex;
 
 /// Bounds the number of requests in flight. Permits are granted in FIFO order.
 ///
@@ -74,7 +74,7 @@ impl RequestLimiter {
     }
 
     fn last_answer(&self) -> Instant {
-        *self.answered.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.answered.lock()
     }
 }
 
@@ -94,6 +94,6 @@ pub struct RequestPermit<'a> {
 impl RequestPermit<'_> {
     /// Releases the permit and records that the service answered, which restarts the timeout of waiting requests.
     pub fn answered(self) {
-        *self.limiter.answered.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.limiter.answered.lock() = Instant::now();
     }
 }

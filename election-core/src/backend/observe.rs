@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, unfold};
@@ -18,6 +18,7 @@ use crate::elector::{Leader, LeaderEvent, LeaderEvents};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::log_throttle::log_due;
+use crate::mutex::Mutex;
 
 /// The elections that are observed through one coordinator.
 #[derive(Default)]
@@ -42,7 +43,7 @@ pub(super) fn observe<B: Backend>(coordinator: Arc<Shared<B>>, election: Electio
 
 /// Returns the shared watch of an election, and starts it if there is none.
 fn shared_watch<B: Backend>(coordinator: &Arc<Shared<B>>, election: &ElectionName) -> Arc<SharedWatch> {
-    let mut all = coordinator.observers.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = coordinator.observers.0.lock();
     // A watch that has failed is replaced, because a new one may succeed.
     if let Some(shared) =
         all.get(election).and_then(Weak::upgrade).filter(|one| !one.read_requests.is_closed())

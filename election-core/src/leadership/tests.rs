@@ -130,9 +130,9 @@ async fn a_resign_ends_the_claim_before_the_record_is_touched() {
     let leadership = fixture.win().unwrap();
     let handle = leadership.handle();
     let seen = Arc::new(std::sync::Mutex::new(None));
-    let inner = leadership.handle.0.record().take().unwrap();
+    let inner = leadership.handle.0.record.lock().take().unwrap();
     let (seen_by_record, handle_in_record) = (seen.clone(), handle.clone());
-    *leadership.handle.0.record() = Some(Record::boxed(move || {
+    *leadership.handle.0.record.lock() = Some(Record::boxed(move || {
         *seen_by_record.lock().unwrap() = Some(handle_in_record.check());
         drop(inner.remove());
     }));

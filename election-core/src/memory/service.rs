@@ -1,7 +1,7 @@
 //! [`Service`]: the in-memory coordination service, with inspection and fault injection.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -12,6 +12,7 @@ use crate::candidate::ElectionName;
 use crate::clock::{BootClock, Clock, Instant};
 use crate::error::Result;
 use crate::fencing::FencingToken;
+use crate::mutex::Mutex;
 use crate::timing::Timing;
 
 /// An in-memory coordination service. Clones share the same state.
@@ -101,13 +102,13 @@ impl Service {
     /// Stops the service: it rejects all requests, and expires no session, until [`start`](Self::start).
     pub fn stop(&self) {
         // Under the state's lock, so that no request is being served when this returns.
-        let _state = self.inner.state();
+        let _state = self.inner.state.lock();
         self.inner.running.send_replace(false);
     }
 
     /// Restarts a stopped service. Every session gets a full TTL, as on the real services.
     pub fn start(&self) {
-        let mut state = self.inner.state();
+        let mut state = self.inner.state.lock();
         if !*self.inner.running.borrow() {
             state.extend_all(self.inner.clock.now());
             self.inner.running.send_replace(true);
@@ -172,14 +173,10 @@ impl Inner {
         self.running.subscribe()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Serves a request, or returns `None` if the service is stopped. Overdue sessions are expired first, so that a
     /// late timer cannot extend one.
     pub(super) fn serve<T>(&self, request: impl FnOnce(&mut State, Instant) -> T) -> Option<T> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !*self.running.borrow() {
             return None;
         }
@@ -190,7 +187,7 @@ impl Inner {
 
     /// Accesses the state directly, even while the service is stopped.
     pub(super) fn with_state<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if *self.running.borrow() {
             state.expire(self.clock.now());
         }
@@ -199,7 +196,7 @@ impl Inner {
 
     /// Starts the reaper unless it is running. The runtime of an earlier one may have shut down.
     pub(super) fn start_reaper(self: &Arc<Self>) {
-        let mut reaper = self.reaper.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reaper = self.reaper.lock();
         if reaper.as_ref().is_none_or(JoinHandle::is_finished) {
             *reaper = Some(tokio::spawn(reap(Arc::downgrade(self))));
         }

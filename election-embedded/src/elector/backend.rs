@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::future::pending;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
-use election_core::backend::{Backend, LeaderFeed, SessionService, SessionState, Sessions, malformed_handle};
+use election_core::backend::{
+    Backend, LeaderFeed, Mutex, SessionService, SessionState, Sessions, malformed_handle,
+};
 use election_core::{
     Candidate, CandidateStatus, ElectionName, Error, FencingToken, Operation, Result, SessionOptions,
 };
@@ -109,7 +111,7 @@ impl<C: GroupConfig> Embedded<C> {
     }
 
     pub(super) fn newest_session(&self) -> Option<Arc<SessionState>> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.session.lock().clone()
     }
 }
 
@@ -201,7 +203,7 @@ impl<C: GroupConfig> SessionService for Embedded<C> {
 
     async fn open(&self) -> Result<Session> {
         let session = self.client.open().await?;
-        *self.session.lock().unwrap_or_else(PoisonError::into_inner) = Some(session.state.clone());
+        *self.session.lock() = Some(session.state.clone());
         Ok(session)
     }
 

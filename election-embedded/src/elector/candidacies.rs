@@ -1,10 +1,9 @@
 //! [`Candidacies`]: the client's view of its session's candidacies, merged from responses and the session's watch.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use election_core::LeadershipHandle;
-use election_core::backend::depose;
+use election_core::backend::{Mutex, depose};
 use tokio::sync::watch;
 
 use crate::state_machine::{CandidacyState, SessionEvent};
@@ -60,13 +59,9 @@ struct Inner {
 }
 
 impl Candidacies {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a candidacy, and returns its number and status.
     pub(super) fn register(&self) -> (u64, watch::Receiver<CandidacyStatus>) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let number = inner.next;
         inner.next += 1;
         inner.in_flight.insert(number);
@@ -78,13 +73,13 @@ impl Candidacies {
     /// The lowest candidacy number whose `Campaign` may still be in flight. It is sent with campaigns and withdrawals:
     /// the state machine then refuses all lower numbers, and so can drop their tombstones.
     pub(super) fn floor(&self) -> u64 {
-        let inner = self.lock();
+        let inner = self.0.lock();
         inner.in_flight.first().copied().unwrap_or(inner.next)
     }
 
     /// Notes that the candidacy was queued by the log entry at position `index`.
     pub(super) fn queued(&self, number: u64, index: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.in_flight.remove(&number);
         if let Some(slot) = inner.slots.get_mut(&number) {
             slot.queued_at = Some(index);
@@ -94,14 +89,14 @@ impl Candidacies {
 
     /// Forgets a candidacy whose record is known to be gone.
     pub(super) fn remove(&self, number: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.in_flight.remove(&number);
         inner.slots.remove(&number);
     }
 
     /// Attaches the leadership, so that it ends when the record is removed.
     pub(super) fn attach(&self, number: u64, leadership: LeadershipHandle) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let Some(slot) = inner.slots.get_mut(&number) else { return };
         if *slot.status.borrow() == CandidacyStatus::Deposed {
             depose(&leadership);
@@ -112,7 +107,7 @@ impl Candidacies {
     /// Notes that the candidacy leads. If the response to the campaign was lost, the token stands in for `queued_at`:
     /// a token is the log position of the grant, and the record was queued no later than that.
     pub(super) fn granted(&self, number: u64, token: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.in_flight.remove(&number);
         let Some(slot) = inner.slots.get_mut(&number) else { return };
         slot.queued_at.get_or_insert(token);
@@ -127,7 +122,7 @@ impl Candidacies {
     }
 
     fn deposed(&self, number: u64) {
-        if let Some(slot) = self.lock().slots.get(&number) {
+        if let Some(slot) = self.0.lock().slots.get(&number) {
             slot.depose();
         }
     }
@@ -147,7 +142,7 @@ impl Candidacies {
     fn reconcile(&self, at: u64, candidacies: &[CandidacyState]) {
         let present: BTreeSet<u64> = candidacies.iter().map(|state| state.number).collect();
         // A missing record is no proof of removal: it may have been queued after `at`.
-        for (_, slot) in self.lock().slots.iter_mut().filter(|(number, _)| !present.contains(number)) {
+        for (_, slot) in self.0.lock().slots.iter_mut().filter(|(number, _)| !present.contains(number)) {
             slot.missing_at = slot.missing_at.max(Some(at));
             slot.depose_if_gone();
         }

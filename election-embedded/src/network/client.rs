@@ -1,9 +1,9 @@
 //! [`NodeClient`]: a client of one node, which connects on demand and reconnects after a failure.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use election_core::backend::log_due;
+use election_core::backend::{Mutex, log_due};
 use election_core::clock::Instant;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -79,11 +79,11 @@ impl NodeClient {
 
     /// Why the node refused this process, if it did on the last attempt.
     pub fn refused(&self) -> Option<HandshakeError> {
-        self.0.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.refused.lock().clone()
     }
 
     fn set_refused(&self, refused: Option<&HandshakeError>) {
-        *self.0.refused.lock().unwrap_or_else(PoisonError::into_inner) = refused.cloned();
+        *self.0.refused.lock() = refused.cloned();
     }
 
     /// Warms the DNS cache: see [`connect::resolve`].

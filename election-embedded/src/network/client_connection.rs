@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use election_core::backend::Mutex;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 use tokio::runtime::Handle;
@@ -45,19 +46,13 @@ struct Waiter {
 }
 
 /// The pending requests by id or, once the connection is closed, the reason.
-struct Pending(Mutex<Result<HashMap<u64, Waiter>, String>>);
+type Pending = Mutex<Result<HashMap<u64, Waiter>, String>>;
 
-impl Pending {
-    fn lock(&self) -> MutexGuard<'_, Result<HashMap<u64, Waiter>, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Fails all pending requests by dropping their senders. The first reason is kept.
-    fn close(&self, why: String) {
-        let mut pending = self.lock();
-        if pending.is_ok() {
-            *pending = Err(why);
-        }
+/// Fails all pending requests by dropping their senders. The first reason is kept.
+fn fail_all(pending: &Pending, why: String) {
+    let mut pending = pending.lock();
+    if pending.is_ok() {
+        *pending = Err(why);
     }
 }
 
@@ -75,7 +70,7 @@ impl Connection {
     pub(crate) fn start(reader: FrameReader, writer: FrameWriter, sender: Sender) -> io::Result<Arc<Self>> {
         let (frames, queue) = mpsc::channel(frame::SEND_QUEUE);
         let writing = spawn(writer.run(queue, frame::encode(&ClientMessage::Ping)?, sender).map(drop));
-        let pending = Arc::new(Pending(Mutex::new(Ok(HashMap::new()))));
+        let pending = Arc::new(Mutex::new(Ok(HashMap::new())));
         let stop = CancellationToken::new();
         let waiters = pending.clone();
         let stopped = stop.clone();
@@ -83,7 +78,7 @@ impl Connection {
             if let Some(result) = stopped.run_until_cancelled(read_responses(reader, &waiters)).await {
                 let why = result.unwrap_or_else(|error| error.to_string());
                 tracing::debug!(why, "a connection ended");
-                waiters.close(why);
+                fail_all(&waiters, why);
             }
             writing.abort();
         });
@@ -102,7 +97,7 @@ impl Connection {
 
     /// Closes the connection, and fails its pending requests.
     pub(crate) fn close(&self, why: String) {
-        self.pending.close(why);
+        fail_all(&self.pending, why);
         self.stop.cancel();
     }
 

@@ -3,9 +3,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use election_core::backend::Mutex;
 use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -35,10 +36,6 @@ struct CacheEntry {
 
 type Lookup = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, String>>>;
 
-fn cache() -> MutexGuard<'static, HashMap<String, CacheEntry>> {
-    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Resolves `host:port`, falling back to the cached result if the lookup is slow. A new leader needs connections at
 /// once, and the name server may have failed together with the old leader. The handshake detects a stale address.
 pub(super) async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
@@ -53,7 +50,7 @@ where
     F: Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
 {
     let (cached, pending) = {
-        let mut cache = cache();
+        let mut cache = CACHE.lock();
         let entry = cache.entry(address.to_owned()).or_default();
         let pending = entry.pending.get_or_insert_with(|| {
             // Spawned, so that it updates the cache even if all callers time out.
@@ -80,7 +77,7 @@ async fn update_cache(
     let late = |_| format!("{name} was not resolved within {RESOLVE_TIMEOUT:?}: check the name servers");
     let found = timeout(RESOLVE_TIMEOUT, found).await.map_err(late);
     let found = found.and_then(|found| found.map_err(|error| error.to_string()));
-    let mut cache = cache();
+    let mut cache = CACHE.lock();
     let entry = cache.entry(name).or_default();
     entry.pending = None;
     if let Ok(found) = &found {

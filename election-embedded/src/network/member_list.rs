@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use election_core::backend::Mutex;
 
 use super::client::{NodeClient, NodeClientConfig};
 use super::protocol::{Hello, Sender};
@@ -40,7 +42,7 @@ impl MemberList {
             state: Mutex::default(),
         };
         list.seeds = seeds.iter().map(|(id, address)| (*id, list.new_client(*id, address))).collect();
-        list.lock().current = Arc::new(list.seeds.clone());
+        list.state.lock().current = Arc::new(list.seeds.clone());
         list
     }
 
@@ -56,17 +58,13 @@ impl MemberList {
         client
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Separate clients for the seeds, whose connections close when the result is dropped.
     pub(super) fn temporary_seed_clients(&self) -> Clients {
         self.seeds.iter().map(|(id, seed)| (*id, self.new_client(*id, seed.address()))).collect()
     }
 
     pub(super) fn current(&self) -> Arc<Clients> {
-        self.lock().current.clone()
+        self.state.lock().current.clone()
     }
 
     /// The member after `id`, wrapping around.
@@ -80,7 +78,7 @@ impl MemberList {
     }
 
     fn first_from(&self, from: Bound<NodeId>) -> (NodeId, NodeClient) {
-        let current = &self.lock().current;
+        let current = &self.state.lock().current;
         let first = current.range((from, Bound::Unbounded)).next().or(current.first_key_value());
         let (id, client) = first.expect("the member list is never empty");
         (*id, client.clone())
@@ -91,7 +89,7 @@ impl MemberList {
         if members.is_empty() {
             return;
         }
-        let State { current, reported, removed } = &mut *self.lock();
+        let State { current, reported, removed } = &mut *self.state.lock();
         let client = |Member { id, address, .. }: &Member| {
             let known = current.get(id).or_else(|| self.seeds.get(id));
             (*id, known.cloned().unwrap_or_else(|| self.new_client(*id, address)))
@@ -105,7 +103,7 @@ impl MemberList {
     /// Adds back the seeds that are not known to be removed. Called when a request has failed for good, in case the
     /// current list is out of date.
     pub(super) fn restore_seeds(&self) {
-        let State { current, removed, .. } = &mut *self.lock();
+        let State { current, removed, .. } = &mut *self.state.lock();
         let seeds = self.seeds.iter().filter(|(id, _)| !removed.contains(*id));
         *current = Arc::new(seeds.chain(current.iter()).map(|(id, client)| (*id, client.clone())).collect());
     }

@@ -8,11 +8,11 @@ mod config;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use election_core::backend::{Credentials, Secrets, log_due};
+use election_core::backend::{Credentials, Mutex, Secrets, log_due};
 use election_core::clock::Instant;
 use election_core::{Error, Result, TlsOptions};
 use tokio_rustls::rustls::pki_types::UnixTime;
@@ -88,10 +88,6 @@ impl Certificates {
         Ok(Self { credentials, node, loaded: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Loaded>> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The identity that a member's certificate must have. `None` in a client.
     pub(crate) fn member(&self) -> Option<Identity> {
         self.node.map(Identity::Node)
@@ -101,14 +97,14 @@ impl Certificates {
     /// configuration if that fails. So it fails only until a callback has first supplied valid ones.
     pub(crate) async fn current(&self) -> Result<Arc<TlsConfig>> {
         let now = Instant::now();
-        if let Some(loaded) = &mut *self.lock() {
+        if let Some(loaded) = &mut *self.loaded.lock() {
             if now.saturating_duration_since(loaded.read_at) < RELOAD_INTERVAL {
                 return Ok(loaded.config.clone());
             }
             loaded.read_at = now;
         }
         let read = self.credentials.load().await;
-        let mut loaded = self.lock();
+        let mut loaded = self.loaded.lock();
         let config = match (read, &*loaded) {
             (Ok(config), _) => config,
             (Err(error), None) => return Err(error),

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use election_core::backend::Mutex;
 use election_core::clock::Instant;
 
 use super::quota::Quota;
@@ -110,19 +111,15 @@ impl ConnectionLimiter {
         Arc::new(Self { limits, state: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The number of client connections.
     pub fn clients(&self) -> usize {
-        self.lock().open.get(&Class::Clients).copied().unwrap_or(0)
+        self.state.lock().open.get(&Class::Clients).copied().unwrap_or(0)
     }
 
     /// Admits a new connection to the handshake. On `None` it must be closed without a response.
     pub(super) fn begin_handshake(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
         let own = Class::HandshakesOf(Principal::address(from));
-        let is_bulk = self.lock().open.get(&own).is_some_and(|open| *open >= FEW_HANDSHAKES);
+        let is_bulk = self.state.lock().open.get(&own).is_some_and(|open| *open >= FEW_HANDSHAKES);
         let classes = [Class::Handshakes, own].into_iter().chain(is_bulk.then_some(Class::BulkHandshakes));
         self.acquire(classes.collect()).inspect_err(|_| metrics::refused("new_connections")).ok()
     }
@@ -158,7 +155,7 @@ impl ConnectionLimiter {
 
     /// Counts a connection in all `classes`, or returns the first one that is full.
     fn acquire(self: &Arc<Self>, classes: Vec<Class>) -> Result<ConnectionPermit, Class> {
-        let open = &mut self.lock().open;
+        let open = &mut self.state.lock().open;
         let is_full = |class: &&Class| open.get(class).copied().unwrap_or(0) >= self.limit(class);
         if let Some(full) = classes.iter().find(is_full) {
             return Err(full.clone());
@@ -171,7 +168,7 @@ impl ConnectionLimiter {
 
     /// The quota that the connections of `principal` share.
     pub(super) fn quota(&self, principal: &Principal) -> Arc<Quota> {
-        let State { open, quotas, .. } = &mut *self.lock();
+        let State { open, quotas, .. } = &mut *self.state.lock();
         if let Some(quota) = quotas.get(principal).and_then(Weak::upgrade) {
             return quota;
         }
@@ -186,7 +183,7 @@ impl ConnectionLimiter {
 
     /// Whether a warning about a connection may be logged now.
     pub(super) fn may_warn(&self) -> bool {
-        let warnings = &mut self.lock().warnings;
+        let warnings = &mut self.state.lock().warnings;
         let now = Instant::now();
         warnings.take_if(|(since, _)| now.saturating_duration_since(*since) >= Duration::from_secs(1));
         let (_, count) = warnings.get_or_insert((now, 0));
@@ -197,7 +194,7 @@ impl ConnectionLimiter {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let open = &mut self.limiter.lock().open;
+        let open = &mut self.limiter.state.lock().open;
         for class in &self.classes {
             match open.get_mut(class) {
                 Some(count @ 2..) => *count -= 1,
@@ -227,7 +224,7 @@ mod tests {
             assert_eq!(permits.len(), total);
         }
         drop(permits);
-        assert!(limiter.lock().open.is_empty(), "a port scan must leave no state behind");
+        assert!(limiter.state.lock().open.is_empty(), "a port scan must leave no state behind");
         assert!(limiter.begin_handshake(ip(1)).is_some());
     }
 
@@ -260,7 +257,7 @@ mod tests {
         assert!(member(2).is_err());
         assert!(member(3).is_ok());
         drop(permits);
-        assert!(limiter.lock().open.is_empty());
+        assert!(limiter.state.lock().open.is_empty());
     }
 
     #[test]
@@ -270,7 +267,7 @@ mod tests {
         let first = quota(1);
         assert!((2..=255).all(|other| !Arc::ptr_eq(&first, &quota(other))));
         assert!(Arc::ptr_eq(&first, &quota(1)));
-        assert!(limiter.lock().quotas.len() < 100);
+        assert!(limiter.state.lock().quotas.len() < 100);
     }
 
     #[test]

@@ -11,7 +11,8 @@
 //! A disk commit is one synced write to a member's own log file. It is unrelated to Raft's commit index.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use election_core::backend::Mutex;
 
 use crate::network::{BootInfo, HandshakeError};
 use crate::state_machine::NodeId;
@@ -28,19 +29,15 @@ struct Known {
 pub struct CopyDetector(Mutex<BTreeMap<NodeId, Known>>);
 
 impl CopyDetector {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Known>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the process with `nonce` is the current one of member `id`; `None` if none is known yet.
     pub fn is_current(&self, id: NodeId, nonce: u64) -> Option<bool> {
-        self.lock().get(&id).map(|known| known.nonce == nonce)
+        self.0.lock().get(&id).map(|known| known.nonce == nonce)
     }
 
     /// Notes the process that answers at the address of member `id`. Fails if it is a new process that started with
     /// fewer disk commits than the member had reported before.
     pub fn register(&self, id: NodeId, boot: &BootInfo) -> Result<(), HandshakeError> {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let known = all.entry(id).or_insert(Known { nonce: boot.nonce, commits: boot.commits });
         if known.nonce == boot.nonce {
             return Ok(());
@@ -54,7 +51,7 @@ impl CopyDetector {
 
     /// Notes the number of disk commits that member `id` reported in a response.
     pub fn record_commits(&self, id: NodeId, commits: u64) {
-        if let Some(known) = self.lock().get_mut(&id) {
+        if let Some(known) = self.0.lock().get_mut(&id) {
             known.commits = known.commits.max(commits);
         }
     }

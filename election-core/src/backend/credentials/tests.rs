@@ -66,8 +66,7 @@ async fn a_callback_that_fails_or_panics_is_retryable() {
 async fn a_callback_that_blocks_stops_no_timer_and_serves_the_next_attempt() {
     let (answer, answers) = std::sync::mpsc::channel::<&str>();
     let answers = Mutex::new(answers);
-    let credentials =
-        password(&Credential::callback(move || std::future::ready(answers.lock().unwrap().recv())));
+    let credentials = password(&Credential::callback(move || std::future::ready(answers.lock().recv())));
     for _ in 0..3 {
         timeout(Duration::from_millis(10), credentials.load()).await.unwrap_err();
     }
