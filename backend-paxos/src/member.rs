@@ -159,7 +159,7 @@ async fn run(
 }
 
 async fn report_gauges(service: &PaxosService, limiter: &ConnectionLimiter) {
-    metrics::describe();
+    metrics::describe(metrics::ALL);
     loop {
         let totals = service.ctx.replica.totals();
         metrics::set(metrics::SESSIONS, totals.sessions);

@@ -3,20 +3,17 @@
 use std::time::Duration;
 
 use election_core::{Error, Result};
-use election_embedded::metrics::{self, Metric, MetricType, Unit};
-pub(crate) use election_embedded::metrics::{CANDIDACIES, CONNECTIONS, ELECTIONS, SESSIONS, count, set};
+use election_embedded::metrics;
+pub(crate) use election_embedded::metrics::{
+    CANDIDACIES, CONNECTIONS, ELECTIONS, SESSIONS, count, describe, set,
+};
+#[cfg(any(test, feature = "prometheus"))]
+use election_embedded::metrics::{Metric, MetricType, Unit};
 #[cfg(feature = "prometheus")]
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 
-macro_rules! metrics {
-    ($($name:ident = $text:literal, $sort:ident, $unit:ident, $what:literal;)*) => {
-        $(pub(crate) const $name: &str = concat!("election_raft_", $text);)*
-        /// Every metric of this crate.
-        const ALL: &[Metric] = &[$(($name, MetricType::$sort, Unit::$unit, $what)),*];
-    };
-}
-
-metrics! {
+election_embedded::declare_metrics! {
+    pub(crate) prefix "election_raft_";
     LEADER_ID = "leader_id", Gauge, Count, "id of the Raft leader that this member is in contact with, 0 if none";
     IS_LEADER = "is_leader", Gauge, Count, "1 while this member serves as Raft leader";
     TERM = "term", Gauge, Count, "Raft term";
@@ -73,12 +70,6 @@ fn with_buckets(mut exporter: PrometheusBuilder) -> Result<PrometheusBuilder, Bu
 #[cfg(any(test, feature = "prometheus"))]
 fn all() -> impl Iterator<Item = &'static Metric> {
     ALL.iter().chain(metrics::ALL)
-}
-
-/// Registers the descriptions of all metrics with the recorder.
-pub(crate) fn describe() {
-    metrics::describe(ALL);
-    metrics::describe(metrics::ALL);
 }
 
 /// Records one fsync.

@@ -22,15 +22,20 @@ pub enum MetricType {
 /// A metric's name, type, unit and description.
 pub type Metric = (&'static str, MetricType, Unit, &'static str);
 
-macro_rules! metrics {
-    ($($name:ident = $text:literal, $sort:ident, $unit:ident, $what:literal;)*) => {
-        $(#[doc = $what] pub const $name: &str = concat!("election_", $text);)*
+/// Declares a constant for the name of each metric, and their list `ALL`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! declare_metrics {
+    ($vis:vis prefix $prefix:literal; $($name:ident = $text:literal, $sort:ident, $unit:ident, $what:literal;)*) => {
+        $(#[doc = $what] $vis const $name: &str = concat!($prefix, $text);)*
         /// All metrics of this crate.
-        pub const ALL: &[Metric] = &[$(($name, MetricType::$sort, Unit::$unit, $what)),*];
+        $vis const ALL: &[$crate::metrics::Metric] =
+            &[$(($name, $crate::metrics::MetricType::$sort, $crate::metrics::Unit::$unit, $what)),*];
     };
 }
 
-metrics! {
+declare_metrics! {
+    pub prefix "election_";
     SESSIONS = "sessions", Gauge, Count, "sessions in the replicated state";
     ELECTIONS = "elections", Gauge, Count, "elections with a candidate";
     CANDIDACIES = "candidacies", Gauge, Count, "candidates in all queues, the leaders included";
@@ -47,9 +52,9 @@ metrics! {
     LOST = "sessions_lost_total", Counter, Count, "sessions of this process that ended before it closed them";
 }
 
-/// Registers units and descriptions with the recorder.
-pub fn describe(metrics: &[Metric]) {
-    for (name, sort, unit, what) in metrics {
+/// Registers the units and descriptions of an engine's metrics, and of this crate's, with the recorder.
+pub fn describe(of_engine: &[Metric]) {
+    for (name, sort, unit, what) in of_engine.iter().chain(ALL) {
         match sort {
             MetricType::Gauge => describe_gauge!(*name, *unit, *what),
             MetricType::Counter => describe_counter!(*name, *unit, *what),

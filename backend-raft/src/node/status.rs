@@ -105,7 +105,7 @@ pub(super) async fn report_gauges(
     limiter: Arc<ConnectionLimiter>,
     stop: CancellationToken,
 ) {
-    metrics::describe();
+    metrics::describe(metrics::ALL);
     let mut newest = snapshot.newest();
     let mut since = Instant::now();
     while !stop.is_cancelled() {
