@@ -38,13 +38,12 @@ impl GroupConfig for Config {
         tracing::info!(members = self.servers.len(), "{}", self.failover_summary());
         let Some(own) = &self.node else { return Ok(None) };
         let supervisor = Supervisor::start(self.clone(), own.clone(), security.clone()).await?;
-        let (id, node) = supervisor.local();
         let mut failure = supervisor.failure();
         let failure = async move { failure.wait_for(Option::is_some).await.ok()?.clone().map(Into::into) };
         Ok(Some(LocalMember {
-            id,
+            id: own.id,
             cluster: self.cluster.clone(),
-            node,
+            node: supervisor.local(),
             failure: failure.boxed(),
             shutdown: supervisor.shutdown().boxed(),
         }))

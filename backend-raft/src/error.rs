@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use election_core::{Error, Kind, Operation};
+use election_embedded::config::ListenError;
 use election_embedded::network::HandshakeError;
 use openraft::errors::Fatal;
 
@@ -15,8 +16,8 @@ use crate::types::{NodeId, TypeConfig};
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum NodeError {
     /// The address cannot be bound, or the other members could not reach it.
-    #[error("cannot listen on {address}: {error}")]
-    Listen { address: String, error: String },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     /// The data directory cannot be used.
     #[error(transparent)]
     Store(Arc<StoreError>),
@@ -84,7 +85,7 @@ impl NodeError {
                     | StoreError::Io { .. }
             ),
             Self::List { .. }
-            | Self::Listen { .. }
+            | Self::Listen(_)
             | Self::DiskFull { .. }
             | Self::Disk { .. }
             | Self::Stopped { .. } => false,
@@ -93,7 +94,7 @@ impl NodeError {
 
     pub(crate) fn kind(&self) -> Kind {
         match self {
-            Self::Listen { .. }
+            Self::Listen(_)
             | Self::Refused { .. }
             | Self::Removed { .. }
             | Self::List { .. }
@@ -134,7 +135,7 @@ mod tests {
         let io = |kind| io::Error::from(kind);
         for (error, expected, says) in [
             (
-                NodeError::Listen { address: "h:1".into(), error: "in use".into() },
+                NodeError::Listen(ListenError { address: "h:1".into(), error: "in use".into() }),
                 Kind::InvalidConfig,
                 "listen on h:1",
             ),

@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use election_core::backend::Mutex;
 use election_core::clock::Instant;
-use election_embedded::config::{Group, ListenError, RELEASE_TIMEOUT, RETRY_INTERVAL};
+use election_embedded::config::{Group, RELEASE_TIMEOUT, RETRY_INTERVAL};
 use election_embedded::host::{Listener, MemberRuntime, host};
 use election_embedded::network::{BootInfo, HandshakeError, Security, Sender, limits};
 use election_embedded::server::{
@@ -94,9 +94,7 @@ impl Node {
         let open = async move {
             // Bind the port before reading the log: if another process is running, that is the cheaper way to find out.
             let group = Group { node: Some(own.id), listen: own.listen.as_deref(), ..config.group() };
-            let listener = group.listen().await;
-            let listener =
-                listener.map_err(|ListenError { address, error }| NodeError::Listen { address, error })?;
+            let listener = group.listen().await?;
             let store = open_store(min_commits, &config, &own).await?;
             Self::run(&config, &own, &security, listener, store).await
         }

@@ -4,7 +4,6 @@ mod append_coalescing;
 pub(crate) mod snapshot_receiver;
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,7 +3,6 @@
 //! openraft measures leader leases and election timeouts with `AsyncRuntime::Instant`. Tokio's clock stops while the
 //! machine is suspended, so a Raft leader that slept for an hour would wake up and take its old lease for valid.
 
-use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::pin::Pin;
 use std::time::Duration;

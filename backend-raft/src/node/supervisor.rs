@@ -29,7 +29,6 @@ type CurrentService = watch::Receiver<Option<Arc<RaftService>>>;
 
 /// Restarts the node after a transient failure, such as a full disk, without a restart of the process.
 pub(crate) struct Supervisor {
-    id: NodeId,
     pub(super) service: CurrentService,
     failure: watch::Receiver<Option<NodeError>>,
     /// Shuts the node down when dropped.
@@ -44,17 +43,12 @@ impl Supervisor {
         own: NodeConfig,
         security: Security,
     ) -> Result<Self, NodeError> {
-        let id = own.id;
         let timeout = config.session.timeout;
         let start = move |commits| Node::restart(commits, config.clone(), own.clone(), security.clone());
-        Self::start_with(id, timeout, Box::new(start)).await
+        Self::start_with(timeout, Box::new(start)).await
     }
 
-    pub(super) async fn start_with(
-        id: NodeId,
-        timeout: Duration,
-        mut start: Starter,
-    ) -> Result<Self, NodeError> {
+    pub(super) async fn start_with(timeout: Duration, mut start: Starter) -> Result<Self, NodeError> {
         let mut starting = start(None);
         let (publish, service) = watch::channel(None);
         match tokio::time::timeout(timeout, &mut starting).await {
@@ -68,12 +62,12 @@ impl Supervisor {
         let (failed, failure) = watch::channel(None);
         let stop = CancellationToken::new();
         let task = host().runtime().spawn(supervise(starting, start, publish, failed, stop.clone()).boxed());
-        Ok(Self { id, service, failure, stop: stop.drop_guard(), task })
+        Ok(Self { service, failure, stop: stop.drop_guard(), task })
     }
 
-    /// The node's id, and a handle for in-process requests that stays valid across restarts.
-    pub(crate) fn local(&self) -> (NodeId, Arc<dyn LocalNode>) {
-        (self.id, Arc::new(SupervisedNode(self.service.clone())))
+    /// A handle for in-process requests that stays valid across restarts.
+    pub(crate) fn local(&self) -> Arc<dyn LocalNode> {
+        Arc::new(SupervisedNode(self.service.clone()))
     }
 
     /// Receives the error after which the node is no longer restarted.

@@ -34,18 +34,14 @@ async fn main() -> ExitCode {
 
 type Exit = Result<u8, Box<dyn std::error::Error>>;
 
-/// Parses an administrator's URL, which must not describe a member.
-fn config(url: &str) -> election_core::Result<Config> {
+/// Creates a client from an administrator's URL, which must not describe a member.
+async fn admin(url: &str) -> election_core::Result<Admin> {
     let config = url.parse::<Config>()?;
     if config.node.is_some() {
         return Err(Error::invalid_config("node is given: an administrator's URL has no node and no data")
             .with_backend("raft"));
     }
-    Ok(config)
-}
-
-async fn admin(url: &str) -> election_core::Result<Admin> {
-    config(url)?.admin().await
+    config.admin().await
 }
 
 async fn administer(command: Command) -> Exit {

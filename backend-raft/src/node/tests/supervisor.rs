@@ -62,7 +62,7 @@ async fn a_restart_requires_the_same_up_to_date_data_directory() {
     let [data, away, older] = ["data", "away", "older"].map(|name| dir.path().join(name));
     let own = NodeConfig::new(1, &data);
     let supervisor = Supervisor::start(config([&port], "test"), own, Security::Plaintext).await.unwrap();
-    let (_, member) = supervisor.local();
+    let member = supervisor.local();
     let votes = async || {
         while !member.is_serving() {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -129,8 +129,8 @@ async fn a_node_is_restarted_after_a_full_disk() {
         }
         .boxed()
     };
-    let supervisor = Supervisor::start_with(1, TIMEOUT, Box::new(start)).await.unwrap();
-    let (_, member) = supervisor.local();
+    let supervisor = Supervisor::start_with(TIMEOUT, Box::new(start)).await.unwrap();
+    let member = supervisor.local();
     let mut leaders = member.leaders();
     let key = SessionKey::of(1);
     let opened = call(&member, Request::Open { key, ttl_ms: 60_000 }).await.unwrap();
