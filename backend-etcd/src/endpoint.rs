@@ -81,15 +81,12 @@ impl Endpoint {
     }
 
     /// Sends a request once. A refusal of credentials that have been replaced since is a retryable error.
-    pub(crate) async fn call<T, Fut>(
+    pub(crate) async fn call<T, Fut: Future<Output = Result<T, EtcdError>>>(
         self: &Arc<Self>,
         operation: Operation,
         limit: Duration,
         request: impl Fn(&Client) -> Fut,
-    ) -> Result<T>
-    where
-        Fut: Future<Output = Result<T, EtcdError>>,
-    {
+    ) -> Result<T> {
         let attempt = async {
             let client = match self.client() {
                 Some(client) => client,

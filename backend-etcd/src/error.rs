@@ -1,7 +1,6 @@
 //! Classifies etcd's errors and converts them to [`Error`].
 
 use std::error::Error as StdError;
-use std::fmt;
 
 use election_core::{Error, Kind, Operation};
 use etcd_client::Error as EtcdError;
@@ -226,11 +225,10 @@ fn text_of(error: &EtcdError) -> String {
 
 /// Joins the messages of an error and its sources, skipping repetitions.
 pub(crate) fn chain(error: &(dyn StdError + 'static)) -> String {
-    let first = match error.downcast_ref::<Status>() {
+    let mut text = match error.downcast_ref::<Status>() {
         Some(status) => status.message().to_owned(),
         None => error.to_string(),
     };
-    let mut text = first;
     let mut below = error.source();
     while let Some(error) = below {
         let more = error.to_string();
@@ -243,22 +241,12 @@ pub(crate) fn chain(error: &(dyn StdError + 'static)) -> String {
 }
 
 /// Wraps an etcd-client error with a readable message: its own `Display` prints the whole chain in `Debug` form.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
 struct Cause {
     text: String,
+    #[source]
     inner: EtcdError,
-}
-
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl StdError for Cause {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(&self.inner)
-    }
 }
 
 #[cfg(test)]

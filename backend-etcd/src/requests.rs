@@ -3,8 +3,8 @@
 use election_core::backend::Retry;
 use election_core::{Kind, Operation, Result};
 use etcd_client::{
-    Compare, CompareOp, GetOptions, GetResponse, KeyValue, LeaseGrantResponse, PutOptions, ResponseHeader,
-    SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    Compare, CompareOp, GetOptions, GetResponse, KeyValue, LeaseGrantResponse, PutOptions, SortOrder,
+    SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 
 use crate::error;
@@ -123,11 +123,7 @@ pub(crate) async fn position(
                 .and_then([TxnOp::get(record.key.as_slice(), Some(own)), TxnOp::get(prefix, Some(before))]);
             self::txn(servers, Operation::Campaign, timeouts, txn)
         };
-        let response =
-            at_least(not_before, timeouts, read, |response: &TxnResponse| response.header().map(revision_of))
-                .await?;
-        let revision = header(response.header(), Operation::Campaign)?.revision();
-        let ranges = ranges(&response);
+        let (revision, ranges) = at_least(not_before, timeouts, read).await?;
         let [own, before] = ranges.as_slice() else { return Err(malformed(Operation::Campaign)) };
         if !is_record(own.kvs().first(), record.created) {
             return Ok((revision, Position::Gone));
@@ -274,11 +270,7 @@ pub(crate) async fn exist(
         let gets: Vec<_> = keys.iter().map(|(key, _)| TxnOp::get(*key, Some(options.clone()))).collect();
         self::txn(servers, Operation::Campaign, timeouts, Txn::new().and_then(gets))
     };
-    let response =
-        at_least(not_before, timeouts, read, |response: &TxnResponse| response.header().map(revision_of))
-            .await?;
-    let revision = header(response.header(), Operation::Campaign)?.revision();
-    let ranges = ranges(&response);
+    let (revision, ranges) = at_least(not_before, timeouts, read).await?;
     if ranges.len() != keys.len() {
         return Err(malformed(Operation::Campaign));
     }
@@ -287,29 +279,27 @@ pub(crate) async fn exist(
 }
 
 /// Reads at revision `not_before` or later: first serializably, which needs no quorum, then linearizably if the
-/// member lags.
+/// member lags. Returns the revision and the ranges.
 ///
 /// The result need not be the latest state: a predecessor that is deleted at that revision never comes back, because a
 /// recreated key has a higher create revision. The revision is checked even for a linearizable read, which can be stale
 /// after a server pause (etcd #20418).
-async fn at_least<T, F>(
+async fn at_least<F: Future<Output = Result<TxnResponse>>>(
     not_before: i64,
     timeouts: Timeouts,
     read: impl Fn(bool) -> F,
-    revision: impl Fn(&T) -> Option<i64>,
-) -> Result<T>
-where
-    F: Future<Output = Result<T>>,
-{
-    let local = read(true).await?;
-    if revision(&local) >= Some(not_before) {
+) -> Result<(i64, Vec<GetResponse>)> {
+    let if_recent = |response: TxnResponse| {
+        let revision = response.header()?.revision();
+        (revision >= not_before).then(|| (revision, ranges(&response)))
+    };
+    if let Some(local) = if_recent(read(true).await?) {
         return Ok(local);
     }
     let mut retry = Retry::within(timeouts.total);
     loop {
-        let response = read(false).await?;
-        if revision(&response) >= Some(not_before) {
-            return Ok(response);
+        if let Some(recent) = if_recent(read(false).await?) {
+            return Ok(recent);
         }
         retry.after(stale(Operation::Campaign)).await?;
     }
@@ -422,10 +412,6 @@ pub(crate) fn stale(operation: Operation) -> election_core::Error {
 
 fn is_record(kv: Option<&KeyValue>, created: i64) -> bool {
     kv.is_some_and(|kv| kv.create_revision() == created)
-}
-
-fn revision_of(header: &ResponseHeader) -> i64 {
-    header.revision()
 }
 
 fn ahead(kv: &KeyValue, first: bool) -> Predecessor {

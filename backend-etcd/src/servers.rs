@@ -98,17 +98,12 @@ impl Servers {
     /// # Errors
     /// `Unavailable` or `Timeout`, naming the servers, after the total timeout. Fails at once if the request itself
     /// caused the error, or if every server in turn has rejected it.
-    pub(crate) async fn call<T, F, Fut>(
+    pub(crate) async fn call<T: HasHeader, Fut: Future<Output = Result<T, EtcdError>>>(
         &self,
         operation: Operation,
         timeouts: Timeouts,
-        request: F,
-    ) -> Result<T>
-    where
-        T: HasHeader,
-        F: Fn(&Client) -> Fut,
-        Fut: Future<Output = Result<T, EtcdError>>,
-    {
+        request: impl Fn(&Client) -> Fut,
+    ) -> Result<T> {
         // The number of failed attempts, and the retryable error to report.
         let failures = &Mutex::new((0, None));
         let request = &request;
@@ -158,26 +153,17 @@ impl Servers {
     ) -> Result<T> {
         let permit = self.reads.acquire(timeouts.total).await;
         let permit = permit.map_err(|error| self.retries_exhausted(error, timeouts.total))?;
-        let response = read.await;
-        if response.is_ok() {
-            permit.answered();
-        }
-        response
+        read.await.inspect(|_| permit.answered())
     }
 
     /// Like [`call`](Self::call), and also returns whether the request was sent only once. If not, an unanswered
     /// attempt may have been applied too.
-    pub(crate) async fn call_counted<T, F, Fut>(
+    pub(crate) async fn call_counted<T: HasHeader, Fut: Future<Output = Result<T, EtcdError>>>(
         &self,
         operation: Operation,
         timeouts: Timeouts,
-        request: F,
-    ) -> Result<(T, bool)>
-    where
-        T: HasHeader,
-        F: Fn(&Client) -> Fut,
-        Fut: Future<Output = Result<T, EtcdError>>,
-    {
+        request: impl Fn(&Client) -> Fut,
+    ) -> Result<(T, bool)> {
         let sent = AtomicUsize::new(0);
         let count = |client: &Client| {
             sent.fetch_add(1, Ordering::Relaxed);
@@ -188,17 +174,13 @@ impl Servers {
     }
 
     /// Sends a request to one server, once.
-    pub(crate) async fn call_at<T, F, Fut>(
+    pub(crate) async fn call_at<T, Fut: Future<Output = Result<T, EtcdError>>>(
         &self,
         index: usize,
         operation: Operation,
         timeouts: Duration,
-        request: F,
-    ) -> Result<T>
-    where
-        F: Fn(&Client) -> Fut,
-        Fut: Future<Output = Result<T, EtcdError>>,
-    {
+        request: impl Fn(&Client) -> Fut,
+    ) -> Result<T> {
         self.endpoints[index].call(operation, timeouts, request).await
     }
 
@@ -257,11 +239,8 @@ impl Servers {
 
 impl fmt::Display for Servers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, endpoint) in self.endpoints.iter().enumerate() {
-            let comma = if index == 0 { "" } else { ", " };
-            write!(f, "{comma}{}", endpoint.name)?;
-        }
-        Ok(())
+        let names: Vec<_> = self.endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
+        f.write_str(&names.join(", "))
     }
 }
 

@@ -47,20 +47,14 @@ pub(crate) fn open_attempt_timeout(config: &Config) -> Duration {
 /// Grants the first lease of a session.
 async fn first_lease(servers: &Servers, config: &Config) -> Result<Granted> {
     let total = config.session.timeout;
+    let attempt = open_attempt_timeout(config);
     let mut retry = Retry::within(total);
     let mut last = None;
     loop {
         if let Some(conflict) = servers.cluster.conflict(Operation::Connect) {
             return Err(conflict);
         }
-        let error = match grant(
-            servers,
-            Operation::Connect,
-            open_attempt_timeout(config),
-            config.ttl_seconds(),
-        )
-        .await
-        {
+        let error = match grant(servers, Operation::Connect, attempt, config.ttl_seconds()).await {
             Err(error) if error.is_retryable() => error::most_relevant(last, error),
             granted => return granted,
         };

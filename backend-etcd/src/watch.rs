@@ -279,7 +279,7 @@ impl Task {
         self.unacknowledged.push_back(id);
         for (&id, watch) in watches {
             self.unacknowledged.push_back(id);
-            stream.watch(watch.spec.key.clone(), watch.spec.options(id, watch.next));
+            stream.request(Request::Watch(watch.spec.key.clone(), watch.spec.options(id, watch.next)));
         }
         self.stream = Some(stream);
         Ok(Step::Opened)
@@ -346,11 +346,11 @@ impl Task {
                     stream.reset_heartbeat();
                 }
                 self.apply(command);
-                stream.watch(key, options);
+                stream.request(Request::Watch(key, options));
             }
             Command::Cancel(id) => {
                 if self.watches.remove(id).is_some() {
-                    stream.cancel(*id);
+                    stream.request(Request::Cancel(*id));
                 }
             }
         }
@@ -411,7 +411,7 @@ impl Task {
             self.watches.remove(&id);
             // Cancel it explicitly: newer servers keep it among the unsynced watchers, and ignore progress requests
             // while there are any.
-            stream.cancel(id);
+            stream.request(Request::Cancel(id));
             return Ok(());
         }
         let reason = response.cancel_reason();
@@ -497,26 +497,10 @@ impl Stream {
                 async move { client.watch(key, Some(options)).await }
             })
             .await;
-        match opened {
-            Ok(stream) => {
-                let (sender, responses) = stream.split();
-                let (requests, queue) = mpsc::unbounded_channel();
-                tokio::spawn(send(sender, queue));
-                Ok(Self { server, requests, responses, last_response: Instant::now() })
-            }
-            Err(error) => {
-                servers.fail_over(server);
-                Err(error)
-            }
-        }
-    }
-
-    fn watch(&self, key: Vec<u8>, options: WatchOptions) {
-        self.request(Request::Watch(key, options));
-    }
-
-    fn cancel(&self, id: i64) {
-        self.request(Request::Cancel(id));
+        let (sender, responses) = opened.inspect_err(|_| servers.fail_over(server))?.split();
+        let (requests, queue) = mpsc::unbounded_channel();
+        tokio::spawn(send(sender, queue));
+        Ok(Self { server, requests, responses, last_response: Instant::now() })
     }
 
     /// Sends a progress request as a heartbeat. Fails if the last two were not answered.
