@@ -1,6 +1,5 @@
 //! A campaign: join the queue, claim the Lease when it is our turn, and remove the record at the end.
 
-use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -239,12 +238,6 @@ impl Contender {
             error = self.backend.elections.refused() => Err(error),
             never = waiters::remove_dead(&self.backend, &self.election, &self.record) => match never {},
         }
-    }
-}
-
-impl fmt::Debug for Contender {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Contender").field(&self.record.identity()).finish()
     }
 }
 

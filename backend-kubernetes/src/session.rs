@@ -9,7 +9,6 @@
 //! session holds. `Session::prove` and `Session::hold` keep it so, under one lock.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -178,12 +177,6 @@ impl Session {
 impl AsRef<Arc<SessionState>> for Session {
     fn as_ref(&self) -> &Arc<SessionState> {
         &self.state
-    }
-}
-
-impl fmt::Debug for Session {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Session").field(&self.id).finish()
     }
 }
 
