@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Sessions};
-use election_core::{Candidate, CandidateStatus, ElectionName, Result, SessionOptions};
+use election_core::{Candidate, CandidateStatus, ElectionName, Operation, Result, SessionOptions};
 
 use crate::campaign::Record;
 use crate::config::Config;
@@ -46,7 +46,7 @@ impl Backend for Postgres {
     }
 
     async fn list(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-        observe::list(sessions, election).await
+        observe::list(&*sessions.current(Operation::Observe).await?, election).await
     }
 
     async fn follow(

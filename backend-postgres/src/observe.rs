@@ -38,12 +38,8 @@ fn candidate(row: &Row) -> Result<CandidateStatus> {
     Ok(CandidateStatus::new(row.get::<String>(3)?, row.bytes(4)?, token))
 }
 
-pub(crate) async fn list(
-    sessions: &Sessions<Postgres>,
-    election: &ElectionName,
-) -> Result<Vec<CandidateStatus>> {
-    let session = sessions.current(Operation::Observe).await?;
-    read(&session, election, None).await?.iter().map(candidate).collect()
+pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
+    read(session, election, None).await?.iter().map(candidate).collect()
 }
 
 /// Returns the leader, and the status that polls report as long as it and its value stay the same.

@@ -133,14 +133,11 @@ impl TlsOptions {
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig) if only one of `cert` and `key` is given.
     pub fn validate_identity(&self) -> Result<()> {
-        match (&self.cert, &self.key) {
-            (Some(_), None) => {
-                Err(Error::invalid_config("key is missing: give both cert and key, or neither"))
-            }
-            (None, Some(_)) => {
-                Err(Error::invalid_config("cert is missing: give both cert and key, or neither"))
-            }
-            _ => Ok(()),
-        }
+        let missing = match (&self.cert, &self.key) {
+            (Some(_), None) => "key",
+            (None, Some(_)) => "cert",
+            _ => return Ok(()),
+        };
+        Err(Error::invalid_config(format!("{missing} is missing: give both cert and key, or neither")))
     }
 }

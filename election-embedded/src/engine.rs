@@ -3,8 +3,7 @@
 use futures::future::BoxFuture;
 
 use crate::network::Failure;
-use crate::state_machine::NodeId;
-use crate::state_machine::{Command, Outcome};
+use crate::state_machine::{Command, NodeId, Outcome};
 
 /// What the elections need from a replicated log. Every member must apply the entries to its
 /// [`Replica`](crate::state_machine::Replica) in log order.

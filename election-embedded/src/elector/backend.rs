@@ -168,11 +168,8 @@ impl<C: GroupConfig> Backend for Embedded<C> {
         let status = |entry: QueueEntry| {
             CandidateStatus::new(entry.id, entry.value, entry.token.map(FencingToken::new))
         };
-        Ok(read_queue(&self.client.group, election, self.client.timeout)
-            .await?
-            .into_iter()
-            .map(status)
-            .collect())
+        let queue = read_queue(&self.client.group, election, self.client.timeout).await?;
+        Ok(queue.into_iter().map(status).collect())
     }
 
     async fn follow(&self, _: &Sessions<Self>, election: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {

@@ -222,11 +222,10 @@ impl CandidateRecord for Record {
         };
         let request = Request::Write { key: self.session.key, command };
         let mut repeated = self.withdrawn.load(Ordering::Relaxed);
-        let answer =
-            self.campaigns.group.call_tracking_retries(request, self.session.timing.ttl, &mut repeated).await;
+        let answer = self.campaigns.group.send(request, self.session.timing.ttl, &mut repeated).await;
         self.withdrawn.store(repeated, Ordering::Relaxed);
         let not_leader = |why: String| Err(Error::new(Kind::NotLeader, Operation::Resign).with_message(why));
-        let outcome = match answer {
+        let outcome = match answer.map(|(response, _)| response) {
             Ok(Response::Written { outcome: Outcome::Removed, .. }) => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) if repeated => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) => {
@@ -239,9 +238,7 @@ impl CandidateRecord for Record {
             }
             Ok(other) => Err(error::unexpected(Operation::Resign, other)),
             Err(error) if self.session.end_if_rejected(&error) => not_leader(error.to_string()),
-            Err(error) => {
-                return ControlFlow::Continue(error::group(&error, Operation::Resign));
-            }
+            Err(error) => return ControlFlow::Continue(error::group(&error, Operation::Resign)),
         };
         self.session.candidacies.remove(self.id().number);
         ControlFlow::Break(outcome)

@@ -166,11 +166,8 @@ impl SessionClient {
 
     /// Ends a session of this process or of another.
     pub(super) async fn end(&self, session: SessionId, key: SessionKey, timeout: Duration) -> Result<()> {
-        match self
-            .group
-            .call(Request::Write { key, command: Command::CloseSession { session } }, timeout)
-            .await
-        {
+        let request = Request::Write { key, command: Command::CloseSession { session } };
+        match self.group.call(request, timeout).await {
             Err(error) if !error.is_session_rejected() => Err(error::group(&error, Operation::Close)),
             _ => Ok(()),
         }

@@ -111,16 +111,6 @@ impl ClusterClient {
         Ok(self.send(request, within, &mut false).await?.0)
     }
 
-    /// Like [`call`](Self::call). Sets `maybe_applied` if an earlier attempt may have taken effect.
-    pub(crate) async fn call_tracking_retries(
-        &self,
-        request: Request,
-        within: Duration,
-        maybe_applied: &mut bool,
-    ) -> Result<Response, ClusterError> {
-        Ok(self.send(request, within, maybe_applied).await?.0)
-    }
-
     /// Like [`call`](Self::call), for a request that opens a stream.
     ///
     /// The stream ends when another request finds a new leader, because it may hang on the old one. It also ends when
@@ -138,8 +128,9 @@ impl ClusterClient {
         Ok(Subscription(items.map(|items| items.take_until(changed).boxed())))
     }
 
-    /// Tries one member after another until one answers as leader.
-    async fn send(
+    /// Tries one member after another until one answers as leader. Sets `maybe_applied` if an earlier attempt may have
+    /// taken effect.
+    pub(crate) async fn send(
         &self,
         request: Request,
         within: Duration,

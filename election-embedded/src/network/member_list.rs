@@ -10,7 +10,6 @@ use super::client::{NodeClient, NodeClientConfig};
 use super::protocol::{Hello, Sender};
 use super::tls::Security;
 use crate::host::host;
-
 use crate::state_machine::{Member, NodeId};
 
 pub(super) type Clients = BTreeMap<NodeId, NodeClient>;
