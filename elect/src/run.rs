@@ -211,12 +211,11 @@ impl Run {
     /// On some services a session expires only when another process has watched it for a TTL. If every run gave up
     /// sooner, a leader that has crashed would keep COMMAND from running for ever.
     async fn expire_if_dead(&self, coordinator: &dyn Coordinator, url: &str, leader: &str) -> Result<()> {
-        let default_ttl = match coordinator.backend_name() {
-            "postgres" => "5s",
-            "kubernetes" => "15s",
-            _ => return Ok(()),
-        };
-        let ttl = url::duration("ttl", parameter(url, "ttl").as_deref().unwrap_or(default_ttl))?;
+        if !matches!(coordinator.backend_name(), "postgres" | "kubernetes") {
+            return Ok(());
+        }
+        let ttl =
+            parameter(url, "ttl").map_or(Ok(grace::lowest_ttl(url)), |ttl| url::duration("ttl", &ttl))?;
         let enough = ttl * 3 / 2;
         if self.wait().is_some_and(|wait| wait < enough) {
             let mut events = coordinator.elector(self.election.as_str())?.observe();
