@@ -32,6 +32,18 @@ pub(crate) const SYNTAX: Syntax =
 /// | `max_ttl=10s` | [`max_ttl`](Self::max_ttl) | 10 s, or the TTL if that is longer |
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
 /// | `listen=no` | [`listen`](Self::listen) | `yes` |
+///
+/// ```no_run
+/// use election_core::Credential;
+/// use election_postgres::{Config, PostgresCoordinator};
+/// # async fn issue_token() -> std::io::Result<String> { Ok(String::new()) }
+/// # async fn connect() -> election_core::Result<()> {
+///
+/// let mut config: Config = "postgres://app@db/shop?ca=ca.pem".parse()?;
+/// config.password = Some(Credential::callback(issue_token));
+/// let coordinator = PostgresCoordinator::connect(config).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {

@@ -34,7 +34,7 @@ use crate::leadership::Leadership;
 ///    [`observe`](Self::observe).
 ///
 /// # Implementing
-/// Build on [`backend`](crate::backend), and run the conformance suite (feature `conformance`).
+/// For another service, implement a [`backend`](crate::backend), not this trait.
 ///
 /// The trait is used as `Arc<dyn Elector>`. A wrapper must delegate all methods; otherwise the default `resign`
 /// bypasses the inner elector's.

@@ -61,6 +61,13 @@ fn rust_problems(file: &str, line: &str, mut found: impl FnMut(&str)) {
             found(&format!("names {foreign}, which belongs behind a backend"));
         }
     }
+    let is_product = ["backend-", "election-embedded/"].iter().any(|folder| file.starts_with(folder));
+    if is_product
+        && line.starts_with("impl")
+        && [" Coordinator for ", " Elector for "].iter().any(|it| line.contains(it))
+    {
+        found("only core implements Coordinator and Elector: implement Backend");
+    }
     let may_lift_the_ban = file.ends_with("/clock.rs") || file == "xtask/src/check/sources.rs";
     if line.contains("clippy::disallowed_methods") && !may_lift_the_ban {
         found("only a clock.rs may read a clock");
@@ -91,6 +98,12 @@ mod tests {
     fn path(index: usize) -> String {
         let (head, tail) = MACHINE_PATHS[index];
         format!("{head}{tail}")
+    }
+
+    #[test]
+    fn a_backend_with_a_coordinator_of_its_own_is_found() {
+        assert_eq!(problems("backend-etcd/src/lib.rs", "impl<T> Coordinator for Etcd<T> {").len(), 1);
+        assert!(problems("backend-etcd/src/lib.rs", "impl Backend for Etcd {").is_empty());
     }
 
     #[test]
