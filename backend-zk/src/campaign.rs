@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mutex, RequestLimiter, depose, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mutex, RequestLimiter, check_held, depose, log_waiting};
 use election_core::{
     Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
@@ -479,7 +479,7 @@ async fn watch_own(
     own: &OwnNode,
 ) -> Result<Option<Watch>, Loss> {
     loop {
-        leadership.check()?;
+        check_held(leadership)?;
         let session = session.upgrade().ok_or(Loss::SessionExpired)?;
         let Some(permit) = session.watch_budget.for_leader(&own.path) else {
             session.watch_budget.poll_record(own.path.clone(), leadership.clone());

@@ -31,7 +31,7 @@ mod tests;
 pub mod url;
 
 pub use crate::deadline::SessionState;
-pub use crate::leadership::depose;
+pub use crate::leadership::{check_held, depose};
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::mutex::Mutex;
 pub use crate::runtime::runtime;

@@ -564,6 +564,15 @@ fn not_leader(loss: Loss, operation: Operation) -> Error {
         .with_source(loss)
 }
 
+/// Like [`check`](LeadershipHandle::check), but succeeds during a graceful shutdown: the record is still there, and must
+/// still be watched.
+///
+/// # Errors
+/// The reason the leadership ended.
+pub fn check_held(leadership: &LeadershipHandle) -> Result<(), Loss> {
+    leadership.still_valid().map(drop)
+}
+
 /// Ends a leadership with [`Loss::Deposed`], because the service no longer has its record. If the leadership or its
 /// session has already ended, the earlier reason is kept.
 pub fn depose(leadership: &LeadershipHandle) {

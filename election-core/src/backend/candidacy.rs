@@ -47,7 +47,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send;
 
     /// Takes the leadership that the record has won. [`depose`](super::depose) it as soon as the record is gone, which
-    /// it may be already.
+    /// it may be already. Keep watching for as long as [`check_held`](super::check_held) succeeds.
     fn elected(&self, leadership: LeadershipHandle);
 
     /// Makes one attempt to replace the record's value. Calls never overlap, but can be dropped at any point.

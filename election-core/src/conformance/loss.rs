@@ -135,6 +135,8 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
         end = &mut worker => panic!("{end:?} before the work has stopped"),
         leadership = is_stopping.recv() => leadership.expect("the work keeps its sender"),
     };
+    // On ZooKeeper this uses up the watch on the record.
+    leadership.set_value("draining").await.expect("confirmed");
     fixture.delete_record(&election, leadership.token()).await;
     within(fixture.prompt(), "the end of a shutdown whose record was deleted", worker)
         .await
