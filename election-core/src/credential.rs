@@ -52,7 +52,7 @@ impl Credential {
 
     /// What `fetch` returns. It runs on a thread that may block, within the library's tokio runtime.
     ///
-    /// If it fails, so does that attempt to connect, with [`Unavailable`](crate::Kind::Unavailable); its error is logged,
+    /// If it fails or takes 30 s, so does that attempt to connect, with [`Unavailable`](crate::Kind::Unavailable); its error is logged,
     /// and must not contain the secret. It may be called several times a second, and a renewal may be waiting for it, so
     /// let it cache what is slow to get.
     #[must_use]

@@ -7,22 +7,30 @@ mod tls;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use secrecy::{ExposeSecret, SecretSlice};
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::credential::{Credential, Source, TlsOptions};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::log_throttle::log_due;
 use crate::mutex::Mutex;
 
+/// After this time a read is given up, and the next one starts anew.
+const READ_LIMIT: Duration = Duration::from_secs(30);
+
 /// A backend's password and certificates, and the `T` that it builds from them: the options of its client library, say.
 pub struct Credentials<T> {
     reader: Arc<Reader<T>>,
     /// The read in progress. It outlives an attempt that times out, so that a slow callback serves the next one.
-    reading: tokio::sync::Mutex<Option<JoinHandle<Result<Arc<T>>>>>,
+    reading: tokio::sync::Mutex<Option<Reading<T>>>,
 }
+
+/// A read, and when it is given up.
+type Reading<T> = (JoinHandle<Result<Arc<T>>>, Instant);
 
 type Build<T> = Box<dyn Fn(&Secrets) -> Result<T> + Send + Sync>;
 
@@ -76,7 +84,7 @@ impl<T: Send + Sync + 'static> Credentials<T> {
     ///
     /// # Errors
     /// [`InvalidConfig`](Kind::InvalidConfig) if the contents have never been valid. [`Unavailable`](Kind::Unavailable)
-    /// if a callback fails.
+    /// if a callback fails, or takes 30 s.
     ///
     /// # Cancel safety
     /// Cancel safe: the next call takes over a read that has begun.
@@ -85,9 +93,14 @@ impl<T: Send + Sync + 'static> Credentials<T> {
             return self.reader.load();
         }
         let mut reading = self.reading.lock().await;
+        reading.take_if(|(_, until)| Instant::now() >= *until);
         let reader = self.reader.clone();
-        let loaded = reading.get_or_insert_with(|| spawn_blocking(move || reader.load())).await;
+        let start = || (spawn_blocking(move || reader.load()), Instant::now() + READ_LIMIT);
+        let (read, until) = reading.get_or_insert_with(start);
+        let loaded = timeout_at(*until, read).await;
         *reading = None;
+        let loaded =
+            loaded.map_err(|_| unavailable(format!("no credentials were read within {READ_LIMIT:?}")))?;
         loaded.map_err(|_| unavailable("a credential's callback panicked"))?
     }
 
@@ -182,7 +195,8 @@ impl Secret {
                 contents.into()
             }
             Source::Callback(fetch) => {
-                let fetched = Handle::current().block_on(async { fetch().await });
+                // Frees the thread, if the callback hangs without blocking it.
+                let fetched = Handle::current().block_on(async { timeout(READ_LIMIT, fetch()).await? });
                 fetched.map_err(|why| unavailable(format!("{origin}, which failed")).with_source(why))?.into()
             }
         };

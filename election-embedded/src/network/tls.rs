@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use election_core::backend::{Credentials, Mutex, Secrets, log_due};
 use election_core::clock::Instant;
-use election_core::{Error, Result, TlsOptions};
+use election_core::{Error, Kind, Operation, Result, TlsOptions};
 use tokio_rustls::rustls::pki_types::UnixTime;
 
 use self::config::{Chain, TlsConfig};
@@ -97,13 +97,18 @@ impl Certificates {
     /// configuration if that fails. So it fails only until a callback has first supplied valid ones.
     pub(crate) async fn current(&self) -> Result<Arc<TlsConfig>> {
         let now = Instant::now();
+        let mut patience = Duration::MAX;
         if let Some(loaded) = &mut *self.loaded.lock() {
             if now.saturating_duration_since(loaded.read_at) < RELOAD_INTERVAL {
                 return Ok(loaded.config.clone());
             }
             loaded.read_at = now;
+            // A slow callback must not hold up the revalidation of open connections.
+            patience = RELOAD_INTERVAL;
         }
-        let read = self.credentials.load().await;
+        let late =
+            |_| Err(Error::new(Kind::Timeout, Operation::Connect).with_message("reading them is slow"));
+        let read = tokio::time::timeout(patience, self.credentials.load()).await.unwrap_or_else(late);
         let mut loaded = self.loaded.lock();
         let config = match (read, &*loaded) {
             (Ok(config), _) => config,

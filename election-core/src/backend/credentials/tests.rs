@@ -74,6 +74,30 @@ async fn a_callback_that_blocks_stops_no_timer_and_serves_the_next_attempt() {
     assert_eq!(*credentials.load().await.unwrap(), "late");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_callback_that_hangs_is_called_again() {
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (hanging, hangs) = tokio::sync::oneshot::channel();
+    let first_call = Mutex::new(Some((hanging, released)));
+    let credentials = password(&Credential::callback(move || {
+        let first_call = first_call.lock().take();
+        if let Some((hanging, released)) = first_call {
+            hanging.send(()).unwrap();
+            released.recv().unwrap_err();
+        }
+        std::future::ready(Ok::<_, &str>("issued"))
+    }));
+    // Paused time stands still while a blocking task runs.
+    let time_passes = async {
+        hangs.await.unwrap();
+        tokio::time::advance(READ_LIMIT).await;
+    };
+    let (hung, ()) = tokio::join!(credentials.load(), time_passes);
+    assert!(hung.unwrap_err().is_retryable());
+    assert_eq!(*credentials.load().await.unwrap(), "issued");
+    drop(release);
+}
+
 #[tokio::test]
 async fn no_secret_is_shown() {
     let secret = Credential::new("hush");
