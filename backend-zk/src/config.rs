@@ -126,6 +126,12 @@ impl Config {
     const MAX_DRIFT: f64 = 0.25;
 
     fn read(url: &mut Url<'_>) -> Result<Self> {
+        let chroot = url.path().trim_end_matches('/');
+        if !chroot.is_empty() {
+            let why =
+                format!("a chroot is not supported in the URL: give ?root=/{chroot}/election for /{chroot}");
+            return Err(Error::invalid_config(why));
+        }
         let mut config = Self {
             servers: url.servers(),
             user: url.take("user")?,

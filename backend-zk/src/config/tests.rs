@@ -72,7 +72,7 @@ fn url_errors_name_the_problem_and_hide_the_password() {
     for (url, says) in [
         ("zk://h1:port", "has an invalid port"),
         ("zk://h1:0", "has an invalid port"),
-        ("zk://u:hush@h1/path", "give ?root=/path"),
+        ("zk://u:hush@h1/path", "give ?root=/path/election"),
         ("http://u:hush@h1", "does not begin with zk://"),
         ("zks://u:hush@h1", "ca is missing"),
         ("zk://u:hush@h1?ca=ca.pem", "give zks://"),

@@ -8,10 +8,12 @@ use async_trait::async_trait;
 use futures::TryStreamExt;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 use super::campaign::campaign;
 use super::observe::{Observers, observe};
 use super::{CandidateRecord, LeaderFeed, SessionService, Sessions};
+use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::{BootClock, Clock};
 use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
@@ -246,16 +248,23 @@ impl<B: Backend> GenericElector<B> {
         let coordinator = GenericCoordinator(self.shared.clone());
         let mut events = self.observe();
         while let Some(event) = events.try_next().await? {
-            let Some(leader) = event.leader() else { continue };
-            if leader.id != id {
-                break;
-            }
-            let queue = coordinator.candidates(self.election.as_str()).await?;
-            if queue.iter().filter(|candidate| candidate.id == id).count() > 1 {
-                break;
+            match event.leader() {
+                Some(leader) if leader.id != id => return Ok(()),
+                Some(_) => break,
+                None => {}
             }
         }
-        Ok(())
+        // It has our id. If it is our own record, the campaign returns and this is dropped. On Kubernetes that record may
+        // not be in the queue yet, so one look is not enough.
+        let mut backoff = Backoff::default();
+        loop {
+            let queue = coordinator.candidates(self.election.as_str()).await?;
+            let has_leader = queue.first().is_some_and(|first| first.token.is_some());
+            if has_leader && queue.iter().skip(1).any(|candidate| candidate.id == id) {
+                return Ok(());
+            }
+            sleep(backoff.next_delay()).await;
+        }
     }
 }
 
