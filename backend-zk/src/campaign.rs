@@ -6,7 +6,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mutex, RequestLimiter, check_held, depose, log_waiting};
+use election_core::backend::{
+    CandidateRecord, Joined, Mutex, RequestLimiter, check_held, depose, log_waiting,
+};
 use election_core::{
     Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
@@ -454,7 +456,8 @@ async fn watch_leader(
     loop {
         let set = match watch.take() {
             Some(set) => set,
-            None => match watch_own(&leadership, &session, &own).await {
+            // Boxed, or this task would keep its size for as long as the leadership lasts.
+            None => match Box::pin(watch_own(&leadership, &session, &own)).await {
                 Ok(Some(set)) => set,
                 Ok(None) => return,
                 Err(Loss::Deposed) => return depose(&leadership),
