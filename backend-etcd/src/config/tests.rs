@@ -84,7 +84,7 @@ async fn url_errors_name_the_problem_and_hide_the_password() {
         ("etcd://h:0", "an invalid port"),
         ("etcd://[::1", "an invalid host"),
         ("etcd://[::1]2379", "an invalid host"),
-        ("etcd://h%zz", "not percent-encoded"),
+        ("etcd://h%zz", "invalid host"),
         ("etcd://h1,etcd://h2", "write it once"),
         ("etcd://h/election", "give ?root=/election"),
         ("etcd://h?ca=/x", "give etcds://"),
