@@ -39,7 +39,7 @@ impl fmt::Display for CandidacyId {
 pub enum Command {
     /// Opens a session. A retry with the same nonce returns the existing session.
     OpenSession {
-        /// Derived from the client's session key: see [`session_auth`](crate::session_auth).
+        /// Derived from the client's session key: see `session_auth`.
         nonce: u128,
         /// How long the session lives without a proven renewal, in milliseconds.
         ttl_ms: u64,
