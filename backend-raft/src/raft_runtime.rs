@@ -3,6 +3,7 @@
 //! openraft measures leader leases and election timeouts with `AsyncRuntime::Instant`. Tokio's clock stops while the
 //! machine is suspended, so a Raft leader that slept for an hour would wake up and take its old lease for valid.
 
+use std::cell::Cell;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::pin::Pin;
 use std::time::Duration;
@@ -99,9 +100,16 @@ impl AsyncRuntime for BootRuntime {
 
     /// A sleep of under two microseconds completes immediately. openraft sleeps for one microsecond between two
     /// notifications that the log was flushed, and tokio would round that up to a millisecond.
+    ///
+    /// A second sleep until the same moment is a real one. openraft's ticker asks again if it was woken early, and would
+    /// spin until the clock moves: under a simulated clock, for ever.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        thread_local! {
+            static SKIPPED: Cell<Option<BootInstant>> = const { Cell::new(None) };
+        }
         let remaining = deadline.remaining();
-        if remaining < Duration::from_micros(2) {
+        let is_short = remaining < Duration::from_micros(2);
+        if remaining.is_zero() || is_short && SKIPPED.replace(Some(deadline)) != Some(deadline) {
             // Far in the past, because tokio's timer compares deadlines with a cached time.
             let now = tokio::time::Instant::now();
             return tokio::time::sleep_until(now.checked_sub(Duration::from_secs(3600)).unwrap_or(now));
