@@ -51,6 +51,7 @@
 mod backend;
 mod campaign;
 mod config;
+mod coordinator;
 mod endpoint;
 mod error;
 mod fence;
@@ -62,7 +63,8 @@ mod servers;
 mod session;
 mod watch;
 
-pub use backend::{Etcd, EtcdCoordinator};
+pub use backend::Etcd;
 pub use config::Config;
+pub use coordinator::EtcdCoordinator;
 pub use etcd_client;
 pub use fence::RecordFence;

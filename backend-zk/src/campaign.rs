@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use zookeeper_client as zk;
 
 use crate::config::Config;
-use crate::error::{ClientError, is_transient, kind, unanswered};
+use crate::error::{ClientError, is_transient, kind};
 use crate::own_records::Registration;
 use crate::session::{Session, request_retry};
 use crate::watch_budget::Watch;
@@ -165,7 +165,7 @@ impl CandidateRecord for Record {
                 }
                 Err(ClientError(Operation::Campaign, error).into())
             }
-            Err(_) => Err(unanswered(&self.config, Operation::Campaign)),
+            Err(_) => Err(self.config.unanswered(Operation::Campaign)),
         })
     }
 

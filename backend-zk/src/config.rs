@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use election_core::backend::Mutex;
 use election_core::backend::url::{Syntax, Url};
-use election_core::{Credential, ElectionName, Error, Result, SessionOptions, Timing, TlsOptions};
+use election_core::clock::rounded;
+use election_core::{
+    Credential, ElectionName, Error, Kind, Operation, Result, SessionOptions, Timing, TlsOptions,
+};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Deserializer};
@@ -242,6 +245,15 @@ impl Config {
     /// The servers, for error messages.
     pub(crate) fn server_list(&self) -> String {
         if self.servers.is_empty() { "the provided client".to_owned() } else { self.servers.join(", ") }
+    }
+
+    /// The error for a request that timed out.
+    pub(crate) fn unanswered(&self, operation: Operation) -> Error {
+        Error::new(Kind::Unavailable, operation).with_message(format!(
+            "no server of {} answered within {:?}: check that ZooKeeper runs and has a quorum, then retry",
+            self.server_list(),
+            rounded(self.session.timeout)
+        ))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::config::{Clients, Config, SYNTAX};
 use crate::connector::Connector;
 use crate::diagnosis::connect_timeout_error;
 use crate::ensemble_check::EnsembleCheck;
-use crate::error::{ClientError, invalid, unanswered};
+use crate::error::{ClientError, invalid};
 use crate::session::{Committed, Session};
 
 /// Opens sessions, and checks that their servers are one ensemble.
@@ -130,7 +130,7 @@ impl SessionFactory {
         // Adopting takes two renewals, which may exceed the connect timeout, so allow a session timeout on top.
         let bound = config.session.timeout + client.session_timeout();
         let adopted = timeout(bound, Session::adopt(client, config)).await;
-        let adopted = adopted.map_err(|_| unanswered(config, Operation::Connect))?;
+        let adopted = adopted.map_err(|_| config.unanswered(Operation::Connect))?;
         let mut session = adopted.map_err(|error| ClientError(Operation::Connect, error))?;
         self.provided = None;
         session.may_be_shared();

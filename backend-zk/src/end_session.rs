@@ -13,7 +13,7 @@ use zookeeper_client as zk;
 use crate::connect::SessionFactory;
 use crate::connector::Connector;
 use crate::diagnosis::connect_timeout_error;
-use crate::error::{BACKEND, ClientError, unanswered};
+use crate::error::{BACKEND, ClientError};
 use crate::session::request_retry;
 use crate::znode_name;
 
@@ -30,7 +30,7 @@ pub(crate) async fn delete_records(factory: &SessionFactory, handle: &str) -> Re
     });
     match timeout(factory.config.session.timeout, retried).await {
         Ok(done) => done,
-        Err(_) if factory.provided.is_some() => Err(unanswered(&factory.config, Operation::Close)),
+        Err(_) if factory.provided.is_some() => Err(factory.config.unanswered(Operation::Close)),
         Err(_) => Err(connect_timeout_error(&connector, None).await.during(Operation::Close)),
     }
 }

@@ -1,10 +1,7 @@
 //! Classifies ZooKeeper's errors and converts them to [`Error`].
 
-use election_core::clock::rounded;
 use election_core::{Error, Kind, Operation};
 use zookeeper_client as zk;
-
-use crate::config::Config;
 
 /// The name of this backend in errors and in [`Coordinator::backend_name`](election_core::Coordinator::backend_name).
 pub(crate) const BACKEND: &str = "zk";
@@ -12,15 +9,6 @@ pub(crate) const BACKEND: &str = "zk";
 /// Creates a configuration error tagged with this backend.
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::invalid_config(message).with_backend(BACKEND)
-}
-
-/// The error for a request that timed out.
-pub(crate) fn unanswered(config: &Config, operation: Operation) -> Error {
-    Error::new(Kind::Unavailable, operation).with_message(format!(
-        "no server of {} answered within {:?}: check that ZooKeeper runs and has a quorum, then retry",
-        config.server_list(),
-        rounded(config.session.timeout)
-    ))
 }
 
 /// A client error, and the operation during which it occurred.

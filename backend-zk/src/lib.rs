@@ -78,6 +78,7 @@ mod campaign;
 mod config;
 mod connect;
 mod connector;
+mod coordinator;
 mod diagnosis;
 mod end_session;
 mod ensemble_check;
@@ -89,7 +90,8 @@ mod session;
 mod watch_budget;
 mod znode_name;
 
-pub use backend::{Zk, ZkCoordinator};
+pub use backend::Zk;
 pub use config::Config;
+pub use coordinator::ZkCoordinator;
 pub use fence::RecordFence;
 pub use zookeeper_client;

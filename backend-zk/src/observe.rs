@@ -20,7 +20,7 @@ use zookeeper_client as zk;
 
 use crate::backend::Zk;
 use crate::config::Config;
-use crate::error::{ClientError, kind, unanswered};
+use crate::error::{ClientError, kind};
 use crate::session::{Session, request_retry};
 use crate::znode_name;
 
@@ -312,7 +312,7 @@ pub(crate) async fn candidates(
     tokio::select! {
         loss @ Loss::Closed = session.state.ended() => Err(loss.during(Operation::Observe)),
         listed = timeout(config.session.timeout, listed) => {
-            listed.unwrap_or_else(|_| Err(unanswered(config, Operation::Observe)))
+            listed.unwrap_or_else(|_| Err(config.unanswered(Operation::Observe)))
         }
     }
 }

@@ -3,10 +3,9 @@
 #![doc = include_str!("proof.md")]
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, RequestLimiter, RequestPermit, Retry, SessionService, SessionState};
+use election_core::backend::{Mutex, RequestLimiter, RequestPermit, Retry, SessionState};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::{Error, Kind, Loss, Operation, Result, Timing};
 use futures::FutureExt;
@@ -14,109 +13,74 @@ use tokio::sync::watch;
 use tokio::time::{interval, sleep};
 use zookeeper_client as zk;
 
-use crate::backend::Zk;
 use crate::config::Config;
-use crate::diagnosis::requires_tls;
-use crate::error::{BACKEND, ClientError, kind};
+use crate::error::{ClientError, kind};
 use crate::own_records::OwnRecords;
 use crate::watch_budget::WatchBudget;
 use crate::znode_name;
 
-impl SessionService for Zk {
-    const BACKEND: &'static str = BACKEND;
+/// Renews the session, and proves the renewal before this one.
+pub(crate) async fn renew(session: &Session) -> Result<()> {
+    let last = session.last_renewal();
+    // Give the ensemble's leader time to learn of the previous renewal from our server: see `proof.md`.
+    let earliest = last.answered + session.renewal_gap();
+    while session.state.clock().now() < earliest {
+        sleep(earliest.saturating_duration_since(session.state.clock().now())).await;
+    }
+    let committed = session.renew().await.map_err(|error| {
+        if kind(&error) == Kind::SessionLost {
+            session.state.end(Loss::SessionExpired);
+        }
+        Error::from(ClientError(Operation::Renew, error))
+    })?;
+    session.set_last_renewal(committed);
+    // The proof is one renewal behind: this write shows that the previous renewal has reset the session's timeout
+    // at the ensemble's leader. So the deadline counts from when that one was sent.
+    session.state.prove(last.sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
+}
 
-    type Session = Session;
-
-    async fn open(&self) -> Result<Session> {
-        let opened = self.factory.lock().await.open().await;
-        let again = self.attempted.swap(true, Ordering::SeqCst);
-        let is_permanent = |error: &Error| !error.is_retryable() || requires_tls(error);
-        self.outage_is_permanent.store(opened.as_ref().is_err_and(is_permanent), Ordering::SeqCst);
-        match opened {
-            // The first attempt did not reject our settings, so the servers must have changed since. They may change
-            // back, so make the error retryable.
-            Err(error) if again && (error.kind() == Kind::InvalidConfig || requires_tls(&error)) => {
-                Err(Error::new(Kind::Unavailable, Operation::Connect).with_message(error.reason()))
+/// Looks after the session's records. Ends the session when the servers do, or when `foreign` finds one of another
+/// ensemble.
+pub(crate) async fn watch(session: &Arc<Session>, foreign: impl Future<Output = Error>) {
+    let mut states = session.client.state_watcher();
+    tokio::pin!(foreign);
+    let mut renewal = interval(session.timing.renew_every);
+    let mut ttl = interval(session.timing.ttl);
+    loop {
+        tokio::select! {
+            error = &mut foreign => {
+                tracing::error!(session = %session.client.session_id(), %error, "closing the ZooKeeper session");
+                return session.state.end(Loss::SessionExpired);
             }
-            opened => opened,
+            state = states.changed() => match state {
+                zk::SessionState::SyncConnected => drop(tokio::spawn(session.clone().remove_stale_records())),
+                state if state.is_terminated() => return session.state.end(Loss::SessionExpired),
+                _ => {}
+            },
+            _ = renewal.tick() => drop(tokio::spawn(session.clone().check_unwatched_records())),
+            _ = ttl.tick() => drop(tokio::spawn(session.clone().warn_foreign_records())),
         }
     }
+}
 
-    async fn renew(&self, session: &Session) -> Result<()> {
-        let last = session.last_renewal();
-        // Give the ensemble's leader time to learn of the previous renewal from our server: see `proof.md`.
-        let earliest = last.answered + session.renewal_gap();
-        while session.state.clock().now() < earliest {
-            sleep(earliest.saturating_duration_since(session.state.clock().now())).await;
-        }
-        let committed = session.renew().await.map_err(|error| {
-            if kind(&error) == Kind::SessionLost {
-                session.state.end(Loss::SessionExpired);
-            }
-            Error::from(ClientError(Operation::Renew, error))
-        })?;
-        session.set_last_renewal(committed);
-        // The proof is one renewal behind: this write shows that the previous renewal has reset the session's timeout
-        // at the ensemble's leader. So the deadline counts from when that one was sent.
-        session.state.prove(last.sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
+/// Dropping the last reference drops the client, which closes the session and thereby deletes its records.
+pub(crate) async fn close(session: Arc<Session>) -> Result<()> {
+    let mut states = session.client.state_watcher();
+    // After this long without contact, the client reports `Expired` on its own, which confirms nothing.
+    let given_up = session.last_renewal().answered + session.timing.ttl * 7 / 5;
+    let clock = session.state.clock().clone();
+    drop(session);
+    let mut state = states.state();
+    while !state.is_terminated() {
+        state = states.changed().await;
     }
-
-    async fn watch(&self, session: &Arc<Session>) {
-        let mut factory = self.factory.lock().await;
-        let mut states = session.client.state_watcher();
-        let foreign = factory.watch(session);
-        tokio::pin!(foreign);
-        let mut renewal = interval(session.timing.renew_every);
-        let mut ttl = interval(session.timing.ttl);
-        loop {
-            tokio::select! {
-                error = &mut foreign => {
-                    tracing::error!(session = %session.client.session_id(), %error, "closing the ZooKeeper session");
-                    return session.state.end(Loss::SessionExpired);
-                }
-                state = states.changed() => match state {
-                    zk::SessionState::SyncConnected => drop(tokio::spawn(session.clone().remove_stale_records())),
-                    state if state.is_terminated() => return session.state.end(Loss::SessionExpired),
-                    _ => {}
-                },
-                _ = renewal.tick() => drop(tokio::spawn(session.clone().check_unwatched_records())),
-                _ = ttl.tick() => drop(tokio::spawn(session.clone().warn_foreign_records())),
-            }
-        }
+    let confirmed = state == zk::SessionState::Expired && clock.now() < given_up;
+    if confirmed || state == zk::SessionState::Closed {
+        return Ok(());
     }
-
-    /// Dropping the last reference drops the client, which closes the session and thereby deletes its records.
-    async fn close(&self, session: Arc<Session>) -> Result<()> {
-        let mut states = session.client.state_watcher();
-        // After this long without contact, the client reports `Expired` on its own, which confirms nothing.
-        let given_up = session.last_renewal().answered + session.timing.ttl * 7 / 5;
-        let clock = session.state.clock().clone();
-        drop(session);
-        let mut state = states.state();
-        while !state.is_terminated() {
-            state = states.changed().await;
-        }
-        let confirmed = state == zk::SessionState::Expired && clock.now() < given_up;
-        if confirmed || state == zk::SessionState::Closed {
-            return Ok(());
-        }
-        Err(Error::new(Kind::Unavailable, Operation::Close).with_message(
-            "no server has confirmed the end of the session: its records expire one timeout after the servers are back",
-        ))
-    }
-
-    /// Drops a provided client that was never adopted.
-    async fn stop(&self) {
-        self.factory.lock().await.provided = None;
-    }
-
-    fn id(session: &Session) -> String {
-        format!("{:#x}", session.client.session_id().0)
-    }
-
-    fn handle(session: &Session) -> String {
-        session.client.session_id().0.to_string()
-    }
+    Err(Error::new(Kind::Unavailable, Operation::Close).with_message(
+        "no server has confirmed the end of the session: its records expire one timeout after the servers are back",
+    ))
 }
 
 /// A live session. Only the session task may hold it for longer than a request or a campaign: when the last reference

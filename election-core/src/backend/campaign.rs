@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::candidacy::{Candidacy, acquire};
-use super::coordinator::Shared;
+use super::shared::Shared;
 use super::{Backend, CandidateRecord, Joined, Retry};
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::{Loss, SessionState};

@@ -1,4 +1,4 @@
-//! [`CandidateRecord`], and [`Candidacy`]: the guard that removes the record, however its campaign or leadership ends.
+//! [`Candidacy`]: the guard that removes a candidate's record, however its campaign or leadership ends.
 
 use std::any::Any;
 use std::ops::ControlFlow;
@@ -10,8 +10,8 @@ use futures::future::{BoxFuture, pending};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
-use super::coordinator::Shared;
-use super::{Backend, RequestLimiter, RequestPermit};
+use super::shared::Shared;
+use super::{Backend, CandidateRecord, RequestPermit};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::{Loss, SessionState};
@@ -20,68 +20,6 @@ use crate::fencing::FencingToken;
 use crate::leadership::{LeaderRecord, Leadership, LeadershipHandle, Removed};
 use crate::mutex::Mutex;
 use crate::runtime::run_on;
-
-/// The requests that create, update and remove a candidate's record in the coordination service.
-///
-/// A candidate has won when the service has shown, at a single revision, that its record exists **and** is first in the
-/// queue. The record is dropped after its removal, or when its session ends.
-pub trait CandidateRecord: Send + Sync + 'static {
-    /// What [`join`](Self::join) has learned about the queue, for [`wait`](Self::wait).
-    type Position: Send;
-
-    /// Makes one attempt to create the record, and returns within a bounded time.
-    ///
-    /// It is **never cancelled** while the session lasts, and never runs at the same time as [`remove`](Self::remove).
-    /// If the service answers that the session is gone, [`end`](SessionState::end) it: the campaign then joins on the
-    /// next one.
-    ///
-    /// Return [`Break`](ControlFlow::Break) with the outcome, or [`Continue`](ControlFlow::Continue) if it is safe to
-    /// try again. That is done with backoff, until the timeout has passed or the campaign is dropped.
-    fn join(&self) -> impl Future<Output = ControlFlow<Result<Joined<Self::Position>>, Error>> + Send;
-
-    /// Waits until the record is first in the queue, and returns the token. It is dropped when the campaign is, and when
-    /// the session ends.
-    ///
-    /// # Errors
-    /// [`Kind::SessionLost`] as soon as the record is known to be gone.
-    fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send;
-
-    /// Takes the leadership that the record has won. [`depose`](super::depose) it as soon as the record is gone, which
-    /// it may be already. Keep watching for as long as [`check_held`](super::check_held) succeeds.
-    fn elected(&self, leadership: LeadershipHandle);
-
-    /// Makes one attempt to replace the record's value. Calls never overlap, but can be dropped at any point.
-    ///
-    /// The request must be conditional on the record's identity, so that it neither changes a successor's record nor
-    /// recreates a removed one. A delayed request must not overwrite a later one.
-    ///
-    /// # Errors
-    /// [`Kind::NotLeader`] if the record is gone. After a retryable error it is called again.
-    fn set_value(&self, value: Bytes) -> impl Future<Output = Result<()>> + Send;
-
-    /// Makes one attempt to remove the record, **only if it still belongs to this candidacy**. If a join got no response,
-    /// its request may yet arrive, and must not leave a record either.
-    ///
-    /// Return [`Break`](ControlFlow::Break) when done: the record is gone, is certain to expire with its session, or
-    /// was already gone ([`Kind::NotLeader`]). Return [`Continue`](ControlFlow::Continue) to be called again.
-    fn remove(&self) -> impl Future<Output = ControlFlow<Result<()>, Error>> + Send;
-
-    /// Returns the limiter, if any, for joins ([`Operation::Campaign`]), for [`Operation::SetValue`] or for removals
-    /// ([`Operation::Resign`]). Each is then sent with a permit, so that thousands of them cannot starve renewals.
-    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
-        let _ = operation;
-        None
-    }
-}
-
-/// Where a record stands after its join. There will be no third case.
-#[derive(Debug)]
-pub enum Joined<P> {
-    /// It is first in the queue, with this token.
-    First(FencingToken),
-    /// It has to wait.
-    Behind(P),
-}
 
 /// Returns the record of a leadership on the backend `B`, for a fence that checks it. Copy what the fence needs, and
 /// do not keep the record.

@@ -11,8 +11,10 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::campaign::campaign;
-use super::observe::{Observers, observe};
-use super::{CandidateRecord, LeaderFeed, SessionService, Sessions};
+use super::feed::Observers;
+use super::observe::observe;
+use super::shared::Shared;
+use super::{Backend, Sessions};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::{BootClock, Clock};
@@ -21,107 +23,14 @@ use crate::elector_ext::ElectorExt;
 use crate::error::{Operation, Result};
 use crate::leader_status::{LeaderStatus, Statuses};
 use crate::leadership::Leadership;
-use crate::runtime::{run_on, runtime};
+use crate::runtime::run_on;
 use crate::session_options::SessionOptions;
-
-/// A coordination service, as [`GenericCoordinator`] uses it: its requests, its proof of renewal and its errors.
-///
-/// All methods run on the backend's [`runtime`](Self::runtime), and go on if the application's is blocked. Their errors
-/// need not name the backend, the operation or the election: the coordinator adds these.
-pub trait Backend: SessionService + Sized {
-    /// The settings.
-    type Config: Send + 'static;
-
-    /// A candidate's record in the service.
-    type Record: CandidateRecord;
-
-    /// Validates the settings and prepares the connections. It must not wait for the service.
-    ///
-    /// # Errors
-    /// If the settings cannot be used.
-    fn new(config: Self::Config) -> impl Future<Output = Result<Self>> + Send;
-
-    /// Returns the session options of the settings.
-    fn options(&self) -> &SessionOptions;
-
-    /// Finds out whether the service accepts this process. By default, waits for the first session.
-    ///
-    /// # Errors
-    /// A retryable error is only logged. Any other fails [`GenericCoordinator::connect`].
-    fn connected(&self, sessions: &Sessions<Self>) -> impl Future<Output = Result<()>> + Send {
-        async { sessions.current(Operation::Connect).await.map(drop) }
-    }
-
-    /// Prepares a campaign on `session`. It may wait, for a connection say, but must leave nothing in the service: the
-    /// future can be dropped at any point, and no removal follows.
-    ///
-    /// # Errors
-    /// If the candidate cannot join.
-    fn record(
-        self: &Arc<Self>,
-        session: &Arc<Self::Session>,
-        election: &ElectionName,
-        candidate: &Candidate,
-    ) -> impl Future<Output = Result<Self::Record>> + Send;
-
-    /// Reads the queue of an election, linearizably and within a bounded time.
-    ///
-    /// # Errors
-    /// As [`Coordinator::candidates`].
-    fn list(
-        &self,
-        sessions: &Sessions<Self>,
-        election: &ElectionName,
-    ) -> impl Future<Output = Result<Vec<CandidateStatus>>> + Send;
-
-    /// Watches an election for all its observers in the process. The future is dropped with the last observer. It must:
-    ///
-    /// - [publish](LeaderFeed::publish) each change that the service reports, in order;
-    /// - respond to a [read request](LeaderFeed::read_requested) with a linearizable read, and
-    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because the watch may lag, and not
-    ///   yet show a leader that was elected before the observation began.
-    ///
-    /// It returns `Ok` if the watch has ended without an outage, as with its session. It is then called again.
-    ///
-    /// # Errors
-    /// After a retryable error, observers see [`Disconnected`](crate::LeaderEvent::Disconnected), and it is called again
-    /// with backoff. Any other error, and one that was passed to [`LeaderFeed::fail`], ends the observers' streams.
-    fn follow(
-        &self,
-        sessions: &Sessions<Self>,
-        election: &ElectionName,
-        feed: &mut LeaderFeed,
-    ) -> impl Future<Output = Result<()>> + Send;
-
-    /// Removes the records of another process's session, given its [`handle`](SessionService::handle). A takeover waits
-    /// for this, so open no session if possible. It must be harmless when repeated, and when the session has long gone.
-    ///
-    /// # Errors
-    /// As [`GenericCoordinator::end_session`].
-    fn end_session(config: Self::Config, handle: &str) -> impl Future<Output = Result<()>> + Send;
-
-    /// Returns the runtime for the backend's requests. Only a simulation needs another than the library's.
-    #[must_use]
-    fn runtime() -> Handle {
-        runtime()
-    }
-}
 
 /// The [`Coordinator`] on the backend `B`: one connection and one session for all elections of a process.
 ///
 /// Each backend has an alias for it, such as `PostgresCoordinator`. It closes on [`close`](Coordinator::close), or when
 /// it and everything created from it (electors, leaderships, observations) has been dropped.
 pub struct GenericCoordinator<B: Backend>(pub(crate) Arc<Shared<B>>);
-
-/// Kept alive by the coordinator and by each of its electors, candidacies and observers.
-pub(crate) struct Shared<B: Backend> {
-    pub(crate) backend: Arc<B>,
-    pub(crate) sessions: Sessions<B>,
-    pub(super) runtime: Handle,
-    pub(super) observers: Observers,
-    statuses: Statuses,
-    pub(super) clock: Arc<dyn Clock>,
-}
 
 impl<B: Backend> GenericCoordinator<B> {
     /// Connects to the service that `config` names. To get that from a URL, use [`str::parse`].

@@ -1,4 +1,4 @@
-//! [`Record`]: a candidate's entry in a queue of the memory service.
+//! [`Record`]: a candidate's entry in a queue of the memory service, and its [`Session`].
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -7,14 +7,26 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::connection::Connection;
-use super::coordinator::Session;
-use super::state::{State, Status, Ticket};
-use crate::backend::{CandidateRecord, Joined, Retry, depose};
+use super::state::{SessionId, State, Status, Ticket};
+use crate::backend::{CandidateRecord, Joined, Retry, SessionState, depose};
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::Loss;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
+
+/// A session of the memory backend.
+#[derive(Debug)]
+pub struct Session {
+    pub(super) id: SessionId,
+    pub(super) state: Arc<SessionState>,
+}
+
+impl AsRef<Arc<SessionState>> for Session {
+    fn as_ref(&self) -> &Arc<SessionState> {
+        &self.state
+    }
+}
 
 /// A record of the memory backend.
 #[derive(Debug, Clone)]

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::campaign::Record;
+use super::campaign::{Record, Session};
 use super::connection::Connection;
 use super::service::Service;
-use super::state::SessionId;
 use crate::backend::{
     Backend, GenericCoordinator, LeaderFeed, SessionService, SessionState, Sessions, malformed_handle,
 };
@@ -144,19 +143,6 @@ impl Backend for Memory {
 
     async fn end_session(service: Service, handle: &str) -> Result<()> {
         service.end_session(handle)
-    }
-}
-
-/// A session of the memory backend.
-#[derive(Debug)]
-pub struct Session {
-    pub(super) id: SessionId,
-    pub(super) state: Arc<SessionState>,
-}
-
-impl AsRef<Arc<SessionState>> for Session {
-    fn as_ref(&self) -> &Arc<SessionState> {
-        &self.state
     }
 }
 

@@ -1,0 +1,117 @@
+//! [`ZkCoordinator`]: core's coordinator on this backend.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, SessionService, Sessions};
+use election_core::{
+    Candidate, CandidateStatus, ElectionName, Error, Kind, Operation, Result, SessionOptions,
+};
+use tokio::sync::Mutex;
+
+use crate::backend::Zk;
+use crate::campaign::Record;
+use crate::config::Config;
+use crate::connect::SessionFactory;
+use crate::diagnosis::requires_tls;
+use crate::error::BACKEND;
+use crate::session::{self, Session};
+use crate::{end_session, observe};
+
+/// The coordinator on ZooKeeper: `ZkCoordinator::connect(config)`.
+///
+/// Only its own client can close a ZooKeeper session, so [`end_session`](GenericCoordinator::end_session) deletes the
+/// session's records instead. Finding them takes one read for each election and each candidate under the root.
+pub type ZkCoordinator = GenericCoordinator<Zk>;
+
+impl Backend for Zk {
+    type Config = Config;
+    type Record = Record;
+
+    async fn new(config: Config) -> Result<Self> {
+        let factory = SessionFactory::new(config).await?;
+        Ok(Self {
+            config: factory.config.clone(),
+            factory: Mutex::new(factory),
+            attempted: AtomicBool::new(false),
+            outage_is_permanent: AtomicBool::new(false),
+        })
+    }
+
+    fn options(&self) -> &SessionOptions {
+        &self.config.session
+    }
+
+    async fn record(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        election: &ElectionName,
+        candidate: &Candidate,
+    ) -> Result<Record> {
+        Record::new(&self.config, session, election, candidate)
+    }
+
+    async fn list(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
+        observe::candidates(&self.config, sessions, &self.config.path(election)).await
+    }
+
+    async fn follow(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        feed: &mut LeaderFeed,
+    ) -> Result<()> {
+        observe::follow(self, sessions, &self.config.path(election), feed).await
+    }
+
+    async fn end_session(config: Config, handle: &str) -> Result<()> {
+        Box::pin(end_session::delete_records(&SessionFactory::new(config).await?, handle)).await
+    }
+}
+
+impl SessionService for Zk {
+    const BACKEND: &'static str = BACKEND;
+
+    type Session = Session;
+
+    async fn open(&self) -> Result<Session> {
+        let opened = self.factory.lock().await.open().await;
+        let again = self.attempted.swap(true, Ordering::SeqCst);
+        let is_permanent = |error: &Error| !error.is_retryable() || requires_tls(error);
+        self.outage_is_permanent.store(opened.as_ref().is_err_and(is_permanent), Ordering::SeqCst);
+        match opened {
+            // The first attempt did not reject our settings, so the servers must have changed since. They may change
+            // back, so make the error retryable.
+            Err(error) if again && (error.kind() == Kind::InvalidConfig || requires_tls(&error)) => {
+                Err(Error::new(Kind::Unavailable, Operation::Connect).with_message(error.reason()))
+            }
+            opened => opened,
+        }
+    }
+
+    async fn renew(&self, session: &Session) -> Result<()> {
+        session::renew(session).await
+    }
+
+    async fn watch(&self, session: &Arc<Session>) {
+        let mut factory = self.factory.lock().await;
+        session::watch(session, factory.watch(session)).await;
+    }
+
+    async fn close(&self, session: Arc<Session>) -> Result<()> {
+        session::close(session).await
+    }
+
+    /// Drops a provided client that was never adopted.
+    async fn stop(&self) {
+        self.factory.lock().await.provided = None;
+    }
+
+    fn id(session: &Session) -> String {
+        format!("{:#x}", session.client.session_id().0)
+    }
+
+    fn handle(session: &Session) -> String {
+        session.client.session_id().0.to_string()
+    }
+}

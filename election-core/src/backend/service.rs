@@ -1,0 +1,161 @@
+//! [`Backend`] and [`CandidateRecord`]: what the coordinator asks of a coordination service.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::runtime::Handle;
+
+use super::{LeaderFeed, RequestLimiter, SessionService, Sessions};
+use crate::candidate::{Candidate, ElectionName};
+use crate::elector::CandidateStatus;
+use crate::error::{Error, Operation, Result};
+use crate::fencing::FencingToken;
+use crate::leadership::LeadershipHandle;
+use crate::runtime::runtime;
+use crate::session_options::SessionOptions;
+
+/// A coordination service, as [`GenericCoordinator`](super::GenericCoordinator) uses it: its requests, its proof of renewal and its errors.
+///
+/// All methods run on the backend's [`runtime`](Self::runtime), and go on if the application's is blocked. Their errors
+/// need not name the backend, the operation or the election: the coordinator adds these.
+pub trait Backend: SessionService + Sized {
+    /// The settings.
+    type Config: Send + 'static;
+
+    /// A candidate's record in the service.
+    type Record: CandidateRecord;
+
+    /// Validates the settings and prepares the connections. It must not wait for the service.
+    ///
+    /// # Errors
+    /// If the settings cannot be used.
+    fn new(config: Self::Config) -> impl Future<Output = Result<Self>> + Send;
+
+    /// Returns the session options of the settings.
+    fn options(&self) -> &SessionOptions;
+
+    /// Finds out whether the service accepts this process. By default, waits for the first session.
+    ///
+    /// # Errors
+    /// A retryable error is only logged. Any other fails [`connect`](super::GenericCoordinator::connect).
+    fn connected(&self, sessions: &Sessions<Self>) -> impl Future<Output = Result<()>> + Send {
+        async { sessions.current(Operation::Connect).await.map(drop) }
+    }
+
+    /// Prepares a campaign on `session`. It may wait, for a connection say, but must leave nothing in the service: the
+    /// future can be dropped at any point, and no removal follows.
+    ///
+    /// # Errors
+    /// If the candidate cannot join.
+    fn record(
+        self: &Arc<Self>,
+        session: &Arc<Self::Session>,
+        election: &ElectionName,
+        candidate: &Candidate,
+    ) -> impl Future<Output = Result<Self::Record>> + Send;
+
+    /// Reads the queue of an election, linearizably and within a bounded time.
+    ///
+    /// # Errors
+    /// As [`Coordinator::candidates`](crate::Coordinator::candidates).
+    fn list(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+    ) -> impl Future<Output = Result<Vec<CandidateStatus>>> + Send;
+
+    /// Watches an election for all its observers in the process. The future is dropped with the last observer. It must:
+    ///
+    /// - [publish](LeaderFeed::publish) each change that the service reports, in order;
+    /// - respond to a [read request](LeaderFeed::read_requested) with a linearizable read, and
+    ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because the watch may lag, and not
+    ///   yet show a leader that was elected before the observation began.
+    ///
+    /// It returns `Ok` if the watch has ended without an outage, as with its session. It is then called again.
+    ///
+    /// # Errors
+    /// After a retryable error, observers see [`Disconnected`](crate::LeaderEvent::Disconnected), and it is called again
+    /// with backoff. Any other error, and one that was passed to [`LeaderFeed::fail`], ends the observers' streams.
+    fn follow(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        feed: &mut LeaderFeed,
+    ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Removes the records of another process's session, given its [`handle`](SessionService::handle). A takeover waits
+    /// for this, so open no session if possible. It must be harmless when repeated, and when the session has long gone.
+    ///
+    /// # Errors
+    /// As [`GenericCoordinator::end_session`](super::GenericCoordinator::end_session).
+    fn end_session(config: Self::Config, handle: &str) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns the runtime for the backend's requests. Only a simulation needs another than the library's.
+    #[must_use]
+    fn runtime() -> Handle {
+        runtime()
+    }
+}
+
+/// The requests that create, update and remove a candidate's record in the coordination service.
+///
+/// A candidate has won when the service has shown, at a single revision, that its record exists **and** is first in the
+/// queue. The record is dropped after its removal, or when its session ends.
+pub trait CandidateRecord: Send + Sync + 'static {
+    /// What [`join`](Self::join) has learned about the queue, for [`wait`](Self::wait).
+    type Position: Send;
+
+    /// Makes one attempt to create the record, and returns within a bounded time.
+    ///
+    /// It is **never cancelled** while the session lasts, and never runs at the same time as [`remove`](Self::remove).
+    /// If the service answers that the session is gone, [`end`](super::SessionState::end) it: the campaign then joins on the
+    /// next one.
+    ///
+    /// Return [`Break`](ControlFlow::Break) with the outcome, or [`Continue`](ControlFlow::Continue) if it is safe to
+    /// try again. That is done with backoff, until the timeout has passed or the campaign is dropped.
+    fn join(&self) -> impl Future<Output = ControlFlow<Result<Joined<Self::Position>>, Error>> + Send;
+
+    /// Waits until the record is first in the queue, and returns the token. It is dropped when the campaign is, and when
+    /// the session ends.
+    ///
+    /// # Errors
+    /// [`SessionLost`](crate::Kind::SessionLost) as soon as the record is known to be gone.
+    fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send;
+
+    /// Takes the leadership that the record has won. [`depose`](super::depose) it as soon as the record is gone, which
+    /// it may be already. Keep watching for as long as [`check_held`](super::check_held) succeeds.
+    fn elected(&self, leadership: LeadershipHandle);
+
+    /// Makes one attempt to replace the record's value. Calls never overlap, but can be dropped at any point.
+    ///
+    /// The request must be conditional on the record's identity, so that it neither changes a successor's record nor
+    /// recreates a removed one. A delayed request must not overwrite a later one.
+    ///
+    /// # Errors
+    /// [`NotLeader`](crate::Kind::NotLeader) if the record is gone. After a retryable error it is called again.
+    fn set_value(&self, value: Bytes) -> impl Future<Output = Result<()>> + Send;
+
+    /// Makes one attempt to remove the record, **only if it still belongs to this candidacy**. If a join got no response,
+    /// its request may yet arrive, and must not leave a record either.
+    ///
+    /// Return [`Break`](ControlFlow::Break) when done: the record is gone, is certain to expire with its session, or
+    /// was already gone ([`NotLeader`](crate::Kind::NotLeader)). Return [`Continue`](ControlFlow::Continue) to be called again.
+    fn remove(&self) -> impl Future<Output = ControlFlow<Result<()>, Error>> + Send;
+
+    /// Returns the limiter, if any, for joins ([`Operation::Campaign`]), for [`Operation::SetValue`] or for removals
+    /// ([`Operation::Resign`]). Each is then sent with a permit, so that thousands of them cannot starve renewals.
+    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
+        let _ = operation;
+        None
+    }
+}
+
+/// Where a record stands after its join. There will be no third case.
+#[derive(Debug)]
+pub enum Joined<P> {
+    /// It is first in the queue, with this token.
+    First(FencingToken),
+    /// It has to wait.
+    Behind(P),
+}
