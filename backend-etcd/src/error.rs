@@ -203,6 +203,11 @@ fn advice(text: &str) -> Option<&'static str> {
         )
     } else if says(NOT_GRPC) || says("unknown service") {
         Some("an HTTP proxy or another server has answered instead of etcd: check the address and the proxy")
+    } else if ["frame with invalid size", "FRAME_SIZE_ERROR"].into_iter().any(says) {
+        Some(
+            "the server does not speak HTTP/2, as etcd does: give the address of etcd's client port (2379 by default), or \
+             enable gRPC in the proxy",
+        )
     } else if ["because of a broken pipe", "Connection reset by peer", "tls handshake eof"]
         .into_iter()
         .any(says)

@@ -194,8 +194,8 @@ struct Task {
 impl Task {
     async fn run(mut self) {
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
-        // Consecutive failures to open a stream that were caused by credentials or TLS.
-        let mut refusals = 0;
+        // For each server, how many attempts in a row to open a stream have failed because of credentials or TLS.
+        let mut refusals = vec![0_u64; self.servers.len()];
         loop {
             // Open the stream when the first watch needs it. It stays open when there are no watches.
             if self.stream.is_none() && self.watches.is_empty() {
@@ -204,13 +204,17 @@ impl Task {
                 continue;
             }
             let outcome = if self.stream.is_none() {
-                let opened = self.open().await;
-                refusals = match &opened {
+                let server = self.servers.preferred();
+                let opened = self.open(server).await;
+                refusals[server] = match &opened {
                     Err(error) if error.kind() == Kind::PermissionDenied || error::is_tls_failure(error) => {
-                        refusals + 1
+                        refusals[server] + 1
                     }
                     _ => 0,
                 };
+                if opened.is_ok() {
+                    refusals.fill(0);
+                }
                 opened
             } else {
                 self.serve(&mut backoff).await
@@ -218,7 +222,7 @@ impl Task {
             match outcome {
                 Ok(Step::Opened) => {}
                 // Every server has failed twice.
-                Err(error) if refusals >= self.servers.len() * 2 => self.refuse_all(&error),
+                Err(error) if refusals.iter().all(|refusals| *refusals >= 2) => self.refuse_all(&error),
                 Ok(Step::Finished) => return,
                 Err(error) => {
                     tracing::debug!(%error, "the watch stream broke");
@@ -270,12 +274,12 @@ impl Task {
     }
 
     /// Opens a stream and requests every watch on it.
-    async fn open(&mut self) -> Result<Step> {
+    async fn open(&mut self, server: usize) -> Result<Step> {
         let mut watches = self.watches.iter();
         let Some((&id, first)) = watches.next() else { return Ok(Step::Opened) };
         let options = first.spec.options(id, first.next);
         self.unacknowledged.clear();
-        let stream = Stream::open(&self.servers, self.heartbeat, &first.spec.key, options).await?;
+        let stream = Stream::open(&self.servers, server, self.heartbeat, &first.spec.key, options).await?;
         self.unacknowledged.push_back(id);
         for (&id, watch) in watches {
             self.unacknowledged.push_back(id);
@@ -486,9 +490,14 @@ struct Stream {
 }
 
 impl Stream {
-    /// Opens a stream on the preferred server, with a first watch.
-    async fn open(servers: &Servers, timeouts: Duration, key: &[u8], options: WatchOptions) -> Result<Self> {
-        let server = servers.preferred();
+    /// Opens a stream on `server`, with a first watch.
+    async fn open(
+        servers: &Servers,
+        server: usize,
+        timeouts: Duration,
+        key: &[u8],
+        options: WatchOptions,
+    ) -> Result<Self> {
         let opened = servers
             .call_at(server, Operation::Observe, timeouts, |client| {
                 let mut client = client.watch_client().max_decoding_message_size(MAX_RESPONSE_BYTES);

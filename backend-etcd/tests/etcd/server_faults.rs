@@ -10,7 +10,9 @@ use election_etcd::etcd_client::Client;
 use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::need::{self, Tool};
 use testkit::proxy::Proxy;
+use tokio::io::{AsyncWriteExt, copy, sink};
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::support::{
@@ -57,8 +59,9 @@ async fn a_service_that_comes_up_later_is_used() -> Result<()> {
     Ok(())
 }
 
-/// Imitates a proxy that has lost etcd: answers every request with this HTTP status, and counts the requests.
-async fn http_server(status: u16) -> Result<(String, Arc<AtomicUsize>)> {
+/// Imitates a proxy that has lost etcd: answers every request with this HTTP status, and this gRPC status if there is
+/// one. It counts the requests.
+async fn http_server(status: u16, grpc_status: Option<u16>) -> Result<(String, Arc<AtomicUsize>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     let answers = Arc::new(AtomicUsize::new(0));
@@ -69,8 +72,12 @@ async fn http_server(status: u16) -> Result<(String, Arc<AtomicUsize>)> {
             tokio::spawn(async move {
                 let mut requests = h2::server::handshake(client).await?;
                 while let Some(request) = requests.accept().await {
-                    let answer = http::Response::builder().status(status).body(())?;
-                    request?.1.send_response(answer, true)?;
+                    let mut answer = http::Response::builder().status(status);
+                    if let Some(code) = grpc_status {
+                        answer =
+                            answer.header("content-type", "application/grpc").header("grpc-status", code);
+                    }
+                    request?.1.send_response(answer.body(())?, true)?;
                     counted.fetch_add(1, SeqCst);
                 }
                 anyhow::Ok(())
@@ -86,7 +93,7 @@ async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
     log();
     for status in [403, 404, 500] {
         let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-        let (wrong, answers) = http_server(status).await?;
+        let (wrong, answers) = http_server(status, None).await?;
         for hosts in [format!("{wrong},{}", proxy.endpoint()), format!("{},{wrong}", proxy.endpoint())] {
             let coordinator = connect_to(&format!("etcd://{hosts}?ttl=3s")).await?;
             let leadership = win(&coordinator, "billing", "leader").await?;
@@ -107,6 +114,59 @@ async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
         println!("{error}");
         assert!(error.is_retryable() && error.to_string().contains("an HTTP proxy"), "{error}");
     }
+    Ok(())
+}
+
+/// Many requests at once, because they share the choice of the server.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_refusal_of_one_endpoint_is_not_fatal_while_the_other_is_away() -> Result<()> {
+    const PERMISSION_DENIED: u16 = 7;
+    let Some(etcd) = single().await? else { return Ok(()) };
+    log();
+    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
+    let (refusing, answers) = http_server(200, Some(PERMISSION_DENIED)).await?;
+    let leader = connect(&etcd, "ttl=10s").await?;
+    let leadership = win(&leader, "billing", "leader").await?;
+    let coordinator =
+        connect_to(&format!("etcd://{refusing},{}?ttl=2s&timeout=1s", proxy.endpoint())).await?;
+    let mut waiters = JoinSet::new();
+    for index in 0..8 {
+        let elector = coordinator.elector("billing")?;
+        waiters.spawn(async move { elector.lead(candidate(&format!("w-{index}")), async |_| ()).await });
+    }
+    records(&etcd, "/election/billing/", 9).await?;
+    proxy.cut().await?;
+    testkit::until("the end of the session", TIMEOUT, || async {
+        Ok(coordinator.session_id().is_none().then_some(()))
+    })
+    .await?;
+    let before = answers.load(SeqCst);
+    testkit::until("more refusals", TIMEOUT, || async {
+        Ok((answers.load(SeqCst) > before + 20).then_some(()))
+    })
+    .await?;
+    proxy.heal().await?;
+    leadership.resign().await?;
+    within(waiters.join_all()).await?.into_iter().try_for_each(|led| Ok(led?))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_web_server_in_place_of_etcd_is_named_as_such() -> Result<()> {
+    log();
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                client.write_all(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await?;
+                client.shutdown().await?;
+                copy(&mut client, &mut sink()).await
+            });
+        }
+    });
+    let coordinator = connect_to(&format!("etcd://{address}?timeout=1s")).await?;
+    let error = coordinator.elector("billing")?.campaign(candidate("w-1")).await.unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains("does not speak HTTP/2"), "{error:?}");
     Ok(())
 }
 

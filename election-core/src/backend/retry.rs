@@ -22,7 +22,8 @@ pub struct Retry {
     is_transient: fn(&Error) -> bool,
     servers: usize,
     failures: usize,
-    /// The number of refusals since the last transient error.
+    /// The number of refusals since the last transient error, or
+    /// `Unavailable` if only some of the servers have refused.
     refusals: usize,
     last_transient: Option<Error>,
 }
@@ -91,7 +92,10 @@ impl Retry {
         // A long pause would use up the time in which the service may come back.
         let pause = if ends_round { self.backoff.next_delay().min(self.limit / 8) } else { Duration::ZERO };
         if pause >= self.left() {
-            return Err(self.last_transient.take().unwrap_or(error));
+            return Err(self.last_transient.take().unwrap_or_else(|| {
+                let why = "one server refused, and there was no time left to ask the others";
+                Error::new(Kind::Unavailable, error.operation()).with_message(why).with_source(error)
+            }));
         }
         if ends_round {
             sleep(pause).await;
@@ -172,13 +176,15 @@ impl<T> ServerList<T> {
         F: Future<Output = Result<R>>,
     {
         let mut retry = retry.among(self.len());
+        let mut index = self.current();
         loop {
-            let index = self.current();
             match attempt(index, retry.left()).await {
                 Ok(response) => return Ok(response),
                 Err(error) => {
                     self.fail_over(index);
                     retry.after(error).await?;
+                    // Other requests may have moved back to a server that has refused, whose refusal would count twice.
+                    index = if retry.refusals > 0 { (index + 1) % self.len() } else { self.current() };
                 }
             }
         }

@@ -46,3 +46,34 @@ fn requests_that_fail_together_move_by_one_server() {
     servers.fail_over(0);
     assert_eq!(servers[servers.current()], "b");
 }
+
+#[tokio::test(start_paused = true)]
+async fn other_requests_do_not_make_one_refusal_count_twice() {
+    let servers = ServerList::new(vec![Kind::PermissionDenied, Kind::Unavailable]);
+    servers.prefer(1);
+    let attempt =
+        |index: usize, _| std::future::ready(Err::<(), _>(Error::new(servers[index], Operation::Connect)));
+    let other_requests = async {
+        loop {
+            sleep(Duration::from_millis(1)).await;
+            servers.fail_over(1);
+        }
+    };
+    let outcome = tokio::select! {
+        biased;
+        outcome = servers.call(Retry::within(LIMIT), attempt) => outcome,
+        never = other_requests => never,
+    };
+    assert_eq!(outcome.unwrap_err().kind(), Kind::Unavailable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_that_uses_up_the_time_is_not_final() {
+    let attempt = |_, left| async move {
+        sleep(left).await;
+        Err::<(), _>(Error::new(Kind::PermissionDenied, Operation::Connect))
+    };
+    let error =
+        ServerList::new(vec!["slow", "never asked"]).call(Retry::within(LIMIT), attempt).await.unwrap_err();
+    assert_eq!(error.kind(), Kind::Unavailable);
+}
