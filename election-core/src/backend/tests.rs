@@ -89,7 +89,13 @@ fn durations_and_numbers_are_parsed() {
     for (text, millis) in [("0ms", 0), ("1.5s", 1_500), ("5s", 5_000), ("2m", 120_000)] {
         assert_eq!(duration("ttl", text).unwrap(), Duration::from_millis(millis));
     }
-    for text in ["", "5", "s", "-1s", "5x", "5s5", "99999999999999999999s", "18446744073709551615m"] {
+    let too_long = [
+        "99999999999999999999s",
+        "18446744073709551615s999999999ns1ns",
+        "18446744073709551615s1000ms",
+        "101y",
+    ];
+    for text in ["", "5", "s", "-1s", "5x", "5s5"].into_iter().chain(too_long) {
         let error = duration("ttl", text).unwrap_err().to_string();
         assert!(error.contains(&format!("ttl is {text:?}: give a number and its unit")), "{error}");
     }

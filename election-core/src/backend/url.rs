@@ -24,6 +24,9 @@ pub use address::Address;
 const RESERVED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
+/// The longest duration that is parsed: any clock can add it.
+const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
+
 /// What the URLs of one backend look like.
 #[derive(Debug, Clone, Copy)]
 pub struct Syntax {
@@ -335,14 +338,18 @@ pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// Parses a duration with a unit: `200ms`, `6s`, `1m 30s`.
+/// Parses a duration with a unit: `200ms`, `6s`, `1m 30s`. It is at most 100 years.
 ///
 /// # Errors
 /// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), quoting `name` and `text`.
 pub fn duration(name: &str, text: &str) -> Result<Duration> {
-    humantime::parse_duration(text).map_err(|_| {
+    // The parser panics if the sum is exactly 2^64 s, which a short text without long numbers cannot reach.
+    let is_short =
+        text.len() <= 48 && text.split(|it: char| !it.is_ascii_digit()).all(|number| number.len() <= 10);
+    let parsed = is_short.then(|| humantime::parse_duration(text).ok()).flatten();
+    parsed.filter(|duration| *duration <= MAX_DURATION).ok_or_else(|| {
         Error::invalid_config(format!(
-            "{name} is {text:?}: give a number and its unit, as in 200ms, 6s or 1m"
+            "{name} is {text:?}: give a number and its unit, as in 200ms, 6s or 1m, and at most 100 years"
         ))
     })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 /// The pattern of a URL parameter's value.
-const VALUE: &str = "[0-9]{0,22}(ms|s|m|h)?|[ -~]{0,12}|\\PC{0,6}";
+const VALUE: &str = "[0-9]{0,22}(ms|s|m|h)?|((18446744073709551615|999999999|1000|1|0\\.5)(ns|ms|s|y)){1,3}|[ -~]{0,12}|\\PC{0,6}";
 
 /// Ordinary and extreme durations.
 pub fn duration() -> impl Strategy<Value = Duration> {
