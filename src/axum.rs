@@ -22,7 +22,7 @@
 //!     Ok::<_, election::Error>(())
 //! });
 //! let layer = LeaderLayer::new(elector.clone(), NotLeader::Redirect);
-//! let app = Router::new().route("/charge", post(charge)).layer(layer);
+//! let app = Router::new().route("/charge", post(charge).route_layer(layer));
 //!
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
 //! let server = axum::serve(listener, app).with_graceful_shutdown(shutdown_signal());
@@ -69,6 +69,10 @@ pub enum NotLeader {
     /// Forward the request to the leader as a reverse proxy, over plain HTTP. Needs the feature `axum-forward`.
     ///
     /// A request is forwarded at most once. If it is unknown whether the leader processed it, the response is 502.
+    ///
+    /// The leader's address may serve more than this port does, so only requests that match a route are forwarded. Those
+    /// for a fallback or a nested service get 404. Add the layer with `post(handler).route_layer(layer)` to forward only
+    /// that method, too.
     #[cfg(feature = "axum-forward")]
     Forward,
 }

@@ -173,6 +173,18 @@ async fn a_request_is_forwarded_to_the_leader_with_its_path_query_and_body() {
     assert_eq!(text, r#"a leads: true, [("x", "1"), ("x", "2")] "7""#);
 }
 
+#[tokio::test]
+async fn only_requests_for_a_route_are_forwarded() {
+    let inner = loopback().await;
+    let address = inner.local_addr().unwrap().to_string();
+    let routes = Router::new().route("/api/whoami", post("public")).route("/admin", post("secret"));
+    tokio::spawn(axum::serve(inner, routes).into_future());
+    let (process, _leadership) = behind(address, loopback().await, NotLeader::Forward).await;
+    assert_eq!(answer(&process).await.text().await.unwrap(), "public");
+    let response = client().post(format!("http://{}/admin", process.address)).send().await.unwrap();
+    assert_eq!(response.status(), StatusCode::NOT_FOUND);
+}
+
 /// Starts a process that waits behind a leader with the given value.
 async fn behind(value: String, listener: TcpListener, not_leader: NotLeader) -> (Process, Leadership) {
     let service = Service::default();

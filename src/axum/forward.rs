@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{MatchedPath, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum_reverse_proxy::{HostBehaviour, ProxyError, ProxyPolicy, ReverseProxy};
@@ -44,6 +44,11 @@ impl Forwarder {
         route: &Route,
         mut routes: watch::Receiver<Option<Arc<Route>>>,
     ) -> Response {
+        // `Router::layer` also wraps the fallback, which would open every path of the leader's port.
+        if request.extensions().get::<MatchedPath>().is_none() {
+            return (StatusCode::NOT_FOUND, "no route has this path, so it is not forwarded to the leader\n")
+                .into_response();
+        }
         let policy = ProxyPolicy::new()
             .with_host_behaviour(HostBehaviour::Preserve)
             .with_via(format!("election-{}", self.election));

@@ -28,10 +28,9 @@ async fn main() -> anyhow::Result<()> {
         leadership.lost().await;
         anyhow::Ok(())
     });
+    let on_the_leader = LeaderLayer::new(elector.clone(), NotLeader::Forward);
     let app = Router::new()
-        .route("/charge", post(charge))
-        // Applies to the routes above. Every process serves the routes below.
-        .layer(LeaderLayer::new(elector.clone(), NotLeader::Forward))
+        .route("/charge", post(charge).route_layer(on_the_leader))
         .route("/health", get(async || "ok\n"))
         .with_state(address);
     let server = axum::serve(listener, app).with_graceful_shutdown(shutdown_signal());
