@@ -22,6 +22,7 @@ mod candidacy;
 mod coordinator;
 mod credentials;
 mod feed;
+mod grant;
 mod limiter;
 mod observe;
 mod record_name;

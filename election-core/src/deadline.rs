@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::clock::{Clock, Instant};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::runtime::runtime;
+use crate::runtime::{Process, runtime};
 use crate::timing::Timing;
 
 /// The lowest value of `SessionState::deadline` that is a time; smaller values are [`Loss`] codes. One atomic word
@@ -35,6 +35,9 @@ pub enum Loss {
     /// The watchdog fired: see [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
     #[error("the work did not restart its watchdog in time")]
     Stalled,
+    /// This process is the child of a `fork`. Leaderships and coordinators stay with the parent.
+    #[error("this is the child of a fork, and the session is the parent's: connect again in the child")]
+    Forked,
 }
 
 impl Loss {
@@ -51,6 +54,7 @@ impl Loss {
             Self::Unproven => 3,
             Self::Closed => 4,
             Self::Stalled => 5,
+            Self::Forked => 6,
         }
     }
 
@@ -62,6 +66,7 @@ impl Loss {
             Self::Unproven => "unproven",
             Self::Closed => "resigned",
             Self::Stalled => "stalled",
+            Self::Forked => "forked",
         }
     }
 
@@ -72,6 +77,7 @@ impl Loss {
             3 => Some(Self::Unproven),
             4 => Some(Self::Closed),
             5 => Some(Self::Stalled),
+            6 => Some(Self::Forked),
             _ => None,
         }
     }
@@ -81,7 +87,7 @@ impl From<Loss> for Kind {
     fn from(loss: Loss) -> Self {
         match loss {
             Loss::SessionExpired | Loss::Deposed | Loss::Unproven | Loss::Stalled => Self::SessionLost,
-            Loss::Closed => Self::Closed,
+            Loss::Closed | Loss::Forked => Self::Closed,
         }
     }
 }
@@ -111,6 +117,7 @@ pub struct SessionState {
     removals: watch::Sender<usize>,
     /// The runtime of the task that renews the session.
     runtime: Option<Handle>,
+    process: Process,
 }
 
 impl SessionState {
@@ -128,6 +135,7 @@ impl SessionState {
             changed: Notify::new(),
             removals: watch::Sender::new(0),
             runtime: Handle::try_current().ok(),
+            process: Process::current(),
         })
     }
 
@@ -187,6 +195,10 @@ impl SessionState {
     /// # Errors
     /// The reason the session ended.
     pub fn valid(&self) -> Result<Instant, Loss> {
+        // A child has a copy of the deadline, and does not learn that its parent has resigned.
+        if !self.process.is_current() {
+            return Err(Loss::Forked);
+        }
         let mut seen = self.deadline.load(Ordering::SeqCst);
         loop {
             if let Some(loss) = Loss::from_code(seen) {

@@ -47,6 +47,9 @@ pub trait Elector: fmt::Debug + Send + Sync {
     ///
     /// A process may run several concurrent campaigns in one election. Each is a separate candidacy.
     ///
+    /// The candidate keeps its place while the future is not polled. If it wins and is then not polled for a TTL, as in a
+    /// process whose runtime hangs, the next candidate gets its turn, and this returns `SessionLost`.
+    ///
     /// # Errors
     /// Retryable: [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout) if the service cannot
     /// be reached within a bounded time; [`SessionLost`](crate::Kind::SessionLost) if the session or this candidacy's

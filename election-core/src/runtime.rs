@@ -1,14 +1,15 @@
 //! The dedicated runtime for sessions.
 
-use std::sync::LazyLock;
+use std::mem::ManuallyDrop;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
 use crate::error::{Error, Kind, Operation, Result};
+use crate::mutex::Mutex;
 
 /// Returns the runtime for the connections and sessions of all backends in this process. It has one thread, named
-/// `election`, which starts on first use and never stops.
+/// `election`, which starts on first use and never stops. The child of a `fork` starts its own.
 ///
 /// Renewals must not depend on the application's runtime, where blocking work would cost the leadership. Start
 /// everything that a renewal needs here: the connection, its timers and the session task.
@@ -17,18 +18,33 @@ use crate::error::{Error, Kind, Operation, Result};
 /// If the OS fails to create the thread, as [`std::thread::spawn`] does.
 #[must_use]
 pub fn runtime() -> Handle {
-    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    // Never dropped: in the child of a `fork`, that would wait for a thread that does not exist.
+    static RUNTIME: Mutex<Option<(Process, ManuallyDrop<Runtime>)>> = Mutex::new(None);
+    let mut running = RUNTIME.lock();
+    running.take_if(|(process, _)| !process.is_current());
+    let (_, runtime) = running.get_or_insert_with(|| {
         // Not `new_current_thread`: that has no thread of its own to run the tasks. To wake its one worker, this
         // scheduler makes a system call only if the worker is parked.
-        let mut builder = Builder::new_multi_thread();
-        builder
-            .worker_threads(1)
-            .thread_name("election")
-            .enable_all()
-            .build()
-            .expect("failed to start the election runtime")
+        let runtime =
+            Builder::new_multi_thread().worker_threads(1).thread_name("election").enable_all().build();
+        (Process::current(), ManuallyDrop::new(runtime.expect("failed to start the election runtime")))
     });
-    RUNTIME.handle().clone()
+    runtime.handle().clone()
+}
+
+/// The process in which something was created. The child of a `fork` inherits its memory, but none of its threads.
+pub(crate) struct Process(forkguard::Guard);
+
+impl Process {
+    pub(crate) fn current() -> Self {
+        Self(forkguard::new())
+    }
+
+    /// One atomic load, of a counter that a `pthread_atfork` handler increments.
+    #[inline]
+    pub(crate) fn is_current(&self) -> bool {
+        !self.0.clone().detected_fork()
+    }
 }
 
 /// Runs `future` on a task of `runtime`, and returns its output. Dropping the returned future drops it, soon afterwards.

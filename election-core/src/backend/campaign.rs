@@ -11,6 +11,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::candidacy::{Candidacy, acquire};
+use super::grant::Grant;
 use super::shared::Shared;
 use super::{Backend, CandidateRecord, Joined, Retry};
 use crate::candidate::{Candidate, ElectionName};
@@ -31,6 +32,7 @@ pub(super) async fn campaign<B: Backend>(
     candidate: Candidate,
     behind: impl FnOnce() + Send + 'static,
 ) -> Result<Leadership> {
+    shared.sessions.check_process()?;
     let (sender, outcome) = oneshot::channel();
     let campaign = Campaign { shared: shared.clone(), election: election.clone(), candidate };
     shared.runtime.spawn(Box::pin(async move {
@@ -39,7 +41,7 @@ pub(super) async fn campaign<B: Backend>(
         // If the caller is gone, this drops the leadership, which resigns it.
         drop(caller.0.send(won));
     }));
-    outcome.await.unwrap_or_else(|_| Err(task_stopped()))
+    outcome.await.unwrap_or_else(|_| Err(task_stopped()))?.collect()
 }
 
 struct Campaign<B: Backend> {
@@ -49,7 +51,7 @@ struct Campaign<B: Backend> {
 }
 
 impl<B: Backend> Campaign<B> {
-    async fn run(self, caller: &mut Caller, behind: impl FnOnce()) -> Result<Leadership> {
+    async fn run(self, caller: &mut Caller, behind: impl FnOnce()) -> Result<Grant> {
         let mut sessions = 0;
         let (state, candidacy, joined) = loop {
             sessions += 1;
@@ -74,7 +76,7 @@ impl<B: Backend> Campaign<B> {
         };
         let leadership = candidacy.win(self.candidate, token)?;
         record.elected(leadership.handle());
-        Ok(leadership)
+        Ok(self.shared.sessions.grants.offer(leadership))
     }
 
     async fn join(
@@ -110,7 +112,7 @@ impl<B: Backend> Campaign<B> {
 }
 
 /// The future that waits for a campaign's outcome.
-struct Caller(oneshot::Sender<Result<Leadership>>);
+struct Caller(oneshot::Sender<Result<Grant>>);
 
 impl Caller {
     /// Runs a step of the campaign, or drops it and fails as soon as the caller is gone.

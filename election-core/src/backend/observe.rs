@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt, unfold};
 use tokio::time::sleep;
 
-use super::feed::Observer;
 use super::shared::Shared;
 use super::{Backend, LeaderFeed};
 use crate::backoff::Backoff;
@@ -17,6 +16,9 @@ use crate::log_throttle::log_due;
 
 /// Implements [`Elector::observe`](crate::Elector::observe). The stream keeps the coordinator alive.
 pub(super) fn observe<B: Backend>(coordinator: Arc<Shared<B>>, election: ElectionName) -> LeaderEvents {
+    if let Err(error) = coordinator.sessions.check_process() {
+        return stream::iter([Err(error.within(B::BACKEND, Operation::Observe, election.as_str()))]).boxed();
+    }
     let begin = async move {
         let (observer, new_feed) = coordinator.observers.join(&election);
         if let Some(feed) = new_feed {

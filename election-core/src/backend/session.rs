@@ -10,11 +10,13 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{self, Instant, sleep, timeout_at};
 
+use super::grant::Grants;
 use crate::backoff::Backoff;
 use crate::clock::rounded;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::log_throttle::log_due;
+use crate::runtime::Process;
 use crate::session_file::SessionFile;
 
 /// The requests that open, renew and close a backend's sessions. [`Sessions`] decides when to send them.
@@ -106,6 +108,8 @@ pub struct Sessions<S: SessionService> {
     closing: watch::Sender<bool>,
     timeout: Duration,
     task: AbortHandle,
+    pub(super) grants: Arc<Grants>,
+    process: Process,
 }
 
 impl<S: SessionService> Sessions<S> {
@@ -114,7 +118,9 @@ impl<S: SessionService> Sessions<S> {
         let (phase, phases) = watch::channel(Phase::Opening(None));
         let (closing, closed) = watch::channel(false);
         let wanted = Arc::<Notify>::default();
+        let grants = Arc::<Grants>::default();
         let task = SessionTask {
+            grants: grants.clone(),
             service,
             file,
             timeout,
@@ -124,7 +130,7 @@ impl<S: SessionService> Sessions<S> {
             cleanup: SessionCleanup::default(),
         };
         let task = tokio::spawn(task.run()).abort_handle();
-        Self { phase: phases, wanted, closing, timeout, task }
+        Self { phase: phases, wanted, closing, timeout, task, grants, process: Process::current() }
     }
 
     /// Returns the current session, waiting for one if necessary.
@@ -185,6 +191,7 @@ impl<S: SessionService> Sessions<S> {
 
     /// Implements [`Coordinator::close`](crate::Coordinator::close).
     pub(super) async fn close(&self) -> Result<()> {
+        self.check_process().map_err(|error| error.with_backend(S::BACKEND).during(Operation::Close))?;
         self.closing.send_replace(true);
         // End the leaderships now, not when the task next runs.
         if let Phase::Open(session) = &*self.phase.borrow() {
@@ -209,6 +216,11 @@ impl<S: SessionService> Sessions<S> {
     /// Fails if [`close`](Self::close) was called.
     pub(super) fn check_open(&self) -> Result<()> {
         if *self.closing.borrow() { Err(closed()) } else { Ok(()) }
+    }
+
+    /// Fails in the child of a `fork`, where no thread would run the request.
+    pub(super) fn check_process(&self) -> Result<()> {
+        if self.process.is_current() { Ok(()) } else { Err(Loss::Forked.during(Operation::Connect)) }
     }
 
     /// Aborts the task without any cleanup, to simulate a process crash.
@@ -241,6 +253,7 @@ struct SessionTask<S: SessionService> {
     wanted: Arc<Notify>,
     closing: watch::Receiver<bool>,
     cleanup: SessionCleanup,
+    grants: Arc<Grants>,
 }
 
 impl<S: SessionService> SessionTask<S> {
@@ -365,6 +378,7 @@ impl<S: SessionService> SessionTask<S> {
         loop {
             let due = sent + timing.renew_every;
             sleep(due.saturating_duration_since(clock.now())).await;
+            self.grants.give_up_overdue(clock.now());
             if may_end && self.end_if_unused(session) {
                 return;
             }

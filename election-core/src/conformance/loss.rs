@@ -11,7 +11,7 @@ use super::helpers::{
     setup, within,
 };
 use crate::clock::Instant;
-use crate::{ElectorExt, LeadershipHandle, Loss};
+use crate::{ElectorExt, Kind, LeadershipHandle, Loss};
 
 /// `lost()` completes when the session expires, returns immediately when called later, and the loss is final.
 pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn Fixture) {
@@ -142,4 +142,23 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
         .await
         .expect("no error");
     assert_eq!(leadership.check(), Err(Loss::Deposed));
+}
+
+/// The session of a process whose runtime hangs is still renewed, so its campaign wins. It must not lead for good.
+pub async fn a_candidate_that_hangs_while_it_waits_loses_its_turn(fixture: &dyn Fixture) {
+    let ([first, second, third], election) = setup(fixture).await;
+    let leader = lead(&*first, &election).await;
+    let elector = elector(&*second, &election);
+    let mut hung = elector.campaign(candidate("hung"));
+    tokio::select! {
+        ended = &mut hung => drop(ended.expect("a campaign behind a leader keeps waiting")),
+        () = records(fixture, &election, 2, HANG_TIMEOUT) => {}
+    }
+    let next = Campaign::queued(fixture, &*third, &election, 3).await;
+    leader.resign().await.expect("confirmed");
+    let next = next.wins(fixture.ttl() * 2 + fixture.prompt()).await;
+    let late = hung.await.map(|won| won.check());
+    assert!(!matches!(late, Ok(Ok(_))), "SAFETY BROKEN: elected while another leads: {next:?}");
+    assert_eq!(late.map_err(|error| error.kind()), Err(Kind::SessionLost));
+    records(fixture, &election, 1, fixture.prompt()).await;
 }
