@@ -11,6 +11,7 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
 use crate::error::Result;
 use crate::fencing::FencingToken;
+use crate::leader::Leader;
 use crate::leader_status::LeaderStatus;
 use crate::leadership::Leadership;
 
@@ -152,31 +153,6 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// Once the future has been polled, dropping it loses only the confirmation: the session is closed in the
     /// background.
     async fn close(&self) -> Result<()>;
-}
-
-/// The current leader of an election, as seen by observers: the candidate whose record is first in the queue.
-///
-/// That candidate may not know yet that it leads, or may already have stopped because it is partitioned from the
-/// service. Only its own [`check`](crate::LeadershipHandle::check) is authoritative. If you forward requests to the
-/// leader, avoid loops: reject a request that was already forwarded to you.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Leader {
-    /// The candidate's id. For a candidate of another client (`etcdctl elect`, Curator's `LeaderLatch`) it
-    /// is the name of its record.
-    pub id: String,
-    /// The candidate's value.
-    pub value: Bytes,
-    /// The token of this leadership.
-    pub token: FencingToken,
-}
-
-impl Leader {
-    /// Creates a leader, for backends and tests.
-    #[must_use]
-    pub fn new(id: impl Into<String>, value: impl Into<Bytes>, token: FencingToken) -> Self {
-        Self { id: id.into(), value: value.into(), token }
-    }
 }
 
 /// An entry of an election's queue, as returned by [`Coordinator::candidates`].

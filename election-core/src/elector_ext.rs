@@ -12,8 +12,9 @@ use tracing::Instrument;
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
-use crate::elector::{Elector, Leader, LeaderEvent};
+use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, Kind, Operation, Result};
+use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::log_throttle::log_due;
 

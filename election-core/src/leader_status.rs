@@ -10,9 +10,9 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::candidate::{Candidate, ElectionName};
-use crate::elector::Leader;
 use crate::error::Result;
 use crate::fencing::FencingToken;
+use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::mutex::Mutex;
 

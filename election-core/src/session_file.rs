@@ -21,9 +21,9 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::backend::url;
 use crate::error::{Error, Result};
 use crate::log_throttle::log_due;
+use crate::query;
 use crate::timing::Timing;
 pub use owner::{Owner, ProcessId};
 
@@ -65,7 +65,7 @@ impl SessionFile {
         }
         Owner::current().map_err(|error| invalid("it needs Linux, with /proc mounted").with_source(error))?;
         let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
-        Ok(Self { path, url: url::without(url, "session_file"), directory, writing: Arc::default() })
+        Ok(Self { path, url: query::without(url, "session_file"), directory, writing: Arc::default() })
     }
 
     /// Returns the absolute path of the file.
@@ -208,7 +208,7 @@ impl Contents {
         let lines = text.strip_prefix(HEADER)?.strip_prefix('\n')?.strip_suffix('\n')?;
         let field = |name: &str| {
             let value = lines.split('\n').find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
-            url::decode(name, value).ok()
+            query::decode(name, value).ok()
         };
         let owner = Owner {
             boot: field("boot")?,

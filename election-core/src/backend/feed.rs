@@ -9,9 +9,10 @@ use tokio::sync::watch;
 
 use crate::candidate::ElectionName;
 use crate::clock::Instant;
-use crate::elector::{Leader, LeaderEvent, LeaderEvents};
+use crate::elector::{LeaderEvent, LeaderEvents};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
+use crate::leader::Leader;
 use crate::mutex::Mutex;
 
 /// The elections that are observed through one coordinator.

@@ -9,8 +9,9 @@ use tokio::sync::{Notify, watch};
 
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
-use crate::elector::{CandidateStatus, Leader};
+use crate::elector::CandidateStatus;
 use crate::fencing::FencingToken;
+use crate::leader::Leader;
 
 pub(super) type SessionId = u64;
 
