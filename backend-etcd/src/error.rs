@@ -213,7 +213,8 @@ fn advice(text: &str) -> Option<&'static str> {
         .any(says)
     {
         Some(
-            "the server closed the connection: it is restarting, or the scheme is wrong (etcds:// with TLS, etcd:// without)",
+            "the server closed the connection: it is restarting, it is not etcd, or the scheme is wrong (etcds:// \
+             with TLS, etcd:// without)",
         )
     } else {
         None
@@ -250,7 +251,7 @@ pub(crate) fn chain(error: &(dyn StdError + 'static)) -> String {
 #[error("{text}")]
 struct Cause {
     text: String,
-    #[source]
+    /// Not the source, or error reports would print that form, too.
     inner: EtcdError,
 }
 
@@ -332,6 +333,7 @@ mod tests {
         let error = from_etcd(EtcdError::GRpcStatus(status), Operation::Connect);
         assert_eq!(error.kind(), Kind::PermissionDenied);
         assert!(error.to_string().contains("check ca="), "{error}");
+        assert!(error.source().is_none(), "the cause would be printed twice: {error:?}");
     }
 
     #[test]
