@@ -7,6 +7,7 @@ use std::time::Duration;
 use election_core::backend::{Credentials, log_due};
 use election_core::clock::{BootClock, Clock};
 use election_core::{Backoff, Error, Kind, Operation, Result};
+use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zookeeper_client as zk;
 
@@ -14,7 +15,7 @@ use crate::config::{Clients, Config, SYNTAX};
 use crate::connector::Connector;
 use crate::diagnosis::connect_timeout_error;
 use crate::ensemble_check::EnsembleCheck;
-use crate::error::{ClientError, invalid};
+use crate::error::{ClientError, invalid, is_transient};
 use crate::session::{Committed, Session};
 
 /// Opens sessions, and checks that their servers are one ensemble.
@@ -108,7 +109,7 @@ impl SessionFactory {
             if !error.is_retryable() {
                 refusals -= 1;
                 if refusals == 0 {
-                    return Err(error);
+                    return Err(self.final_unless_one_is_away(&connector, error).await);
                 }
                 if Instant::now() < deadline {
                     continue;
@@ -119,6 +120,29 @@ impl SessionFactory {
                 return Err(connect_timeout_error(&connector, Some(error)).await);
             }
             sleep(delay).await;
+        }
+    }
+
+    /// The client skips a server that is away, so all attempts may have reached the only one that refuses.
+    async fn final_unless_one_is_away(&self, connector: &Connector, refusal: Error) -> Error {
+        let servers = &self.config.servers;
+        if servers.len() == 1 {
+            return refusal;
+        }
+        let away = servers.iter().map(async |server| {
+            let alone = connector.connect(std::slice::from_ref(server), self.ttl);
+            let is_away = match timeout(self.config.session.timeout / 2, alone).await {
+                Ok(connected) => connected.is_err_and(|error| is_transient(&error)),
+                Err(_) => true,
+            };
+            is_away.then_some(server)
+        });
+        match join_all(away).await.into_iter().flatten().next() {
+            Some(away) => Error::new(Kind::Unavailable, Operation::Connect).with_message(format!(
+                "{away} does not answer, and another server refuses: {}",
+                refusal.reason()
+            )),
+            None => refusal,
         }
     }
 

@@ -141,6 +141,19 @@ async fn connect_fails_without_credentials_if_the_servers_require_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_refusal_of_one_server_is_not_final_while_another_is_away() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let refusing = Zk::start(ZkOptions::new().enforce_digest()).await.unwrap();
+    let away = testkit::ports::Port::lease().unwrap();
+    let url = format!("zk://{},{}?ttl=4s&timeout=5s", refusing.authority(), away.address());
+    let coordinator = try_open(&url).await.unwrap();
+    let error = elector(&coordinator, "e").campaign(candidate("a")).await.unwrap_err();
+    assert!(error.is_retryable(), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn campaigns_fail_in_time_when_no_server_is_reachable() {
     let one = testkit::ports::Port::lease().unwrap();
     let other = testkit::ports::Port::lease().unwrap();
