@@ -23,7 +23,10 @@ const SCHEMES: [(&str, &str); 11] = [
 ];
 
 pub(crate) fn backend_of(url: &str) -> Result<Functions> {
-    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
+    // Anything else before a "://" is not quoted, because it may hold a password.
+    let is_scheme =
+        |text: &&str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
+    let scheme = url.split_once("://").map(|(scheme, _)| scheme).filter(is_scheme).unwrap_or_default();
     let Some((_, feature)) = SCHEMES.into_iter().find(|(known, _)| *known == scheme) else {
         let known = SCHEMES.map(|(scheme, _)| format!("{scheme}://")).join(", ");
         return Err(Error::invalid_config(format!("unknown scheme {scheme:?} in the URL: expected {known}")));

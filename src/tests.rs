@@ -2,7 +2,7 @@ use super::*;
 
 #[tokio::test]
 async fn an_unknown_scheme_is_rejected_with_the_known_ones() {
-    for url in ["consul://h", "billing", "", "://", "http://user:secret@h"] {
+    for url in ["consul://h", "billing", "", "://", "http://user:secret@h", "user:secret@h?ca=file:///ca"] {
         let error = connect(url).await.unwrap_err();
         assert_eq!(error.kind(), Kind::InvalidConfig);
         let text = error.to_string();

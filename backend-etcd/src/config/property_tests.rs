@@ -59,6 +59,12 @@ proptest! {
     }
 
     #[test]
+    fn no_message_shows_a_misplaced_password(password in "[A-Z]{8,12}", before in "(ttl=5s[?;]password=|user=u&password=a&)") {
+        let error = format!("etcd://host?{before}{password}").parse::<Config>().unwrap_err();
+        prop_assert!(!format!("{error} {error:?}").contains(&password), "{}", error);
+    }
+
+    #[test]
     fn no_message_shows_a_password(password in "[A-Z]{8,12}", wrong in "(\\?nonsense=1|:port|/path|\\?ttl=0s|%zz)") {
         let error = format!("etcd://user:{password}@host{wrong}").parse::<Config>().unwrap_err();
         let shown = format!("{error} {error:?}");

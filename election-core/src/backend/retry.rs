@@ -22,8 +22,7 @@ pub struct Retry {
     is_transient: fn(&Error) -> bool,
     servers: usize,
     failures: usize,
-    /// The number of refusals since the last transient error, or
-    /// `Unavailable` if only some of the servers have refused.
+    /// The number of refusals since the last transient error.
     refusals: usize,
     last_transient: Option<Error>,
 }
@@ -73,7 +72,8 @@ impl Retry {
     /// Takes the error of an attempt, and returns when the next one is due.
     ///
     /// # Errors
-    /// If there is no next attempt: `error` if it is a final refusal; at the time limit, the last transient error.
+    /// If there is no next attempt: `error` if it is a final refusal; at the time limit, the last transient error, or
+    /// `Unavailable` if only some of the servers have refused.
     ///
     /// # Cancel safety
     /// Cancel safe.

@@ -93,6 +93,7 @@ fn durations_and_numbers_are_parsed() {
         "99999999999999999999s",
         "18446744073709551615s999999999ns1ns",
         "18446744073709551615s1000ms",
+        "1844674407 3709551615s1000ms",
         "101y",
     ];
     for text in ["", "5", "s", "-1s", "5x", "5s5"].into_iter().chain(too_long) {

@@ -110,7 +110,16 @@ impl Syntax {
         // Only a path needs encoding. Elsewhere a '%' begins the zone of an IPv6 address.
         given.push((SERVERS, if self.has_sockets { decode(SERVERS, servers)? } else { servers.into() }));
         for parameter in parameters(query) {
-            given.push(parameter?);
+            let (name, value) = parameter?;
+            // Messages quote names and values, and this one would contain the password.
+            if name != "password"
+                && [name, &value].iter().any(|it| it.contains("?password") || it.contains(";password"))
+            {
+                return Err(Error::invalid_config(
+                    "the password does not begin a parameter: separate parameters with '&'",
+                ));
+            }
+            given.push((name, value));
         }
         let is_tls = self.tls_scheme == Some(scheme);
         Ok(Url { syntax: *self, text, is_tls, path, given, asked: Vec::new() })
@@ -228,6 +237,11 @@ impl<'a> Url<'a> {
             return Err(Error::invalid_config(format!("the URL has the path /{path}: {remedy}")));
         }
         let Some((name, _)) = self.given.first() else { return Ok(()) };
+        if self.text.split_once("password=").is_some_and(|(_, after)| after.split('&').nth(1) == Some(name)) {
+            return Err(Error::invalid_config(
+                "a word without a value follows the password: write %26 for an '&' in it",
+            ));
+        }
         Err(Error::invalid_config(format!("unknown parameter {name:?}: known are {}", self.asked.join(", "))))
     }
 }
@@ -298,9 +312,11 @@ impl Parameter for f64 {
 /// # Errors
 /// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), quoting `name` and `text`.
 pub fn duration(name: &str, text: &str) -> Result<Duration> {
-    // The parser panics if the sum is exactly 2^64 s, which a short text without long numbers cannot reach.
-    let is_short =
-        text.len() <= 48 && text.split(|it: char| !it.is_ascii_digit()).all(|number| number.len() <= 10);
+    // The parser panics if the sum is exactly 2^64 s, which a short text without long numbers cannot reach. It skips
+    // spaces inside a number.
+    let compact: String = text.split_whitespace().collect();
+    let mut numbers = compact.split(|it: char| !it.is_ascii_digit());
+    let is_short = compact.len() <= 48 && numbers.all(|number| number.len() <= 10);
     let parsed = is_short.then(|| humantime::parse_duration(text).ok()).flatten();
     parsed.filter(|duration| *duration <= MAX_DURATION).ok_or_else(|| {
         Error::invalid_config(format!(
