@@ -418,13 +418,14 @@ pub(crate) async fn move_all(
 
 /// Tries once to move a batch. If a comparison fails, it updates the records' versions for the next round.
 async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>], lease: i64) -> Result<()> {
-    let compare = |record: &Arc<Record>| {
-        Compare::mod_revision(record.key.as_slice(), CompareOp::Equal, record.version().modified)
+    let known: Vec<i64> = batch.iter().map(|record| record.version().modified).collect();
+    let compare = |(record, known): (&Arc<Record>, &i64)| {
+        Compare::mod_revision(record.key.as_slice(), CompareOp::Equal, *known)
     };
     // Keep the value, even if another client wrote it.
     let put = PutOptions::new().with_ignore_value().with_lease(lease);
     let txn = Txn::new()
-        .when(batch.iter().map(compare).collect::<Vec<_>>())
+        .when(batch.iter().zip(&known).map(compare).collect::<Vec<_>>())
         .and_then(
             batch
                 .iter()
@@ -450,8 +451,16 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
     if ranges.len() != batch.len() {
         return Err(servers::malformed(Operation::Renew));
     }
-    for (record, range) in batch.iter().zip(&ranges) {
+    for ((record, known), range) in batch.iter().zip(known).zip(&ranges) {
         match range.kvs().first() {
+            // The records that were ahead of it may be back, and later tokens may be given out again.
+            Some(kv) if kv.mod_revision() < known => {
+                tracing::error!(
+                    key = %record.key.escape_ascii(), revision = kv.mod_revision(), known,
+                    "etcd: our record is older than our last write, so the cluster was restored from a backup: giving it up"
+                );
+                record.mark_gone();
+            }
             Some(kv) if kv.create_revision() == record.created => {
                 // From etcd 3.7 on, a keys-only response omits the lease. So treat the record as not moved: the next
                 // round moves it from whichever lease it is on.

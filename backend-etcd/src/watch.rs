@@ -210,7 +210,12 @@ impl Task {
                     Err(error) if error.kind() == Kind::PermissionDenied || error::is_tls_failure(error) => {
                         refusals[server] + 1
                     }
-                    _ => 0,
+                    Err(_) => {
+                        // This server is away, and may accept the watches that another has denied.
+                        self.watches.values_mut().for_each(|watch| watch.refusals = 0);
+                        0
+                    }
+                    Ok(_) => 0,
                 };
                 if opened.is_ok() {
                     refusals.fill(0);
@@ -222,7 +227,10 @@ impl Task {
             match outcome {
                 Ok(Step::Opened) => {}
                 // Every server has failed twice.
-                Err(error) if refusals.iter().all(|refusals| *refusals >= 2) => self.refuse_all(&error),
+                Err(error) if refusals.iter().all(|refusals| *refusals >= 2) => {
+                    self.refuse_all(&error);
+                    refusals.fill(0);
+                }
                 Ok(Step::Finished) => return,
                 Err(error) => {
                     tracing::debug!(%error, "the watch stream broke");

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use election_core::{Coordinator, Kind};
+use election_core::{Coordinator, Kind, Loss};
 use election_etcd::EtcdCoordinator;
 use testkit::WorkDir;
 use testkit::etcd::{Etcd, EtcdOptions};
@@ -220,5 +220,25 @@ async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()
     assert!(error.is_retryable());
     let second = win(&coordinator, "billing", "w-1").await?;
     assert_eq!(event(&mut elector.observe()).await?.leader().unwrap().token, second.token());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_finds_its_record_restored_from_a_backup_stops() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let coordinator = connect(&etcd, "ttl=15s").await?;
+    let leadership = win(&coordinator, "billing", "leader").await?;
+    let data = etcd.folder().join("n0");
+    let backup = etcd.folder().join("backup");
+    etcd.pause(0)?;
+    assert!(Command::new("cp").arg("-a").args([&data, &backup]).status()?.success());
+    etcd.resume(0)?;
+    leadership.set_value("after the backup").await?;
+    etcd.kill(0)?;
+    std::fs::remove_dir_all(&data)?;
+    std::fs::rename(&backup, &data)?;
+    etcd.restart(0).await?;
+    let loss = loss(&leadership).await?;
+    assert_eq!(loss, Loss::Deposed, "TIMING: the server was away until the deadline");
     Ok(())
 }
