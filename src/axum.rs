@@ -71,7 +71,7 @@ pub enum NotLeader {
     /// A request is forwarded at most once. If it is unknown whether the leader processed it, the response is 502.
     ///
     /// The leader's address may serve more than this port does, so only requests that match a route are forwarded. Those
-    /// for a fallback or a nested service get 404. Add the layer with `post(handler).route_layer(layer)` to forward only
+    /// for a fallback or a nested service get 404, as do all if the layer is put around the router. Add it with `post(handler).route_layer(layer)` to forward only
     /// that method, too.
     #[cfg(feature = "axum-forward")]
     Forward,

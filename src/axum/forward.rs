@@ -8,6 +8,7 @@ use axum::extract::{MatchedPath, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum_reverse_proxy::{HostBehaviour, ProxyError, ProxyPolicy, ReverseProxy};
+use election_core::backend::log_due;
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use tokio::sync::watch;
@@ -46,6 +47,13 @@ impl Forwarder {
     ) -> Response {
         // `Router::layer` also wraps the fallback, which would open every path of the leader's port.
         if request.extensions().get::<MatchedPath>().is_none() {
+            if log_due("no route to forward") {
+                tracing::warn!(
+                    election = %self.election, path = request.uri().path(),
+                    "not forwarding a request that matched no route. If it has one, add the layer to that route, not \
+                     around the router"
+                );
+            }
             return (StatusCode::NOT_FOUND, "no route has this path, so it is not forwarded to the leader\n")
                 .into_response();
         }
