@@ -249,7 +249,10 @@ where
     let handle = leadership.handle();
     let election = handle.election();
     let token = handle.token();
-    tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected");
+    // Logging blocks if the standard error has filled up during the wait.
+    handle.under_watchdog(
+        || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
+    );
     let mut published = elector.status().publish(leadership);
     let done = {
         // The span tags the work's log lines with the election and the token.

@@ -72,12 +72,20 @@ impl LeaderStatus {
         let leadership = Arc::new(Mutex::new(Some(leadership)));
         let (held, released) = mpsc::channel(1);
         let mut state = self.0.lock();
-        state.token = Some(handle.token());
+        let before = state.token.replace(handle.token());
         state.guards.push(LeadershipGuard {
             handle: handle.clone(),
             leadership: leadership.clone(),
             _held: held,
         });
+        drop(state);
+        if let Some(before) = before.filter(|before| *before > handle.token()) {
+            tracing::error!(
+                election = %handle.election(), token = %handle.token(), %before,
+                "the token is lower than this process's last: the service was re-created or restored from a backup, and \
+                 resources that have seen the higher token refuse this one"
+            );
+        }
         PublishedLeadership { status: self.clone(), handle, leadership, released }
     }
 }

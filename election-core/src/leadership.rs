@@ -4,7 +4,7 @@ mod watchdog;
 
 use std::any::Any;
 use std::fmt;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -232,11 +232,11 @@ impl LeadershipHandle {
     /// # Cancel safety
     /// Cancel safe: the watchdog continues with the time that it had left.
     pub async fn sleep(&self, duration: Duration) -> Result<(), Loss> {
-        self.wait(duration, sleep(duration)).await
+        self.wait(Some(duration), sleep(duration)).await
     }
 
     /// Like [`sleep`](Self::sleep), but waits for `future`, such as the next message of a queue. The watchdog cannot
-    /// tell if `future` hangs, so it should only wait, not work.
+    /// tell if `future` hangs, so it should only wait, not work. It does notice, up to a TTL later, if the runtime hangs.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -244,11 +244,11 @@ impl LeadershipHandle {
     /// # use tokio::sync::mpsc::Receiver;
     /// # async fn charge(invoice: u64) {}
     /// async fn work(leadership: LeadershipHandle, invoices: &mut Receiver<u64>) -> Result<()> {
-    ///     while let Some(invoice) = leadership.idle(invoices.recv()).await? {
+    ///     loop {
     ///         leadership.restart_watchdog(Duration::from_secs(30));
+    ///         let Some(invoice) = leadership.idle(invoices.recv()).await? else { return Ok(()) };
     ///         charge(invoice).await;
     ///     }
-    ///     Ok(())
     /// }
     /// ```
     ///
@@ -258,19 +258,32 @@ impl LeadershipHandle {
     /// # Cancel safety
     /// Cancel safe if `future` is.
     pub async fn idle<F: IntoFuture>(&self, future: F) -> Result<F::Output, Loss> {
-        self.wait(Duration::MAX, future.into_future()).await
+        self.wait(None, future.into_future()).await
     }
 
-    async fn wait<F: Future>(&self, at_most: Duration, future: F) -> Result<F::Output, Loss> {
-        let _waiting = self.0.update_watchdog(|watchdog| Waiting {
+    /// A wait without a `length` is announced again and again, so that the watchdog notices a runtime that hangs in it.
+    async fn wait<F: Future>(&self, length: Option<Duration>, future: F) -> Result<F::Output, Loss> {
+        let announced = length.unwrap_or(self.timing().ttl);
+        let mut waiting = self.0.update_watchdog(|watchdog| Waiting {
             handle: self,
             was_busy: self.set_busy(watchdog, false),
-            wait: watchdog.begin_wait(self.now() + at_most),
+            wait: watchdog.begin_wait(self.now() + announced),
         });
+        let announce = async {
+            while length.is_none() {
+                sleep(announced).await;
+                self.0.update_watchdog(|watchdog| {
+                    watchdog.end_wait(waiting.wait);
+                    waiting.wait = watchdog.begin_wait(self.now() + announced);
+                });
+            }
+            pending().await
+        };
         tokio::select! {
             biased;
             loss = self.lost() => Err(loss),
             output = future => Ok(output),
+            never = announce => never,
         }
     }
 
@@ -311,6 +324,10 @@ impl LeadershipHandle {
             });
             cancelled
         });
+        // At once, and also in the child of a `fork`, which does not run that task.
+        if self.check().is_err() {
+            cancelled.cancel();
+        }
         cancelled.child_token()
     }
 
@@ -422,21 +439,34 @@ impl LeadershipHandle {
             first
         });
         if first {
-            let handle = self.clone();
-            self.0.session.spawn(async move {
-                if handle.ended().await == Loss::Stalled {
-                    let timeout = handle.0.update_watchdog(|watchdog| watchdog.timeout()).unwrap_or(timeout);
-                    tracing::warn!(
-                        election = %handle.election(), token = %handle.token(), ?timeout,
-                        "the watchdog was not restarted in time: giving up the leadership"
-                    );
-                    tokio::time::sleep(timeout / 100).await;
-                    let record = handle.0.record.lock().take();
-                    if let Some(record) = record {
-                        drop(record.remove());
-                    }
-                }
-            });
+            self.0.session.spawn(self.clone().give_up_if_stalled(timeout));
+        }
+    }
+
+    /// Runs `step`, which may block, under a watchdog of one TTL. Only for the time before the work starts its own.
+    pub(crate) fn under_watchdog(&self, step: impl FnOnce()) {
+        let ttl = self.timing().ttl;
+        self.0.update_watchdog(|watchdog| watchdog.restart(ttl));
+        let task = self.0.session.runtime().spawn(self.clone().give_up_if_stalled(ttl));
+        step();
+        self.0.update_watchdog(|watchdog| *watchdog = Watchdog::default());
+        if self.0.valid().is_ok() {
+            task.abort();
+        }
+    }
+
+    async fn give_up_if_stalled(self, timeout: Duration) {
+        if self.ended().await == Loss::Stalled {
+            let timeout = self.0.update_watchdog(|watchdog| watchdog.timeout()).unwrap_or(timeout);
+            tracing::warn!(
+                election = %self.election(), token = %self.token(), ?timeout,
+                "the watchdog was not restarted in time: giving up the leadership"
+            );
+            sleep(timeout / 100).await;
+            let record = self.0.record.lock().take();
+            if let Some(record) = record {
+                drop(record.remove());
+            }
         }
     }
 
@@ -631,6 +661,12 @@ impl Leadership {
             Ok(_) => Ok(leadership),
             Err(loss) => Err(loss.during(Operation::Campaign).with_election(leadership.election())),
         }
+    }
+
+    /// Resigns a leadership that was never used, and counts it as stalled.
+    pub(crate) fn give_up(self) {
+        self.handle.0.end(Loss::Stalled);
+        drop(self.handle.0.remove_record(None));
     }
 
     /// Returns a handle for the tasks that do the leader's work.

@@ -54,7 +54,7 @@ impl Grants {
             let Some(leadership) = slot.lock().take_if(|_| now >= *overdue) else { return true };
             let election = leadership.election().clone();
             let waited = rounded(leadership.timing().ttl);
-            drop(leadership);
+            leadership.give_up();
             tracing::warn!(
                 %election, ?waited,
                 "the campaign has won, but the application does not poll it: giving the next candidate its turn"

@@ -109,6 +109,30 @@ async fn a_sleep_that_is_never_polled_again_is_a_hang() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_idle_wait_lasts_for_many_ttls_but_is_a_hang_if_it_is_never_polled_again() {
+    let process = process();
+    let leadership = lead(&process).await;
+    leadership.restart_watchdog(TIMEOUT);
+    leadership.idle(sleep(HOUR * 5)).await.unwrap();
+    let mut idling = Box::pin(leadership.idle(pending::<()>()));
+    assert!((&mut idling).now_or_never().is_none());
+    stalls_after(&leadership, 3630).await;
+}
+
+/// As when the line "elected" is logged to a full pipe.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_step_that_blocks_before_the_work_gives_the_next_candidate_its_turn() {
+    let service = Service::builder().ttl(SECOND).build().unwrap();
+    let leadership = lead(&service.connect()).await;
+    leadership.under_watchdog(|| ());
+    assert!(leadership.0.countdown.lock().timeout().is_none());
+    let (elected, is_elected) = std::sync::mpsc::channel();
+    tokio::spawn(async move { elected.send(lead(&service.connect()).await) });
+    leadership.under_watchdog(|| drop(is_elected.recv_timeout(TIMEOUT).unwrap()));
+    assert_eq!(leadership.check(), Err(Loss::Stalled));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_wait_does_not_revive_a_stalled_leadership() {
     let process = process();
     let leadership = lead(&process).await;
