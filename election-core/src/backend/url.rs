@@ -88,7 +88,8 @@ impl Syntax {
         let mut given = Vec::new();
         if self.has_login {
             // The '?' is then probably part of a password, which would be mistaken for a host name and logged.
-            if query.contains('@') {
+            let is_login = |pair: &str| pair.starts_with("user=") || pair.starts_with("password=");
+            if query.split('&').any(|pair| pair.contains('@') && !is_login(pair)) {
                 return Err(Error::invalid_config(
                     "there is an '@' after the '?': write %3F for a question mark in a password, and %40 for an '@' in a \
                      parameter",
