@@ -1,19 +1,20 @@
 //! [`Config`], its URL, and the migration that creates the schema.
 
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::check_range;
-use election_core::backend::url::{Syntax, Url, encode};
+use election_core::backend::url::Url;
 use election_core::{Credential, Error, Result, SessionOptions, Timing, TlsOptions};
 use serde::{Deserialize, Deserializer};
 
-use crate::error::{BACKEND, invalid};
+use crate::error::invalid;
+use crate::libpq::{Parameters, SYNTAX};
+use crate::passfile;
 use crate::pool::{Pool, SharedPool};
-
-pub(crate) const SYNTAX: Syntax =
-    Syntax::new(BACKEND, &["postgres", "postgresql"]).with_default_port(5432).with_login().with_sockets();
+use crate::tls::Tls;
 
 /// The settings of a [`PostgresCoordinator`](crate::PostgresCoordinator). Parse them from a URL, deserialise them from a
 /// URL or a map of its parameters, or change the default.
@@ -22,16 +23,40 @@ pub(crate) const SYNTAX: Syntax =
 ///
 /// | URL | field | default |
 /// | --- | --- | --- |
-/// | `h1:5432,h2:5432` | [`servers`](Self::servers) | none; the port is 5432 if left out |
-/// | `user:password@`, or `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | none |
-/// | `/database` or `dbname=NAME`, and tokio-postgres's other parameters | [`connection`](Self::connection) | |
-/// | `ca`, `cert`, `key`, or libpq's `sslrootcert`, `sslcert`, `sslkey` | [`tls`](Self::tls) | no TLS |
+/// | `h1:5432,h2:5432` | [`servers`](Self::servers) | the local socket; port 5432 |
+/// | `user:password@`, or `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | the process's user; `~/.pgpass` |
+/// | `/database` or `dbname=NAME`, `options` and the like | [`connection`](Self::connection) | the user's name |
+/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | what libpq's `sslmode` says: by default `prefer` |
 /// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 4 s |
 /// | `schema=election` | [`schema`](Self::schema) | `election` |
 /// | `create=yes` | [`create`](Self::create) | `no` |
 /// | `max_ttl=10s` | [`max_ttl`](Self::max_ttl) | 10 s, or the TTL if that is longer |
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
-/// | `listen=no` | [`listen`](Self::listen) | `yes` |
+/// | `listen=no` | [`listen`](Self::listen) | `yes`, except through a pooler |
+///
+/// # As in `psql`
+///
+/// A URL means [what it means to libpq](https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-PARAMKEYWORDS).
+/// Parsing fills in what it leaves out from a service file and from the `PG*` variables, and looks for `~/.pgpass` and
+/// the files in `~/.postgresql`. [`Config::default`] does none of that. Give all candidates the same variables:
+/// `PGHOST`, `PGPORT` and `PGDATABASE` decide where the election is.
+///
+/// A warning is logged once if the server is not verified, unless `sslmode` is `disable`, or the server is on this
+/// machine and TLS is optional. These are the differences from libpq:
+///
+/// - The primary is used, wherever it is in the list. `target_session_attrs=read-only` and `standby` are refused.
+/// - With `sslrootcert` in the URL, `sslmode` is `verify-full` unless it is given. A certificate's file that is named must
+///   exist. The permissions of a key are not checked.
+/// - Without a host, the socket is in `/var/run/postgresql` on Linux, and in `/tmp` elsewhere.
+/// - `connect_timeout` limits only the TCP connection. `timeout` limits the rest.
+/// - Refused, because they are not supported: GSSAPI, OAuth, revocation lists, encrypted keys, `require_auth`,
+///   `requirepeer`, `sslcertmode=require`, abstract sockets, a server's certificate of version 1 from an intermediate
+///   authority, and strings of the form `host=db user=app`.
+///
+/// The parameters of other tools are refused too. Prisma's `schema` has the name of ours, so a schema without elections
+/// is refused if it is `public` or has other tables.
+///
+/// # A password from a callback
 ///
 /// ```no_run
 /// use election_core::Credential;
@@ -59,7 +84,7 @@ pub struct Config {
     /// Its password.
     pub password: Option<Credential>,
     /// If set, TLS is required, and the server's certificate and name are verified, as with libpq's
-    /// `sslmode=verify-full`. There is no mode that encrypts without verifying.
+    /// `sslmode=verify-full`. It overrides `sslmode` and libpq's files. A Unix socket never has TLS.
     pub tls: Option<TlsOptions>,
     /// The TTL of the session, and the other settings that all backends have.
     pub session: SessionOptions,
@@ -74,9 +99,21 @@ pub struct Config {
     pub max_ttl: Option<Duration>,
     /// The interval between polls. It adds to the time of a takeover, and without notifications also to a handover.
     pub poll: Option<Duration>,
-    /// Whether to `LISTEN` for changes. Behind a transaction pooler notifications do not arrive, so turn it off.
+    /// Whether to `LISTEN` for changes. A pooler such as PgBouncer is detected, and gets no `LISTEN`: in transaction mode
+    /// its other clients would receive the notifications. If it is in session mode, `listen=yes` in the URL overrides that.
     pub listen: bool,
+    pub(crate) listens_through_pooler: bool,
+    pub(crate) libpq: Libpq,
     pub(crate) client: Option<SharedPool>,
+}
+
+/// The settings of libpq that have no public field.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Libpq {
+    pub(crate) tls: Tls,
+    pub(crate) passfile: Option<Credential>,
+    /// Empty, or one for each server.
+    pub(crate) hostaddrs: Vec<Option<IpAddr>>,
 }
 
 impl Default for Config {
@@ -93,6 +130,8 @@ impl Default for Config {
             max_ttl: None,
             poll: None,
             listen: true,
+            listens_through_pooler: false,
+            libpq: Libpq::default(),
             client: None,
         }
     }
@@ -114,29 +153,38 @@ impl<'de> Deserialize<'de> for Config {
 
 impl Config {
     fn read(url: &mut Url<'_>) -> Result<Self> {
-        let mut config = Self {
-            servers: url.servers(),
-            user: url.take::<String>("user")?.filter(|user| !user.is_empty()),
-            password: url.secret("password", "password_file")?,
-            tls: read_tls(url)?,
-            max_ttl: url.take("max_ttl")?,
-            poll: url.take("poll")?,
-            ..Self::default()
-        };
+        let mut config = Self { max_ttl: url.take("max_ttl")?, poll: url.take("poll")?, ..Self::default() };
         url.read_session(&mut config.session)?;
         url.read("schema", &mut config.schema)?;
         url.read("create", &mut config.create)?;
-        url.read("listen", &mut config.listen)?;
-        let others: Vec<_> =
-            url.rest().iter().map(|(name, value)| format!("{name}={}", encode(value))).collect();
-        config.connection =
-            format!("postgres:///{}?{}", url.path(), others.join("&")).parse().map_err(|error| {
-                let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-                invalid(format!(
-                    "{cause} in the URL: see election::postgres::Config for the valid parameters"
-                ))
-            })?;
+        if let Some(listen) = url.take("listen")? {
+            config.listen = listen;
+            config.listens_through_pooler = listen;
+        }
+        config.read_connection(url)?;
         config.validate().map(|()| config)
+    }
+
+    /// Takes all that is left in `url`.
+    fn read_connection(&mut self, url: &mut Url<'_>) -> Result<()> {
+        let password_file: Option<Credential> = url.take("password_file")?;
+        let files = url.tls()?.unwrap_or_default();
+        let parameters = Parameters::read(url)?;
+        if password_file.is_some() && parameters.is_in_url("password") {
+            return Err(invalid("both password and password_file are given: give one of them"));
+        }
+        self.servers = parameters.servers()?;
+        self.user = parameters.get("user").map(Into::into);
+        self.password = password_file.or_else(|| parameters.get("password").map(Credential::new));
+        self.connection = parameters.connection()?;
+        let has_ca = files.ca.is_some();
+        self.libpq = Libpq {
+            tls: Tls::read(&parameters, files)?,
+            passfile: self.password.is_none().then(|| passfile::find(&parameters)).flatten(),
+            hostaddrs: parameters.addresses()?,
+        };
+        self.tls = has_ca.then(|| self.libpq.tls.files.clone());
+        Ok(())
     }
 
     /// Uses the application's client or pool. The servers, the credentials and the connection settings are then not
@@ -166,10 +214,18 @@ impl Config {
         quoted(&self.schema)?;
         check_range("poll", self.poll_interval(), Duration::from_millis(1), ttl)?;
         check_range("max_ttl", self.longest_ttl(), ttl, Timing::MAX_TTL)?;
+        let (hostaddrs, servers) = (self.libpq.hostaddrs.len(), self.servers.len());
+        if hostaddrs != 0 && hostaddrs != servers {
+            return Err(invalid(format!(
+                "hostaddr has {hostaddrs} addresses for {servers} hosts: give one each"
+            )));
+        }
         let connection = &self.connection;
         if connection.get_hosts().len() + connection.get_hostaddrs().len() + connection.get_ports().len() > 0
         {
-            return Err(invalid("host, hostaddr and port are not supported: list the servers as host:port"));
+            return Err(invalid(
+                "connection has a host, a hostaddr or a port: list the servers as host:port",
+            ));
         }
         Ok(())
     }
@@ -215,21 +271,6 @@ pub(crate) fn quoted(schema: &str) -> Result<String> {
         return Ok(format!("\"{schema}\""));
     }
     Err(invalid(format!("schema is {schema:?}: give 1 to 63 of a-z, 0-9 and _")))
-}
-
-/// Takes the parameters for TLS, under our names or libpq's.
-fn read_tls(url: &mut Url<'_>) -> Result<Option<TlsOptions>> {
-    let mut tls = url.tls()?.unwrap_or_default();
-    tls.ca = url.take("sslrootcert")?.or(tls.ca);
-    tls.cert = url.take("sslcert")?.or(tls.cert);
-    tls.key = url.take("sslkey")?.or(tls.key);
-    match (url.take::<String>("sslmode")?.as_deref(), &tls.ca) {
-        (None | Some("disable"), None) if tls.cert.is_none() && tls.key.is_none() => Ok(None),
-        (None | Some("require" | "verify-ca" | "verify-full"), Some(_)) => Ok(Some(tls)),
-        _ => Err(invalid(
-            "TLS is either off (sslmode=disable) or verified: give sslrootcert=FILE, and sslmode=verify-full or none",
-        )),
-    }
 }
 
 #[cfg(test)]

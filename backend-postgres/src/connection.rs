@@ -5,21 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use election_core::backend::ServerList;
 use election_core::backend::url::Address;
-use election_core::backend::{Credentials, ServerList};
 use election_core::clock::rounded;
 use election_core::{Error, Kind, Operation, Result};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, broadcast};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_postgres::config::{SslMode, TargetSessionAttrs};
-use tokio_postgres::{AsyncMessage, Client, NoTls, Socket};
-use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_postgres::config::TargetSessionAttrs;
+use tokio_postgres::{AsyncMessage, Client};
 
-use crate::config::{Config, SYNTAX, quoted};
+use crate::config::quoted;
+use crate::connector::{Connector, Driver};
 use crate::error::{ClientError, from_client, invalid};
 use crate::pool::{Pool, Rows};
 
@@ -45,36 +44,6 @@ impl TimeLimit {
             ))
         })?;
         outcome.map_err(|error| from_client(error, self.operation))
-    }
-}
-
-/// What the connections of a coordinator share.
-pub(crate) struct Connector {
-    config: Arc<Config>,
-    addresses: Vec<Address>,
-    /// The settings for tokio-postgres, with the current password, and for TLS.
-    credentials: Credentials<(tokio_postgres::Config, Option<MakeRustlsConnect>)>,
-}
-
-impl Connector {
-    pub(crate) async fn new(config: Arc<Config>) -> Result<Arc<Self>> {
-        let addresses = SYNTAX.addresses(&config.servers)?;
-        let mut settings = config.connection.clone();
-        if let Some(user) = &config.user {
-            settings.user(user);
-        }
-        if settings.get_application_name().is_none() {
-            settings.application_name("election");
-        }
-        let credentials = Credentials::new(config.password.as_ref(), config.tls.as_ref(), move |secrets| {
-            let mut settings = settings.clone();
-            if let Some(password) = &secrets.password {
-                settings.password(password.bytes());
-            }
-            Ok((settings, secrets.tls_client()?.map(MakeRustlsConnect::new)))
-        });
-        credentials.check().await?;
-        Ok(Arc::new(Self { config, addresses, credentials }))
     }
 }
 
@@ -220,29 +189,18 @@ impl Connection {
         role: TargetSessionAttrs,
         limit: TimeLimit,
     ) -> Result<Open, ClientError> {
-        let (mut settings, tls) = (*self.connector.credentials.load().await?).clone();
-        let Address { host, port, .. } = &self.servers[server];
-        settings.host(host).port(*port).target_session_attrs(role);
         // The limit is per address, so a name whose first address is silent leaves time for the next.
-        if settings.get_connect_timeout().is_none() {
-            settings.connect_timeout(limit.timeout / 3);
-        }
-        let open = match tls {
-            Some(tls) => self.drive(server, settings.ssl_mode(SslMode::Require).connect(tls).await?),
-            None => self.drive(server, settings.connect(NoTls).await?),
-        };
-        if let (Some(_), Ok(channel)) = (&self.notifications, quoted(&self.connector.config.schema)) {
+        let open = self.drive(server, self.connector.connect(server, role, limit.timeout / 3).await?);
+        if let (Some(_), Ok(channel)) = (&self.notifications, quoted(&self.connector.config.schema))
+            && self.connector.may_listen(&open.client).await
+        {
             open.client.batch_execute(&format!("LISTEN {channel}")).await?;
         }
         Ok(open)
     }
 
     /// Spawns the task that does the connection's I/O.
-    fn drive<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-        &self,
-        server: usize,
-        (client, mut connection): (Client, tokio_postgres::Connection<Socket, S>),
-    ) -> Open {
+    fn drive(&self, server: usize, (client, mut connection): (Client, Driver)) -> Open {
         let unreplicated = Arc::<AtomicBool>::default();
         let flag = unreplicated.clone();
         let notifications = self.notifications.clone();

@@ -10,7 +10,9 @@ use election_core::{Error, Kind, Operation, Result};
 use tokio::sync::broadcast;
 
 use crate::config::{Config, millis, quoted};
-use crate::connection::{Connection, Connector, TimeLimit};
+use crate::connection::{Connection, TimeLimit};
+use crate::connector::Connector;
+use crate::error::invalid;
 use crate::pool::Pool;
 
 /// How many notifications may wait to be handled. If more arrive, everything is polled.
@@ -103,6 +105,27 @@ impl Database {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Fails if the schema has no elections and is another application's. Prisma's URLs have a `schema` too, and with it
+    /// a process would elect a leader apart from those that were given the URL without.
+    pub(crate) async fn check_schema_is_ours(&self) -> Result<()> {
+        let name = &self.config.schema;
+        if *name == Config::default().schema {
+            return Ok(());
+        }
+        let sql = format!(
+            "SELECT 1 FROM pg_namespace n WHERE nspname = '{name}' \
+             AND (nspname = 'public' OR EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid)) \
+             AND NOT EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = 'open_session')"
+        );
+        if self.run(Operation::Connect, &sql).await?.is_empty() {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "schema is {name:?}, which has no elections and is shared with other tables: remove the parameter if it is \
+             meant for another tool, such as Prisma. To keep elections there, apply Config::migration"
+        )))
     }
 
     fn timeout(&self, operation: Operation) -> Duration {

@@ -50,13 +50,14 @@ pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
     }
     let (kind, message) = match server_error(&*error) {
         Some((code, message)) => {
-            let (kind, advice) = classify(&code);
+            let (kind, advice) = classify_pooler(&code, message).unwrap_or_else(|| classify(&code));
             (kind, format!("{message} [{code}]: {advice}"))
         }
         None => {
             // tokio-postgres names only the step that failed; the reason is in its source.
             let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-            if cause.contains("certificate") || cause.contains("password missing") {
+            let is_login = error.to_string() == "authentication error" || cause.contains("password missing");
+            if is_login || cause.contains("certificate") {
                 (Kind::PermissionDenied, format!("{cause}: check the credentials and the certificates"))
             } else {
                 (Kind::Unavailable, format!("{cause}: check that the primary is running and reachable"))
@@ -64,6 +65,28 @@ pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
         }
     };
     Error::new(kind, operation).with_backend(BACKEND).with_message(message).with_source(error)
+}
+
+/// PgBouncer has one SQLSTATE for all its errors. These will not pass by themselves. Its messages are not translated.
+fn classify_pooler(code: &str, message: &str) -> Option<(Kind, &'static str)> {
+    let begins = |start| message.starts_with(start);
+    // "server login has been failing" may quote a refusal, but is about the pooler's own login.
+    if code != "08P01" || begins("server login") {
+        None
+    } else if message.ends_with("authentication failed")
+        || message.ends_with("login rejected")
+        || begins("no such user")
+    {
+        Some((Kind::PermissionDenied, "check the credentials and the pooler's users"))
+    } else if begins("SSL required") {
+        Some((Kind::PermissionDenied, "give sslmode=require or a stronger mode"))
+    } else if begins("no such database") {
+        Some((Kind::InvalidConfig, "check the name of the database"))
+    } else if begins("unsupported startup parameter") {
+        Some((Kind::InvalidConfig, "remove options from the URL, and unset PGOPTIONS"))
+    } else {
+        None
+    }
 }
 
 fn classify(code: &str) -> (Kind, &'static str) {
@@ -106,6 +129,18 @@ mod tests {
             (Kind::Unexpected, &["XX000", "22003", ""]),
         ] {
             codes.iter().for_each(|code| assert_eq!(classify(code).0, kind, "{code}"));
+        }
+    }
+
+    #[test]
+    fn a_poolers_passing_troubles_are_not_final() {
+        for message in [
+            "no more connections allowed (max_client_conn)",
+            "query_wait_timeout",
+            "server conn crashed?",
+            "server login has been failing, cached error: SASL authentication failed",
+        ] {
+            assert_eq!(classify_pooler("08P01", message), None);
         }
     }
 }

@@ -64,13 +64,17 @@ mod backend;
 mod campaign;
 mod config;
 mod connection;
+mod connector;
 mod database;
 mod error;
 mod fence;
+mod libpq;
 mod observe;
+mod passfile;
 mod poller;
 mod pool;
 mod session;
+mod tls;
 mod watches;
 
 pub use backend::{Postgres, PostgresCoordinator};

@@ -144,7 +144,11 @@ impl SessionService for Postgres {
             self.database.check_servers().await?;
         }
         let may_create = self.database.config.create && is_first;
-        match self.try_open().await {
+        let opened = self.try_open().await;
+        if is_first && opened.as_ref().is_err_and(|error| has_code(error, &NO_SCHEMA)) {
+            self.database.check_schema_is_ours().await?;
+        }
+        match opened {
             Err(error) if may_create && has_code(&error, &NO_SCHEMA) => {
                 let created = self.database.run(Operation::Connect, &self.database.config.migration()?).await;
                 // The migration also fails if another process was faster, so try the session in any case.

@@ -26,7 +26,6 @@ fn a_url_sets_our_settings_and_those_of_the_connection() {
 #[tokio::test]
 async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
     for (rest, reason) in [
-        ("", "no server is given"),
         ("h:0", "invalid port"),
         ("h?tll=5s", "unknown option `tll`"),
         ("h?ttl=5", "unit"),
@@ -35,10 +34,23 @@ async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
         ("h?margin=2s", "lose leadership"),
         ("h?schema=a%22b", "schema is"),
         ("h?create=1", "yes or no"),
-        ("h?host=other", "list the servers"),
-        ("h?sslmode=require", "sslrootcert=FILE"),
-        ("h?sslmode=prefer", "sslrootcert=FILE"),
-        ("h?sslmode=disable&sslrootcert=ca.pem", "sslrootcert=FILE"),
+        ("h?host=a,b,c&port=1,2", "2 ports are given for 3 hosts"),
+        ("a,b?hostaddr=127.0.0.1", "1 addresses for 2 hosts"),
+        ("fe80::1:2", "invalid host"),
+        ("h?sslmode=", "give one of disable, allow"),
+        ("h?sslmode=disable&ca=ca.pem", "ca=FILE requires TLS"),
+        ("h?sslmode=require&sslrootcert=system", "needs verify-full"),
+        ("h?sslnegotiation=direct", "needs sslmode=require"),
+        ("h?sslrootcert=ca.pem&sslcrl=crl.pem", "revocation lists are not supported"),
+        ("h?gssencmode=require", "GSSAPI is not supported"),
+        ("h?require_auth=scram-sha-256", "require_auth is"),
+        ("h?requirepeer=postgres", "requirepeer is"),
+        ("h?target_session_attrs=standby", "needs the primary"),
+        ("h?connect_timeout=soon", "connect_timeout is \"soon\""),
+        ("h?password_file=file", "give one of them"),
+        ("h?schema=app&pgbouncer=true", "Prisma's `schema`"),
+        ("h?currentSchema=app", "another tool"),
+        ("h?ssl-mode=require", "another tool"),
         ("h?sslrootcert=missing.pem", "missing.pem"),
     ] {
         let connect =
@@ -49,6 +61,14 @@ async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
         assert!(text.contains(reason) && !text.contains("secret"), "{rest}: {text}");
     }
     assert!(!"postgres://me:secret/db".parse::<Config>().unwrap_err().to_string().contains("secret"));
+}
+
+#[tokio::test]
+async fn a_url_without_a_host_means_the_local_socket_and_the_default_has_no_server() {
+    let config: Config = "postgres://:6000/shop?host=".parse().unwrap();
+    assert_eq!(config.servers, [format!("{}:6000", crate::libpq::DEFAULT_HOST)]);
+    let error = PostgresCoordinator::connect(Config::default()).await.unwrap_err();
+    assert!(error.to_string().contains("no server is given"), "{error}");
 }
 
 #[test]

@@ -4,12 +4,12 @@
 use anyhow::{Result, ensure};
 use election_core::Kind;
 use election_core::conformance::{self, run};
-use election_postgres::RecordFence;
+use election_postgres::{Pool, RecordFence};
 use testkit::conformance::postgres::pooled;
 use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
 
-use crate::support::{Campaign, LONG, client, connect, lead, renewed, start, ttl};
+use crate::support::{Campaign, LONG, client, connect, connect_to, lead, renewed, start, ttl};
 
 macro_rules! laws {
     ($($topic:ident::$law:ident)*) => {$(
@@ -65,5 +65,46 @@ async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()
     let token = leader.check()?;
     leader.resign().await?;
     ensure!(waiting.wins().await?.token() > token);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pooler_gets_no_listen_unless_the_url_insists() -> Result<()> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let pooler = PgBouncer::start(&postgres, 1).await?;
+    let other = client(&format!("postgres://postgres@{}/postgres", pooler.endpoint())).await?;
+    for (parameter, channels) in [("", "0"), ("listen=yes", "1")] {
+        let coordinator = connect(&[pooler.endpoint()], &format!("{LONG}&{parameter}")).await?;
+        let leader = lead(&coordinator, "e").await?;
+        let waiting = Campaign::queued(&coordinator, "e").await?;
+        leader.resign().await?;
+        waiting.wins().await?.resign().await?;
+        let found = other.run("SELECT count(*) FROM pg_listening_channels()").await;
+        let found = found.map_err(anyhow::Error::from_boxed)?.concat();
+        ensure!(found == [Some(channels.to_owned())], "{parameter}: {found:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_poolers_refusal_of_the_login_is_final() -> Result<()> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    for method in ["scram-sha-256", "md5", "plain"] {
+        let pooler = PgBouncer::start_with(&postgres, 1, method).await?;
+        let url = |login: &str, rest: &str| format!("postgres://{login}@{}/{rest}&{LONG}", pooler.endpoint());
+        for (login, rest, kind) in [
+            ("postgres:wrong", "postgres?", Kind::PermissionDenied),
+            ("stranger:secret", "postgres?", Kind::PermissionDenied),
+            ("postgres:secret", "missing?", Kind::InvalidConfig),
+            ("postgres:secret", "postgres?options=-cgeqo%3Doff", Kind::InvalidConfig),
+        ] {
+            let refusal = connect_to(&url(login, rest)).await.err();
+            ensure!(
+                refusal.as_ref().is_some_and(|it| it.kind() == kind),
+                "{method} {login} {rest}: {refusal:?}"
+            );
+        }
+        lead(&connect_to(&url("postgres:secret", "postgres?create=yes")).await?, "e").await?.resign().await?;
+    }
     Ok(())
 }

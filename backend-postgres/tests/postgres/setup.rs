@@ -10,7 +10,7 @@ use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
 use testkit::until;
-use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, start, start_with, ttl};
@@ -171,7 +171,7 @@ async fn a_new_connection_uses_the_new_password_and_certificates() -> Result<()>
 }
 
 #[tokio::test]
-async fn tls_verifies_the_servers_name_in_every_mode() -> Result<()> {
+async fn tls_verifies_the_servers_name_unless_sslmode_is_weaker() -> Result<()> {
     let certificates = Certificates::new("app")?;
     let Some(postgres) = start_with(PostgresOptions::default().tls(&certificates)).await? else {
         return Ok(());
@@ -197,11 +197,40 @@ async fn tls_verifies_the_servers_name_in_every_mode() -> Result<()> {
             tokio::spawn(async move { copy_bidirectional(&mut near, &mut far).await });
         }
     });
-    // libpq checks no name with `require` and `verify-ca`.
-    for mode in ["", "&sslmode=require", "&sslmode=verify-ca", "&sslmode=verify-full"] {
+    for mode in ["&sslmode=require", "&sslmode=verify-ca"] {
+        lead(&connect_to(&url(&unnamed, mode)).await?, "e").await?.resign().await?;
+    }
+    let ours = format!("&sslmode=require&ca={}", certificates.authority().display());
+    for mode in ["", "&sslmode=verify-full", &ours] {
         let (kind, text) = refusal(&url(&unnamed, mode)).await;
         ensure!(kind == Kind::PermissionDenied && text.contains("not valid for name"), "{mode}: {text}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_handshake_that_was_cut_is_retried_although_the_server_refuses_plain_text() -> Result<()> {
+    let options = PostgresOptions::default().rule("hostnossl all app all reject");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let (listener, server) = (TcpListener::bind("127.0.0.1:0").await?, postgres.endpoints().remove(0));
+    let url = format!("postgres://app@{}/postgres?{LONG}", listener.local_addr()?);
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            let mut first = [0; 8];
+            near.read_exact(&mut first).await?;
+            // Only the request for TLS has this length.
+            if first[..4] == [0, 0, 0, 8] {
+                near.write_all(b"S").await?;
+                continue;
+            }
+            let mut far = TcpStream::connect(&server).await?;
+            far.write_all(&first).await?;
+            tokio::spawn(async move { copy_bidirectional(&mut near, &mut far).await });
+        }
+        anyhow::Ok(())
+    });
+    let error = connect_to(&url).await?.candidates("e").await.unwrap_err();
+    ensure!(error.is_retryable() && error.to_string().contains("pg_hba.conf"), "{error}");
     Ok(())
 }
 
@@ -254,4 +283,23 @@ async fn a_silent_server_does_not_hide_that_another_rejects_the_password() -> Re
     ensure!(named.await?.is_retryable());
     postgres.sql(0, "ALTER ROLE app PASSWORD 'secret'").await?;
     lead(&coordinator, "e").await.map(drop)
+}
+
+#[tokio::test]
+async fn prismas_schema_does_not_become_another_election() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    postgres.sql(0, "CREATE SCHEMA shop; CREATE TABLE shop._prisma_migrations ()").await?;
+    for schema in ["public", "shop"] {
+        let url = format!("{}?{LONG}&schema={schema}", postgres.url());
+        for create in ["yes", "no"] {
+            let (kind, text) = refusal(&format!("{url}&create={create}")).await;
+            ensure!(kind == Kind::InvalidConfig && text.contains("Prisma"), "{text}");
+        }
+        // Elections that are there already stay there.
+        postgres.sql(0, &url.parse::<Config>()?.migration()?).await?;
+        let coordinator = connect_to(&url).await?;
+        let _leader = lead(&coordinator, "e").await?;
+        ensure!(postgres.sql(0, &format!("SELECT count(*) FROM {schema}.candidates")).await? == "1");
+    }
+    Ok(())
 }

@@ -343,7 +343,7 @@ pub mod postgres {
         Some(ServerFixture::new(PostgresService::new(server(needs).await?, None, slowed(TTL))))
     }
 
-    /// The same behind a PgBouncer in transaction mode, where `LISTEN` succeeds and hears next to nothing.
+    /// The same behind a PgBouncer in transaction mode, where there are no notifications.
     ///
     /// # Panics
     /// As [`direct`].

@@ -343,16 +343,27 @@ impl PgBouncer {
     /// # Errors
     /// When PgBouncer is not installed or is not ready in time.
     pub async fn start(postgres: &Postgres, connections: usize) -> Result<Self> {
+        Self::start_with(postgres, connections, "any").await
+    }
+
+    /// The same with this `auth_type`. The one user is `postgres`, with the password `secret`.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_with(postgres: &Postgres, connections: usize, auth_type: &str) -> Result<Self> {
         let (mut servers, port) = (Servers::in_folder("pgbouncer-")?, Port::lease()?);
         let (primary, file) =
             (postgres.ports[postgres.primary()].address(), servers.folder().join("pgbouncer.ini"));
+        let users = servers.folder().join("users");
+        fs::write(&users, "\"postgres\" \"secret\"\n")?;
         let settings = format!(
             "[databases]\npostgres = host={} port={} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
-             listen_port = {}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n\
+             listen_port = {}\nunix_socket_dir =\nauth_type = {auth_type}\nauth_file = {}\npool_mode = transaction\n\
              default_pool_size = {connections}\nserver_round_robin = 1\nserver_login_retry = 1\n",
             primary.ip(),
             primary.port(),
-            port.number()
+            port.number(),
+            users.display()
         );
         fs::write(&file, settings)?;
         give_away(servers.folder())?;

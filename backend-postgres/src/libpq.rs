@@ -1,0 +1,301 @@
+//! [`Parameters`]: libpq's connection parameters, from the URL, a service file and the environment, in that order.
+
+use std::collections::BTreeMap;
+use std::env::{self, VarError};
+use std::fs;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use election_core::backend::url::{Syntax, Url, decode, encode};
+use election_core::{Error, Result};
+
+use crate::error::{BACKEND, invalid};
+
+pub(crate) const SYNTAX: Syntax =
+    Syntax::new(BACKEND, &["postgres", "postgresql"]).with_default_port(5432).with_login().with_sockets();
+
+/// Where the server's socket is if no host is given: as in the packages of Linux distributions, and as upstream.
+pub(crate) const DEFAULT_HOST: &str = if cfg!(target_os = "linux") { "/var/run/postgresql" } else { "/tmp" };
+
+/// What becomes of a parameter.
+#[derive(Clone, Copy)]
+enum Use {
+    /// This crate reads it.
+    Read,
+    /// tokio-postgres reads it, under this name.
+    Passed(&'static str),
+    /// It changes nothing for an election, or only matters to a login that fails with an error of its own.
+    Moot,
+    /// These values ask for what is done in any case. Others are refused, for this reason.
+    Only(&'static [&'static str], &'static str),
+}
+
+/// Each parameter, its variable if it has one, and its use.
+const PARAMETERS: &[(&str, &str, Use)] = &[
+    ("host", "PGHOST", Use::Read),
+    ("hostaddr", "PGHOSTADDR", Use::Read),
+    ("port", "PGPORT", Use::Read),
+    ("user", "PGUSER", Use::Read),
+    ("password", "PGPASSWORD", Use::Read),
+    ("passfile", "PGPASSFILE", Use::Read),
+    ("service", "PGSERVICE", Use::Read),
+    ("fallback_application_name", "", Use::Read),
+    ("sslmode", "PGSSLMODE", Use::Read),
+    ("requiressl", "PGREQUIRESSL", Use::Read),
+    ("sslrootcert", "PGSSLROOTCERT", Use::Read),
+    ("sslcert", "PGSSLCERT", Use::Read),
+    ("sslkey", "PGSSLKEY", Use::Read),
+    ("sslcertmode", "PGSSLCERTMODE", Use::Read),
+    ("sslcrl", "PGSSLCRL", Use::Read),
+    ("sslcrldir", "PGSSLCRLDIR", Use::Read),
+    ("sslsni", "PGSSLSNI", Use::Read),
+    ("ssl_min_protocol_version", "PGSSLMINPROTOCOLVERSION", Use::Read),
+    ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION", Use::Read),
+    ("dbname", "PGDATABASE", Use::Passed("dbname")),
+    ("options", "PGOPTIONS", Use::Passed("options")),
+    ("application_name", "PGAPPNAME", Use::Passed("application_name")),
+    ("channel_binding", "PGCHANNELBINDING", Use::Passed("channel_binding")),
+    ("sslnegotiation", "PGSSLNEGOTIATION", Use::Passed("sslnegotiation")),
+    ("connect_timeout", "PGCONNECT_TIMEOUT", Use::Passed("connect_timeout")),
+    ("tcp_user_timeout", "", Use::Passed("tcp_user_timeout")),
+    ("keepalives", "", Use::Passed("keepalives")),
+    ("keepalives_idle", "", Use::Passed("keepalives_idle")),
+    ("keepalives_interval", "", Use::Passed("keepalives_interval")),
+    ("keepalives_count", "", Use::Passed("keepalives_retries")),
+    ("keepalives_retries", "", Use::Passed("keepalives_retries")),
+    ("load_balance_hosts", "PGLOADBALANCEHOSTS", Use::Moot),
+    ("client_encoding", "PGCLIENTENCODING", Use::Moot),
+    ("sslcompression", "PGSSLCOMPRESSION", Use::Moot),
+    ("sslpassword", "", Use::Moot),
+    ("krbsrvname", "PGKRBSRVNAME", Use::Moot),
+    ("gsslib", "PGGSSLIB", Use::Moot),
+    ("gssdelegation", "PGGSSDELEGATION", Use::Moot),
+    ("max_protocol_version", "PGMAXPROTOCOLVERSION", Use::Moot),
+    ("min_protocol_version", "PGMINPROTOCOLVERSION", Use::Only(&["3.0"], "only 3.0 is supported")),
+    (
+        "target_session_attrs",
+        "PGTARGETSESSIONATTRS",
+        Use::Only(&["any", "read-write", "primary", "prefer-standby"], "an election needs the primary"),
+    ),
+    ("gssencmode", "PGGSSENCMODE", Use::Only(&["disable", "prefer"], "GSSAPI is not supported")),
+    ("replication", "", Use::Only(&["0", "false", "off", "no"], "an election needs an ordinary connection")),
+    ("requirepeer", "PGREQUIREPEER", Use::Only(&[], "the owner of a socket cannot be checked")),
+    ("require_auth", "PGREQUIREAUTH", Use::Only(&[], "only channel_binding=require can restrict the login")),
+];
+
+/// Not `Debug`, because it may hold a password.
+#[derive(Default)]
+pub(crate) struct Parameters(BTreeMap<&'static str, Value>);
+
+struct Value {
+    /// An empty one stands for the default, and hides the sources that come later.
+    text: String,
+    source: Source,
+}
+
+enum Source {
+    Url,
+    Service(PathBuf),
+    Variable(&'static str),
+}
+
+impl Parameters {
+    /// Takes the servers, the path and all parameters that are left in `url`, and adds those of the other sources.
+    pub(crate) fn read(url: &mut Url<'_>) -> Result<Self> {
+        let mut parameters = Self::default();
+        parameters.read_url(url)?;
+        if let Some(service) = parameters.get("service").map(Into::into).or(variable("PGSERVICE")?) {
+            parameters.read_service(&service)?;
+        }
+        for (name, variable_name, _) in PARAMETERS.iter().filter(|(_, variable, _)| !variable.is_empty()) {
+            if let Some(text) = variable(variable_name)? {
+                parameters.0.entry(name).or_insert(Value { text, source: Source::Variable(variable_name) });
+            }
+        }
+        for (name, _, usage) in PARAMETERS {
+            if let (Use::Only(accepted, why), Some(text)) = (usage, parameters.get(name))
+                && !accepted.contains(&text)
+            {
+                return Err(parameters.refuse(name, &format!("{why}, so remove it")));
+            }
+        }
+        Ok(parameters)
+    }
+
+    fn read_url(&mut self, url: &mut Url<'_>) -> Result<()> {
+        let servers = url.servers();
+        // Before they are split and joined again, which would accept an IPv6 address without its brackets.
+        for server in
+            servers.iter().filter(|server| split_port(server).0.contains(':') && !server.starts_with('/'))
+        {
+            SYNTAX.address(server)?;
+        }
+        let (hosts, ports): (Vec<_>, Vec<_>) = servers.iter().map(|server| split_port(server)).unzip();
+        let start =
+            [("host", hosts.join(",")), ("port", ports.join(",")), ("dbname", decode("dbname", url.path())?)];
+        let start = start.into_iter().filter(|(_, text)| !text.is_empty());
+        for (name, text) in start.chain(url.rest()) {
+            let (name, text) = match (name, text.as_str()) {
+                // As in `postgres://:@host`.
+                ("user" | "password", "") => continue,
+                // JDBC's name, and an old one.
+                ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require".into()),
+                _ => (name, text),
+            };
+            let name = known(name).ok_or_else(|| {
+                invalid(format!(
+                    "unknown option `{name}` in the URL: see election::postgres::Config for the valid ones. Remove \
+                     what is meant for another tool, such as Prisma, JDBC or sqlx, and also Prisma's `schema`"
+                ))
+            })?;
+            self.0.insert(name, Value { text, source: Source::Url });
+        }
+        Ok(())
+    }
+
+    /// Reads the section `[service]` of the user's service file, or else of the system's.
+    fn read_service(&mut self, service: &str) -> Result<()> {
+        let named = variable("PGSERVICEFILE")?.map(PathBuf::from);
+        let system =
+            PathBuf::from(variable("PGSYSCONFDIR")?.unwrap_or_else(|| "/etc/postgresql-common".into()));
+        let files =
+            [named.clone().or_else(|| in_home(".pg_service.conf")), Some(system.join("pg_service.conf"))];
+        let header = format!("[{service}]");
+        for file in files.iter().flatten() {
+            let contents = match fs::read_to_string(file) {
+                Err(why) if why.kind() == ErrorKind::NotFound && named.as_ref() != Some(file) => continue,
+                read => {
+                    read.map_err(|why| invalid(format!("the service file {file:?} cannot be read: {why}")))?
+                }
+            };
+            let mut lines = contents.lines().map(str::trim).zip(1..);
+            if !lines.any(|(line, _)| line.starts_with(&header)) {
+                continue;
+            }
+            let section = lines.take_while(|(line, _)| !line.starts_with('['));
+            for (line, number) in section.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
+                let setting = line.split_once('=').and_then(|(name, text)| Some((known(name)?, text)));
+                let (name, text) = setting.filter(|(name, _)| *name != "service").ok_or_else(|| {
+                    invalid(format!(
+                        "line {number} of {file:?} is invalid: give one of libpq's parameters as name=value"
+                    ))
+                })?;
+                self.0
+                    .entry(name)
+                    .or_insert(Value { text: text.into(), source: Source::Service(file.clone()) });
+            }
+            return Ok(());
+        }
+        let files: Vec<_> = files.iter().flatten().collect();
+        Err(invalid(format!(
+            "the service {service:?} is in none of {files:?}: set PGSERVICEFILE to its file"
+        )))
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(|value| value.text.as_str()).filter(|text| !text.is_empty())
+    }
+
+    pub(crate) fn is_in_url(&self, name: &str) -> bool {
+        self.get(name).is_some() && matches!(self.0[name].source, Source::Url)
+    }
+
+    /// Returns what the value of `name` stands for among `choices`. An empty value is refused.
+    pub(crate) fn choose<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>> {
+        let Some(Value { text, .. }) = self.0.get(name) else { return Ok(None) };
+        let chosen = choices.iter().find(|(choice, _)| choice.eq_ignore_ascii_case(text));
+        chosen.map(|(_, meaning)| Some(*meaning)).ok_or_else(|| {
+            let choices: Vec<_> = choices.iter().map(|(choice, _)| *choice).collect();
+            self.refuse(name, &format!("give one of {}", choices.join(", ")))
+        })
+    }
+
+    /// Returns the error for a parameter that is not a secret. It says where the value comes from.
+    pub(crate) fn refuse(&self, name: &str, why: &str) -> Error {
+        let origin = match self.0.get(name).map(|value| &value.source) {
+            Some(Source::Variable(variable)) => (*variable).to_owned(),
+            Some(Source::Service(file)) => format!("{name} in {file:?}"),
+            Some(Source::Url) | None => name.to_owned(),
+        };
+        invalid(format!("{origin} is {:?}: {why}", self.get(name).unwrap_or_default()))
+    }
+
+    fn list(&self, name: &str) -> Vec<&str> {
+        self.get(name).map(|list| list.split(',').collect()).unwrap_or_default()
+    }
+
+    /// Returns the servers, as `host:port`.
+    pub(crate) fn servers(&self) -> Result<Vec<String>> {
+        let [hosts, addresses, ports] = ["host", "hostaddr", "port"].map(|name| self.list(name));
+        let count = if hosts.is_empty() { addresses.len().max(1) } else { hosts.len() };
+        if ports.len() > 1 && ports.len() != count {
+            return Err(invalid(format!(
+                "{} ports are given for {count} hosts: give one, or one each",
+                ports.len()
+            )));
+        }
+        let server = |i: usize| {
+            let host = [hosts.get(i), addresses.get(i)].into_iter().flatten().find(|host| !host.is_empty());
+            let host = host.unwrap_or(&DEFAULT_HOST);
+            let port = ports.get(i).or(ports.first()).filter(|port| !port.is_empty()).unwrap_or(&"5432");
+            let is_bare_ipv6 = host.contains(':') && !host.starts_with(['/', '[']);
+            if is_bare_ipv6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+        };
+        Ok((0..count).map(server).collect())
+    }
+
+    /// Returns `hostaddr`: nothing, or for each server the address to use instead of looking up its name.
+    pub(crate) fn addresses(&self) -> Result<Vec<Option<IpAddr>>> {
+        let parse = |address: &str| Some(address).filter(|it| !it.is_empty()).map(str::parse).transpose();
+        let addresses: Result<_, _> = self.list("hostaddr").into_iter().map(parse).collect();
+        addresses.map_err(|_| self.refuse("hostaddr", "give IP addresses, with commas between several"))
+    }
+
+    /// Returns the settings that tokio-postgres takes as they are.
+    pub(crate) fn connection(&self) -> Result<tokio_postgres::Config> {
+        let mut connection = tokio_postgres::Config::new();
+        let mut url = "postgres://?".to_owned();
+        for (name, _, usage) in PARAMETERS {
+            if let (Use::Passed(theirs), Some(text)) = (usage, self.get(name)) {
+                url.extend([theirs, "=", &encode(text), "&"]);
+                // After each one, to know which is at fault.
+                connection =
+                    url.parse().map_err(|_| self.refuse(name, "see libpq's manual for its values"))?;
+            }
+        }
+        if let (None, Some(name)) = (self.get("application_name"), self.get("fallback_application_name")) {
+            connection.application_name(name);
+        }
+        Ok(connection)
+    }
+}
+
+/// Returns the path of a file in the user's home directory.
+pub(crate) fn in_home(file: &str) -> Option<PathBuf> {
+    env::home_dir().map(|home| home.join(file))
+}
+
+fn known(name: &str) -> Option<&'static str> {
+    PARAMETERS.iter().map(|(known, ..)| *known).find(|known| *known == name)
+}
+
+/// An empty variable counts as unset.
+fn variable(name: &str) -> Result<Option<String>> {
+    match env::var(name) {
+        Err(VarError::NotUnicode(_)) => Err(invalid(format!("{name} is not UTF-8: change or unset it"))),
+        text => Ok(text.ok().filter(|text| !text.is_empty())),
+    }
+}
+
+/// Splits `host:port`. Either may be empty. The directory of a socket may have colons of its own, as Cloud SQL's has.
+fn split_port(server: &str) -> (&str, &str) {
+    let is_port = |text: &str| {
+        if server.starts_with('/') {
+            text.bytes().all(|byte| byte.is_ascii_digit())
+        } else {
+            !text.ends_with(']')
+        }
+    };
+    server.rsplit_once(':').filter(|(_, port)| is_port(port)).unwrap_or((server, ""))
+}

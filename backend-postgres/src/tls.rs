@@ -1,0 +1,190 @@
+//! [`Tls`]: libpq's `sslmode` and its files, and the TLS client that follows them.
+
+mod verifier;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use election_core::backend::Secrets;
+use election_core::backend::url::Parameter;
+use election_core::{Credential, Result, TlsOptions};
+use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::version::{TLS12, TLS13};
+use tokio_rustls::rustls::{ClientConfig, SupportedProtocolVersion};
+
+use crate::error::invalid;
+use crate::libpq::{Parameters, in_home};
+use verifier::{Verifier, public_key};
+
+/// `sslmode`, from the weakest to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Mode {
+    Disable,
+    Allow,
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+const MODES: [(&str, Mode); 6] = [
+    ("disable", Mode::Disable),
+    ("allow", Mode::Allow),
+    ("prefer", Mode::Prefer),
+    ("require", Mode::Require),
+    ("verify-ca", Mode::VerifyCa),
+    ("verify-full", Mode::VerifyFull),
+];
+
+#[derive(Debug, Clone)]
+pub(crate) struct Tls {
+    pub(crate) mode: Mode,
+    /// If there is a `ca`, the server's certificate is verified in every mode, as in libpq.
+    pub(crate) files: TlsOptions,
+    uses_system_roots: bool,
+    versions: Vec<&'static SupportedProtocolVersion>,
+    sends_name: bool,
+}
+
+impl Default for Tls {
+    fn default() -> Self {
+        Self {
+            mode: Mode::Prefer,
+            files: TlsOptions::default(),
+            uses_system_roots: false,
+            versions: vec![&TLS13, &TLS12],
+            sends_name: true,
+        }
+    }
+}
+
+impl Tls {
+    /// `ours` has the URL's `ca`, `cert` and `key`, which come before libpq's names for them.
+    pub(crate) fn read(parameters: &Parameters, ours: TlsOptions) -> Result<Self> {
+        let uses_system_roots = ours.ca.is_none() && parameters.get("sslrootcert") == Some("system");
+        let mode = read_mode(parameters, ours.ca.is_some(), uses_system_roots)?;
+        if mode == Mode::Disable {
+            return Ok(Self { mode, ..Self::default() });
+        }
+        // libpq also skips a missing file that was named. Here that is an error, or a typo would turn verification off.
+        let file = |name, default| match parameters.get(name) {
+            Some(path) => Credential::parse(name, path.into()).map(Some),
+            None => Ok(default_file(default).map(Credential::file)),
+        };
+        let mut files = ours;
+        if files.ca.is_none() && !uses_system_roots {
+            files.ca = file("sslrootcert", "root.crt")?;
+        }
+        if parameters.choose("sslcertmode", &[("allow", true), ("disable", false)])? != Some(false) {
+            files.cert = files.cert.or(file("sslcert", "postgresql.crt")?);
+            if files.cert.is_some() || parameters.is_in_url("sslkey") {
+                files.key = files.key.or(file("sslkey", "postgresql.key")?);
+            }
+        }
+        if files.ca.is_some() || uses_system_roots {
+            refuse_revocation_lists(parameters)?;
+        }
+        let sends_name = parameters.choose("sslsni", &[("1", true), ("0", false)])?.unwrap_or(true);
+        Ok(Self { mode, files, uses_system_roots, versions: read_versions(parameters)?, sends_name })
+    }
+
+    /// Requires TLS, and verifies the server's certificate and name against `files`.
+    pub(crate) fn verified_by(self, files: TlsOptions) -> Self {
+        Self { mode: Mode::VerifyFull, files, uses_system_roots: false, ..self }
+    }
+
+    pub(crate) fn has_roots(&self) -> bool {
+        self.uses_system_roots || self.files.ca.is_some()
+    }
+
+    pub(crate) fn client(&self, secrets: &Secrets) -> Result<ClientConfig> {
+        let provider = Arc::new(default_provider());
+        let roots = match &secrets.ca {
+            Some(ca) => Some(ca.roots().and(ca.certificates())?),
+            None if self.uses_system_roots => Some(system_roots()?),
+            None if self.mode < Mode::VerifyCa => None,
+            None => {
+                return Err(invalid(
+                    "sslmode asks to verify the server, and there is no ~/.postgresql/root.crt: give sslrootcert=FILE, \
+                     or sslrootcert=system for a public authority",
+                ));
+            }
+        };
+        let verifier =
+            Verifier::new(roots, self.mode == Mode::VerifyFull, provider.signature_verification_algorithms);
+        let builder = ClientConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&self.versions)
+            .map_err(|why| invalid(why.to_string()))?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut client = match &secrets.identity {
+            // Not `with_client_auth_cert`, which refuses a certificate of version 1.
+            Some((cert, key)) => {
+                let chain = cert.certificates()?;
+                let signer = provider.key_provider.load_private_key(key.private_key()?);
+                let signer = signer.map_err(|why| key.invalid(why))?;
+                if signer.public_key() != Some(public_key(&chain[0]).map_err(|why| cert.invalid(why))?) {
+                    return Err(key.invalid("it does not fit the certificate"));
+                }
+                let identity = SingleCertAndKey::from(CertifiedKey::new(chain, signer));
+                builder.with_client_cert_resolver(Arc::new(identity))
+            }
+            None => builder.with_no_client_auth(),
+        };
+        client.enable_sni = self.sends_name;
+        // `sslnegotiation=direct` needs it.
+        client.alpn_protocols = vec![b"postgresql".into()];
+        Ok(client)
+    }
+}
+
+fn read_mode(parameters: &Parameters, has_ca: bool, uses_system_roots: bool) -> Result<Mode> {
+    let mode = match parameters.choose("sslmode", &MODES)? {
+        Some(mode) if has_ca && mode < Mode::Require && parameters.is_in_url("sslmode") => {
+            return Err(parameters.refuse("sslmode", "ca=FILE requires TLS, so remove one of them"));
+        }
+        _ if has_ca => Mode::VerifyFull,
+        Some(mode) => mode,
+        // libpq would stay with `prefer`, and go on in plain text if the certificate is not the authority's.
+        None if uses_system_roots || parameters.is_in_url("sslrootcert") => Mode::VerifyFull,
+        None if parameters.get("requiressl") == Some("1") => Mode::Require,
+        None => Mode::Prefer,
+    };
+    if uses_system_roots && mode != Mode::VerifyFull {
+        return Err(parameters.refuse("sslmode", "sslrootcert=system needs verify-full"));
+    }
+    if mode < Mode::Require && parameters.get("sslnegotiation") == Some("direct") {
+        return Err(parameters.refuse("sslnegotiation", "it needs sslmode=require or a stronger mode"));
+    }
+    Ok(mode)
+}
+
+fn read_versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>> {
+    let minors = [("TLSv1", 0), ("TLSv1.1", 1), ("TLSv1.2", 2), ("TLSv1.3", 3)];
+    let lowest = parameters.choose("ssl_min_protocol_version", &minors)?.unwrap_or(2).max(2);
+    let highest = parameters.choose("ssl_max_protocol_version", &minors)?.unwrap_or(3);
+    if highest < lowest {
+        return Err(parameters.refuse("ssl_max_protocol_version", &format!("give at least TLSv1.{lowest}")));
+    }
+    Ok((lowest..=highest).map(|minor| if minor == 2 { &TLS12 } else { &TLS13 }).collect())
+}
+
+fn refuse_revocation_lists(parameters: &Parameters) -> Result<()> {
+    let why = "revocation lists are not supported, so remove it, and trust only authorities that have revoked nothing";
+    if let Some(name) = ["sslcrl", "sslcrldir"].into_iter().find(|name| parameters.get(name).is_some()) {
+        return Err(parameters.refuse(name, why));
+    }
+    default_file("root.crl").map_or(Ok(()), |file| Err(invalid(format!("there is {file:?}: {why}"))))
+}
+
+fn default_file(name: &str) -> Option<PathBuf> {
+    in_home(".postgresql").map(|directory| directory.join(name)).filter(|file| file.exists())
+}
+
+fn system_roots() -> Result<Vec<CertificateDer<'static>>> {
+    Some(rustls_native_certs::load_native_certs().certs).filter(|roots| !roots.is_empty()).ok_or_else(|| {
+        invalid("sslrootcert is \"system\", which has no certificates: install ca-certificates, or set SSL_CERT_FILE")
+    })
+}
