@@ -6,6 +6,7 @@ mod examples;
 mod machine;
 mod observe;
 mod page;
+mod psql;
 mod revoke;
 mod run;
 mod serve;
