@@ -139,6 +139,12 @@ impl Parameters {
             let (name, text) = match (name, text.as_str()) {
                 // As in `postgres://:@host`.
                 ("user" | "password", "") => continue,
+                // It may be the end of the password, and so is not quoted.
+                (_, "") if known(name).is_none() && self.get("password").is_some() => {
+                    return Err(invalid(
+                        "a word without a value follows the password: write %26 for an '&' in it",
+                    ));
+                }
                 // JDBC's name, and an old one.
                 ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require".into()),
                 _ => (name, text),

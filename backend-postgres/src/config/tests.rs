@@ -47,6 +47,7 @@ async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
         ("h?requirepeer=postgres", "requirepeer is"),
         ("h?target_session_attrs=standby", "needs the primary"),
         ("h?connect_timeout=soon", "connect_timeout is \"soon\""),
+        ("h?password=top&secret", "write %26"),
         ("h?password_file=file", "give one of them"),
         ("h?schema=app&pgbouncer=true", "Prisma's `schema`"),
         ("h?currentSchema=app", "another tool"),
