@@ -38,7 +38,7 @@ pub use crate::deadline::SessionState;
 pub use crate::leadership::{check_held, depose};
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::mutex::Mutex;
-pub use crate::runtime::runtime;
+pub use crate::runtime::{runtime, try_runtime};
 pub use crate::session_options::check_range;
 pub use candidacy::leader_record;
 pub use coordinator::GenericCoordinator;

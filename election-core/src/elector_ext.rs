@@ -310,6 +310,8 @@ async fn warn_if_late<F: Future>(handle: &LeadershipHandle, future: F) -> F::Out
         let late = handle.now().saturating_duration_since(deadline.unwrap_or(began).min(began));
         if late > LATE && log_due("busy runtime") {
             tracing::warn!(
+                // A target of its own, for programs whose users cannot change the code.
+                target: "election_core::blocking",
                 election = %handle.election(),
                 "the runtime was busy for {:?}, or the process was paused: the work may notice a lost leadership that \
                  late. Move blocking work to tokio::task::spawn_blocking",

@@ -1,6 +1,7 @@
 //! The dedicated runtime for sessions.
 
 use std::mem::ManuallyDrop;
+use std::{io, panic, thread};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
@@ -15,21 +16,42 @@ use crate::mutex::Mutex;
 /// everything that a renewal needs here: the connection, its timers and the session task.
 ///
 /// # Panics
-/// If the OS fails to create the thread, as [`std::thread::spawn`] does.
+/// Where [`try_runtime`] fails. That cannot happen once a coordinator has connected.
 #[must_use]
 pub fn runtime() -> Handle {
+    try_runtime().expect("failed to start the election runtime")
+}
+
+/// Returns the [`runtime`], and starts it if necessary.
+///
+/// # Errors
+/// [`InvalidConfig`](Kind::InvalidConfig) if the process may not have another thread, or a few more descriptors. The
+/// next call tries again.
+pub fn try_runtime() -> Result<Handle> {
     // Never dropped: in the child of a `fork`, that would wait for a thread that does not exist.
     static RUNTIME: Mutex<Option<(Process, ManuallyDrop<Runtime>)>> = Mutex::new(None);
     let mut running = RUNTIME.lock();
     running.take_if(|(process, _)| !process.is_current());
-    let (_, runtime) = running.get_or_insert_with(|| {
-        // Not `new_current_thread`: that has no thread of its own to run the tasks. To wake its one worker, this
-        // scheduler makes a system call only if the worker is parked.
-        let runtime =
-            Builder::new_multi_thread().worker_threads(1).thread_name("election").enable_all().build();
-        (Process::current(), ManuallyDrop::new(runtime.expect("failed to start the election runtime")))
-    });
-    runtime.handle().clone()
+    if let Some((_, runtime)) = &*running {
+        return Ok(runtime.handle().clone());
+    }
+    let runtime = start().map_err(|error| {
+        Error::invalid_config(format!(
+            "cannot start the library's thread: {error}: raise the limit of open files (`ulimit -n`) or of threads \
+             (`ulimit -u`, the container's pids limit)"
+        ))
+    })?;
+    let (_, runtime) = running.insert((Process::current(), ManuallyDrop::new(runtime)));
+    Ok(runtime.handle().clone())
+}
+
+fn start() -> io::Result<Runtime> {
+    // tokio panics if it gets no thread. Trying first gives an error also where panics abort.
+    let _ = thread::Builder::new().spawn(|| ())?.join();
+    // Not `new_current_thread`: that has no thread of its own to run the tasks. To wake its one worker, this scheduler
+    // makes a system call only if the worker is parked.
+    let build = || Builder::new_multi_thread().worker_threads(1).thread_name("election").enable_all().build();
+    panic::catch_unwind(build).unwrap_or_else(|_| Err(io::Error::other("tokio has panicked")))
 }
 
 /// The process in which something was created. The child of a `fork` inherits its memory, but none of its threads.

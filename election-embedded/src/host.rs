@@ -32,6 +32,11 @@ pub trait Host: Send + Sync {
     /// The runtime for connections and sessions, shared by the whole process.
     fn runtime(&self) -> Handle;
 
+    /// The same, for its first use: fails if the runtime cannot be started.
+    fn try_runtime(&self) -> election_core::Result<Handle> {
+        Ok(self.runtime())
+    }
+
     /// Starts a runtime for one member.
     fn member_runtime(&self, name: &str) -> io::Result<MemberRuntime>;
 
@@ -128,6 +133,10 @@ struct OperatingSystem;
 impl Host for OperatingSystem {
     fn runtime(&self) -> Handle {
         election_core::backend::runtime()
+    }
+
+    fn try_runtime(&self) -> election_core::Result<Handle> {
+        election_core::backend::try_runtime()
     }
 
     /// Separate from the application's runtime, so that a busy application cannot delay the heartbeats. One thread

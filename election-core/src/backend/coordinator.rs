@@ -58,7 +58,7 @@ impl<B: Backend> GenericCoordinator<B> {
             }
             Ok(coordinator)
         };
-        run_on(&B::runtime(), connect).await.map_err(|error| error.with_backend(B::BACKEND))
+        run_on(&B::runtime()?, connect).await.map_err(|error| error.with_backend(B::BACKEND))
     }
 
     /// Starts a coordinator on the current runtime.
@@ -90,7 +90,7 @@ impl<B: Backend> GenericCoordinator<B> {
     /// Cancel safe: the session ends now or with its TTL.
     pub async fn end_session(config: B::Config, handle: &str) -> Result<()> {
         let handle = handle.to_owned();
-        let ended = run_on(&B::runtime(), async move { B::end_session(config, &handle).await }).await;
+        let ended = run_on(&B::runtime()?, async move { B::end_session(config, &handle).await }).await;
         ended.map_err(|error| error.with_backend(B::BACKEND))
     }
 

@@ -12,7 +12,7 @@ use crate::elector::CandidateStatus;
 use crate::error::{Error, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
-use crate::runtime::runtime;
+use crate::runtime::try_runtime;
 use crate::session_options::SessionOptions;
 
 /// A coordination service, as [`GenericCoordinator`](super::GenericCoordinator) uses it: its requests, its proof of renewal and its errors.
@@ -92,9 +92,11 @@ pub trait Backend: SessionService + Sized {
     fn end_session(config: Self::Config, handle: &str) -> impl Future<Output = Result<()>> + Send;
 
     /// Returns the runtime for the backend's requests. Only a simulation needs another than the library's.
-    #[must_use]
-    fn runtime() -> Handle {
-        runtime()
+    ///
+    /// # Errors
+    /// If it cannot be started.
+    fn runtime() -> Result<Handle> {
+        try_runtime()
     }
 }
 

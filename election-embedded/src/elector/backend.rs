@@ -188,8 +188,8 @@ impl<C: GroupConfig> Backend for Embedded<C> {
         client.end(id, key, client.timeout).await
     }
 
-    fn runtime() -> Handle {
-        host().runtime()
+    fn runtime() -> Result<Handle> {
+        host().try_runtime()
     }
 }
 
