@@ -6,7 +6,12 @@ use anyhow::{Context, Result};
 use clap::Args;
 use election::clock::Instant;
 
-use crate::{exit, options::Global, output, supervise::deadline_file};
+use crate::{
+    exit,
+    options::{Global, duration},
+    output,
+    supervise::deadline_file,
+};
 
 /// Inside the COMMAND of `elect run`: exits with 0 if it still leads, and with 1 if not
 ///
@@ -15,7 +20,7 @@ use crate::{exit, options::Global, output, supervise::deadline_file};
 #[derive(Debug, Args)]
 pub(crate) struct Check {
     /// Also exits with 1 unless the leadership lasts at least this much longer, such as 200ms
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     at_least: Option<Duration>,
 }
 
@@ -27,8 +32,9 @@ impl Check {
                 deadline_file::VARIABLE
             )
         })?;
+        let path = Path::new(&path);
         // The clock is read after the file: a pause in between can only make the answer no.
-        let left = match deadline_file::read(Path::new(&path)) {
+        let left = match deadline_file::read(path) {
             Ok(deadline) => deadline.saturating_duration_since(Instant::now()),
             Err(error) if error.kind() == ErrorKind::NotFound => Duration::ZERO,
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),

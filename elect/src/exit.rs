@@ -20,7 +20,7 @@ Exit codes:
   1    the answer is no (status: an election has no leader; check: not leading; revoke: no proof of death)
   75   the coordination service cannot be reached, or run has stopped COMMAND: try again
   76   run has given up, because another candidate leads (--wait, --hold)
-  125  wrong arguments, URL or credentials: the message says what to change
+  125  wrong arguments, URL, credentials or resource limits: the message says what to change
   126  COMMAND cannot be executed
   127  COMMAND was not found
 Otherwise the code is COMMAND's own, or 128 plus the number of the signal that ended it or the wait.";

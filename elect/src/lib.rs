@@ -5,6 +5,7 @@
 mod check;
 mod clock;
 mod exit;
+mod limits;
 mod manual;
 mod observe;
 mod options;
@@ -14,6 +15,7 @@ mod run;
 mod serve;
 mod state;
 mod status;
+mod stderr;
 mod supervise;
 
 use std::process::ExitCode;
@@ -52,16 +54,16 @@ enum Command {
 
 impl Command {
     /// Returns the exit code.
-    async fn execute(self, global: &Global) -> Result<u8> {
+    fn execute(self, global: &Global) -> Result<u8> {
         match self {
-            Self::Run(run) => run.execute(global).await,
+            Self::Run(run) => with_service(run.execute(global)),
             Self::Check(check) => check.execute(global),
-            Self::Revoke(revoke) => revoke.execute(global).await,
-            Self::Watchdog(watchdog) => watchdog.execute(global).await,
+            Self::Revoke(revoke) => with_service(revoke.execute(global)),
+            Self::Watchdog(watchdog) => block_on(watchdog.execute(global)),
             Self::Exec(exec) => exec.execute(global),
-            Self::Observe(observe) => observe.execute(global).await,
-            Self::Status(status) => status.execute(global).await,
-            Self::Serve(serve) => serve.execute(global).await,
+            Self::Observe(observe) => with_service(observe.execute(global)),
+            Self::Status(status) => with_service(status.execute(global)),
+            Self::Serve(serve) => with_service(serve.execute(global)),
             Self::Completions(completions) => completions.execute(Arguments::command()),
             Self::Man(man) => man.execute(Arguments::command()),
         }
@@ -80,14 +82,21 @@ pub fn main() -> ExitCode {
         Err(help) => help.exit(),
     };
     output::start_log(global.json);
-    let done = block_on(command.execute(&global));
-    ExitCode::from(done.unwrap_or_else(|error| {
+    let code = command.execute(&global).unwrap_or_else(|error| {
         if error.is::<output::Unread>() {
             return exit::SUCCESS;
         }
         output::error(&error, global.json);
         exit::code_of(&error)
-    }))
+    });
+    stderr::flush(stderr::BEFORE_EXIT);
+    code.into()
+}
+
+/// Runs a command that connects to the coordination service.
+fn with_service(command: impl Future<Output = Result<u8>>) -> Result<u8> {
+    limits::check()?;
+    block_on(command)
 }
 
 /// Runs a command on the main thread. Sessions are renewed on a thread of the library.

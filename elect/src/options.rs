@@ -1,6 +1,6 @@
 //! The options that several commands share.
 
-use std::{fs, sync::Arc};
+use std::{fs, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -66,6 +66,12 @@ impl Global {
         }
         done
     }
+}
+
+/// Parses the value of an option, with the limits of a duration in the URL.
+pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
+    url::duration("", text)
+        .map_err(|_| "give a number and its unit, as in 200ms, 6s or 1m, and at most 100 years")
 }
 
 /// An observer may have been given a service's URL. It must not overwrite that service's session file, nor start its member

@@ -8,9 +8,14 @@ use std::{
 use anyhow::{Context, Result};
 use tracing_subscriber::EnvFilter;
 
+use crate::stderr::{Queued, queue};
+
 /// What is logged unless `RUST_LOG` says otherwise. The clients of the services repeat what the backends report.
 /// A target is a prefix, so without the colons `elect` would include the crates of the library.
 const LOGGED: &str = "warn,elect::=info,openraft=error,zookeeper_client=error";
+
+/// Never logged: the library's advice on blocking code, which a user of `elect` would get after Ctrl-Z, and cannot follow.
+const NOT_LOGGED: &str = "election_core::blocking=off";
 
 /// Prints a line of a result. Fails with [`Unread`] if the reader has gone.
 pub(crate) fn print(line: &str) -> Result<()> {
@@ -40,9 +45,10 @@ pub(crate) fn printable(text: &str) -> String {
 
 pub(crate) fn start_log(json: bool) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| LOGGED.into());
-    // Lines that cannot be written are dropped: reporting that on standard error would panic.
+    let filter = NOT_LOGGED.parse().into_iter().fold(filter, EnvFilter::add_directive);
+    // Internal errors would be written directly, which may block.
     let log =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr).log_internal_errors(false);
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Queued).log_internal_errors(false);
     if json {
         log.json().flatten_event(true).init();
     } else {
@@ -57,7 +63,7 @@ pub(crate) fn error(error: &anyhow::Error, json: bool) {
     } else {
         format!("elect: {message}")
     };
-    writeln!(stderr(), "{line}").ok();
+    queue(line + "\n");
 }
 
 pub(crate) fn usage_error(error: &clap::Error) {

@@ -4,11 +4,12 @@ use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::Args;
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
     exit,
-    options::Global,
+    options::{Global, duration},
     output,
     supervise::{
         children::{Children, exit_code},
@@ -29,7 +30,7 @@ use crate::{
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {
     /// Waits this long after the death, for requests that the service had already sent, such as 200ms
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
     /// The session file. It names the coordination service, and must belong to this user
     file: PathBuf,
@@ -42,9 +43,12 @@ impl Revoke {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         let linger = self.linger.unwrap_or_default();
         if !self.command.is_empty() {
-            let code = supervise(&self.command, global).await?;
-            dead_session::end_and_log(&self.file, Proof::NoChildren, linger).await;
-            return Ok(code);
+            let mut signals = Signals::catch()?;
+            let mut children = Children::adopt()?;
+            children.start(&mut Exec::command(&self.command, global))?;
+            let code = supervise(&mut children, &mut signals).await;
+            dead_session::end_and_log(&self.file, Proof::NoChildren(children.bystanders()), linger).await;
+            return Ok(signals.finish(code));
         }
         let (code, outcome, message) = match dead_session::end(&self.file, Proof::EmptyCgroup, linger).await?
         {
@@ -62,17 +66,20 @@ impl Revoke {
     }
 }
 
-/// Runs a command, and returns its exit code once no descendant is left.
-async fn supervise(command: &[OsString], global: &Global) -> Result<u8> {
-    let mut signals = Signals::catch()?;
-    let mut children = Children::adopt()?;
-    children.start(&mut Exec::command(command, global))?;
+/// Returns the exit code of the command once no descendant is left.
+async fn supervise(children: &mut Children, signals: &mut Signals) -> u8 {
     let status = loop {
         tokio::select! {
-            status = children.main_ended() => break status,
+            biased;
             signal = signals.next() => signal.pass_on(children.main()),
+            status = children.main_ended() => break status,
         }
     };
+    // No grace time: the session is no longer renewed, and its deadline is unknown here.
+    if children.any_left() {
+        let pids = children.signal_all(Signal::KILL);
+        tracing::warn!(event = "killed", ?pids, "the command has left processes behind: sent SIGKILL");
+    }
     children.kill_all().await;
-    Ok(exit_code(status))
+    exit_code(status)
 }

@@ -3,11 +3,8 @@
 mod grace;
 
 use std::{
-    env,
     ffi::OsString,
-    fs::{self, Permissions},
     future::pending,
-    os::unix::fs::PermissionsExt,
     path::{self, PathBuf},
     sync::Arc,
     time::Duration,
@@ -20,16 +17,16 @@ use election_core::Backoff;
 use election_core::backend::{log_due, url};
 use futures::StreamExt;
 use rustix::process::Signal;
-use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 use self::grace::Grace;
 use crate::{
     exit,
-    options::{Global, Identity},
+    options::{Global, Identity, duration},
+    stderr,
     supervise::{
         children::{Children, exit_code},
-        deadline_file,
+        folder::Folder,
         signals::Signals,
         watchdog::{Order, Orders, Watchdog, until},
     },
@@ -47,8 +44,8 @@ const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 /// Waits for its turn, runs COMMAND while this machine leads, and resigns when COMMAND ends
 ///
 /// If the leadership cannot be renewed, COMMAND and all that it started get SIGTERM, and SIGKILL before another machine
-/// can lead. When COMMAND ends, all that it started is killed. Signals are passed on to COMMAND, and its exit code is
-/// that of `elect run`.
+/// can lead. What COMMAND leaves behind when it ends is stopped in the same way. Signals are passed on to COMMAND, and
+/// its exit code is that of `elect run`.
 ///
 /// COMMAND finds ELECT_ELECTION, ELECT_ID and ELECT_TOKEN, the fencing token, in its environment. `elect check` tells
 /// it whether it still leads.
@@ -56,28 +53,28 @@ const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 pub(crate) struct Run {
     #[command(flatten)]
     identity: Identity,
-    /// The time from SIGTERM to SIGKILL when the leadership cannot be renewed [default: a tenth of the TTL]
+    /// The time from SIGTERM to SIGKILL, after a failed renewal or the end of COMMAND [default: a tenth of the TTL]
     ///
     /// It ends before the leadership's deadline, and may be at most a fifth of the TTL. If the URL has no ttl, the TTL
     /// is raised to fit.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
     /// For cron: leads for at least this long, even if COMMAND ends sooner, so that the other machines give up
     ///
     /// Choose at least three times the TTL, and more than twice the difference between the machines' start times.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     hold: Option<Duration>,
     /// Gives up, with exit code 76, if another candidate leads after this long [default: half of --hold, or never]
     ///
     /// Choose at least 1.5 times the TTL, so that a crashed leader is replaced. With less, on PostgreSQL and
     /// Kubernetes, elect watches the leader for up to 1.5 TTLs before it exits, so that a crashed leader does not block
     /// the next run.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
     /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
     ///
     /// It cannot delay a successor that takes over after the TTL: the URL's margin does that.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
     /// The election: up to 128 of A-Z a-z 0-9 . _ -
     election: ElectionName,
@@ -87,12 +84,12 @@ pub(crate) struct Run {
 }
 
 /// The processes and files of one run.
-struct Supervisor {
-    signals: Signals,
+struct Supervisor<'a> {
+    signals: &'a mut Signals,
     /// The main child is the watchdog.
     children: Children,
     orders: Orders,
-    folder: TempDir,
+    folder: Folder,
     /// Whether routine events are logged.
     is_verbose: bool,
 }
@@ -106,9 +103,14 @@ enum Turn {
 impl Run {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         // First of all: process 1 of a container ignores signals that it does not catch.
-        let signals = Signals::catch()?;
+        let mut signals = Signals::catch()?;
+        let code = self.supervise(global, &mut signals).await?;
+        Ok(signals.finish(code))
+    }
+
+    async fn supervise(&self, global: &Global, signals: &mut Signals) -> Result<u8> {
         let candidate = self.identity.candidate()?;
-        let folder = temporary_folder()?;
+        let folder = Folder::create()?;
         let (url, session_file) = self.complete_url(global.url()?, folder.path().join("session"))?;
         let children = Children::adopt()?;
         let orders = Orders::new()?;
@@ -127,7 +129,6 @@ impl Run {
             global,
         );
         watchdog.env("ELECT_ELECTION", self.election.as_str()).env("ELECT_ID", candidate.id().as_str());
-        watchdog.env(deadline_file::VARIABLE, deadline_file::path(supervisor.folder.path()));
         supervisor.children.start(&mut watchdog).context("cannot start the watchdog")?;
         supervisor.children.keep_main_running();
 
@@ -234,7 +235,7 @@ impl Run {
         loop {
             match elector.campaign(candidate.clone()).await {
                 Ok(leadership) => {
-                    let grace = log(&leadership, || Grace::new(self.grace, leadership.timing()));
+                    let grace = Grace::new(self.grace, leadership.timing());
                     while let Ok(deadline) = leadership.valid_until() {
                         if Instant::now() < grace.before(deadline).terminate_at() {
                             return Ok(Turn::Leading(leadership, grace));
@@ -275,40 +276,52 @@ impl Run {
     }
 
     /// Runs COMMAND, and returns the exit code. Whatever it returns, no process of COMMAND is left.
-    async fn lead(&self, supervisor: &mut Supervisor, leadership: &Leadership, grace: Grace) -> Result<u8> {
+    async fn lead(
+        &self,
+        supervisor: &mut Supervisor<'_>,
+        leadership: &Leadership,
+        grace: Grace,
+    ) -> Result<u8> {
         let Supervisor { signals, children, orders, folder, is_verbose } = supervisor;
         let election = self.election.as_str();
         let token = leadership.token();
         let started = Instant::now();
+        let ttl = leadership.timing().ttl;
+        // If this thread hangs, as on a dead disk, the session must not be renewed for ever. COMMAND is dead by then.
+        let show_progress = || leadership.restart_watchdog(ttl * 2);
+        show_progress();
         if *is_verbose {
-            log(
-                leadership,
-                || tracing::info!(event = "elected", election, token = %token, "leading: starting the command"),
-            );
+            tracing::info!(event = "elected", election, token = %token, "leading: starting the command");
+            // So that the line comes before COMMAND's.
+            stderr::flush(ttl / READS_PER_TTL);
         }
         // If the leadership has just ended, the watchdog finds its deadline passed, and starts nothing.
         let mut deadline = leadership.valid_until().unwrap_or(started);
-        let file = deadline_file::keep(folder.path(), deadline).context("cannot write the deadline file")?;
-        orders.send(&Order::Start { token: token.get(), stop: grace.before(deadline) });
+        folder.begin(deadline)?;
+        children.note_bystanders();
+        let stop = grace.before(deadline);
+        orders.send(&Order::Start { token: token.get(), stop, folder: folder.path().to_owned() });
         let mut hold = self.hold;
         let watchdog = loop {
             tokio::select! {
                 biased;
+                // First, or one that COMMAND has handled could seem to have come after its end.
+                signal = signals.next() => {
+                    hold = hold.filter(|_| !signal.asks_to_stop());
+                    orders.send(&Order::PassOn(signal));
+                }
                 status = children.main_ended() => break Some(status),
                 // No grace time: the record was deleted, so the successor may already lead.
                 _ = leadership.lost() => break None,
                 // In case the watchdog hangs.
                 () = until(grace.before(deadline).kill_at()) => break None,
-                signal = signals.next() => {
-                    hold = hold.filter(|_| !signal.asks_to_stop());
-                    orders.send(&Order::PassOn(signal));
-                }
-                () = sleep(leadership.timing().ttl / READS_PER_TTL) => {}
+                () = sleep(ttl / READS_PER_TTL) => {}
             }
+            show_progress();
             if let Some(later) = leadership.valid_until().ok().filter(|later| *later > deadline) {
                 deadline = later;
                 orders.send(&Order::Extend(grace.before(deadline)));
-                file.send_replace(deadline);
+                folder.extend(deadline);
             }
         };
         // A watchdog that exits has no child left. One that was killed leaves its children to us.
@@ -318,11 +331,11 @@ impl Run {
             children.signal_all(Signal::KILL);
         }
         // Make `elect check` fail first: a process that we may not kill has no other way to learn of the loss.
-        drop(file);
-        deadline_file::remove(folder.path());
+        folder.end();
+        leadership.restart_watchdog(Duration::MAX);
         match code {
             Some(code) if *is_verbose => {
-                log(leadership, || tracing::info!(event = "ended", election, code, "the command has ended"));
+                tracing::info!(event = "ended", election, code, "the command has ended");
             }
             Some(_) => {}
             None => {
@@ -332,9 +345,7 @@ impl Run {
                     Ok(_) if was_late => "no renewal was confirmed in time".to_owned(),
                     Ok(_) => "a renewal came too late, or the watchdog was killed".to_owned(),
                 };
-                log(leadership, || {
-                    tracing::warn!(event = "lost", election, reason, "the command was stopped")
-                });
+                tracing::warn!(event = "lost", election, reason, "the command was stopped");
             }
         }
         if let Some(linger) = self.linger {
@@ -357,14 +368,6 @@ fn parameter(url: &str, name: &str) -> Option<String> {
     named.last().map(|(_, value)| value)
 }
 
-/// Runs something that logs while no COMMAND runs. If standard error blocks, the leadership is given up after a TTL.
-fn log<T>(leadership: &Leadership, write: impl FnOnce() -> T) -> T {
-    leadership.restart_watchdog(leadership.timing().ttl);
-    let written = write();
-    leadership.restart_watchdog(Duration::MAX);
-    written
-}
-
 /// Resigns and closes the session.
 async fn leave(leadership: Option<Leadership>, coordinator: Option<Arc<dyn Coordinator>>) {
     let Some(coordinator) = coordinator else { return };
@@ -375,14 +378,4 @@ async fn leave(leadership: Option<Leadership>, coordinator: Option<Arc<dyn Coord
         Ok(Err(error)) => tracing::warn!(%error, "the session is left to expire"),
         Err(_) => tracing::warn!("the service does not answer: the session is left to expire"),
     }
-}
-
-/// A container with a read-only root still has `/dev/shm`.
-fn temporary_folder() -> Result<TempDir> {
-    let create = |parent: PathBuf| tempfile::Builder::new().prefix("elect-").tempdir_in(parent);
-    let folder = create(env::temp_dir()).or_else(|error| create("/dev/shm".into()).map_err(|_| error));
-    let folder = folder.context("cannot create a temporary folder: set TMPDIR to a writable one")?;
-    // COMMAND may run as another user.
-    fs::set_permissions(folder.path(), Permissions::from_mode(0o711))?;
-    Ok(folder)
 }

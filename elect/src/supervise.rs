@@ -11,5 +11,6 @@ pub(crate) mod children;
 pub(crate) mod dead_session;
 pub(crate) mod deadline_file;
 pub(crate) mod exec;
+pub(crate) mod folder;
 pub(crate) mod signals;
 pub(crate) mod watchdog;

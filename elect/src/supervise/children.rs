@@ -1,8 +1,8 @@
-//! [`Children`]: all descendants of this process, and the proof that none is left.
+//! [`Children`]: the processes of a command, and the proof that none is left.
 
 use std::{
-    collections::{HashMap, HashSet},
-    fs, io, panic,
+    collections::{BTreeSet, HashMap, HashSet, VecDeque},
+    fs, panic,
     process::{self, Command},
     time::Duration,
 };
@@ -18,14 +18,26 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use crate::stderr;
+
 /// How soon SIGKILL is repeated, for processes that were forked meanwhile. The interval doubles up to `SLOW`.
 const KILL_AGAIN: Duration = Duration::from_millis(1);
 
-/// How long processes may survive SIGKILL before that is logged.
+/// How long processes may survive SIGKILL before that is logged. Also the longest wait for SIGCHLD, which the parent may
+/// have left blocked.
 const SLOW: Duration = Duration::from_secs(1);
+
+/// `__WALL`: also children that `clone` created with another exit signal than SIGCHLD. `__WNOTHREAD`: only children of
+/// the calling thread.
+const OF_THIS_THREAD: WaitOptions = WaitOptions::from_bits_retain(0x4000_0000 | 0x2000_0000);
 
 /// This process as a subreaper: the kernel makes it the parent of every descendant that is orphaned. So no descendant
 /// can escape, not even with `setsid`, and when no child is left, no descendant is.
+///
+/// Use it on the main thread, to which the kernel gives the orphans. Two kinds of children are not the command's, and are
+/// neither signalled nor awaited, nor are their descendants:
+/// - those of other threads, such as the credential plugin of a kubeconfig. The library that starts them also reaps them;
+/// - *bystanders*, which were there before the command. A shell leaves one for `> >(tee log)`.
 pub(crate) struct Children {
     changed: unix::Signal,
     /// The one child that was started here.
@@ -33,8 +45,10 @@ pub(crate) struct Children {
     /// How it ended, once it is reaped. Its pid may then be reused.
     ended: Option<WaitStatus>,
     resumes_main: bool,
-    /// The descendants that the last search found.
+    /// The descendants that the last search found, except those that `/proc` hides.
     known: Vec<ProcessId>,
+    /// Not reaped yet, so these pids are not reused.
+    bystanders: Vec<u32>,
 }
 
 impl Children {
@@ -47,9 +61,9 @@ impl Children {
         set_child_subreaper(Some(getpid())).context("cannot become a subreaper")?;
         // Unwinding would resign a leadership while COMMAND runs, and end a watchdog with a code that looks like
         // COMMAND's.
-        let report = panic::take_hook();
-        panic::set_hook(Box::new(move |panic| {
-            report(panic);
+        panic::set_hook(Box::new(|panic| {
+            stderr::queue(format!("elect: {panic}\n"));
+            stderr::flush(stderr::BEFORE_EXIT);
             process::abort();
         }));
         Ok(Self {
@@ -58,12 +72,26 @@ impl Children {
             ended: None,
             resumes_main: false,
             known: Vec::new(),
+            bystanders: own_children().unwrap_or_default(),
         })
     }
 
+    /// Takes all children but the main one for bystanders. Call it only before the command starts.
+    pub(crate) fn note_bystanders(&mut self) {
+        self.bystanders = own_children().unwrap_or_default();
+        let main = self.main().map(number);
+        self.bystanders.retain(|pid| Some(*pid) != main);
+    }
+
+    pub(crate) fn bystanders(&self) -> &[u32] {
+        &self.bystanders
+    }
+
     /// Starts the main child.
-    pub(crate) fn start(&mut self, command: &mut Command) -> io::Result<()> {
-        self.main = Some(Pid::from_child(&command.spawn()?));
+    pub(crate) fn start(&mut self, command: &mut Command) -> Result<()> {
+        let child =
+            command.spawn().context("cannot start a process: check `ulimit -u` and the pids limit")?;
+        self.main = Some(Pid::from_child(&child));
         Ok(())
     }
 
@@ -84,14 +112,14 @@ impl Children {
             if let Some(status) = self.ended {
                 return status;
             }
-            self.changed.recv().await;
+            self.change_within(SLOW).await;
         }
     }
 
     /// Waits until no descendant is left. Cancel safe.
     pub(crate) async fn all_ended(&mut self) {
-        while self.reap() {
-            self.changed.recv().await;
+        while self.any_left() {
+            self.change_within(SLOW).await;
         }
     }
 
@@ -107,7 +135,7 @@ impl Children {
     pub(crate) async fn kill_all(&mut self) {
         let mut interval = KILL_AGAIN;
         let mut warn_at = Some(Instant::now() + SLOW);
-        while self.reap() {
+        while self.any_left() {
             let left = self.signal_all(Signal::KILL);
             if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
                 tracing::warn!(
@@ -115,51 +143,105 @@ impl Children {
                     "waiting for processes that survive SIGKILL: another user's, or blocked in I/O"
                 );
             }
-            let _ = timeout(interval, self.all_ended()).await;
+            // The children of a process that `/proc` hides are found only when it has died.
+            self.change_within(interval).await;
             interval = SLOW.min(interval * 2);
         }
     }
 
-    /// Sends a signal to all descendants, parents first, and returns their pids.
+    /// Sends a signal to all descendants, once to each, and returns their pids.
     pub(crate) fn signal_all(&mut self, signal: Signal) -> Vec<u32> {
+        let mut signalled = BTreeSet::new();
+        let mut send = |pid: u32| {
+            if let Some(process) = Pid::from_raw(pid.cast_signed()).filter(|_| signalled.insert(pid)) {
+                let _ = kill_process(process, signal);
+                if signal == Signal::TERM {
+                    // A stopped process, as after Ctrl-Z, could not shut down.
+                    let _ = kill_process(process, Signal::CONT);
+                }
+            }
+        };
         // Those that we know come first: the search takes long on a machine with many processes.
-        if let Some(main) = self.main() {
-            let _ = kill_process(main, signal);
+        self.main().map(number).into_iter().chain(self.roots().unwrap_or_default()).for_each(&mut send);
+        // The pid of a process that is not our child may have been reused, so look again.
+        for process in self.known.iter().filter(|process| identify(process.pid) == Some(**process)) {
+            send(process.pid);
         }
-        self.known.iter().for_each(|process| self.signal_other(*process, signal));
-        let found = descendants();
-        let signalled: HashSet<_> = self.known.iter().map(|process| (process.pid, process.started)).collect();
-        for process in found.iter().filter(|process| !signalled.contains(&(process.pid, process.started))) {
-            self.signal_other(*process, signal);
+        let found = self.descendants();
+        for (pid, _) in found.iter().filter(|(pid, process)| identify(*pid) == *process) {
+            send(*pid);
         }
-        self.known = found;
-        self.known.iter().map(|process| process.pid).collect()
+        self.known = found.into_iter().filter_map(|(_, process)| process).collect();
+        signalled.into_iter().collect()
     }
 
-    /// Signals a descendant other than the main child. Its pid may have been reused, so this looks again.
-    fn signal_other(&self, process: ProcessId, signal: Signal) {
-        if let Some(pid) = Pid::from_raw(process.pid.cast_signed()).filter(|pid| Some(*pid) != self.main())
-            && ProcessId::with_parent(process.pid).is_ok_and(|(now, _)| now == process)
-        {
-            let _ = kill_process(pid, signal);
+    /// The pids of all descendants, parents first. Those that `/proc` hides have no identity.
+    ///
+    /// With `hidepid`, it hides even a user's own process if that has a file capability, is setgid or is not dumpable.
+    /// Its parent's list of children still has it.
+    fn descendants(&self) -> Vec<(u32, Option<ProcessId>)> {
+        let mut by_parent = HashMap::<u32, Vec<ProcessId>>::new();
+        for (process, parent) in numbered("/proc").filter_map(|pid| ProcessId::with_parent(pid).ok()) {
+            by_parent.entry(parent).or_default().push(process);
         }
+        let mut scanned = |parent| {
+            let children = by_parent.remove(&parent).unwrap_or_default();
+            children.into_iter().map(|child| (child.pid, Some(child))).collect::<Vec<_>>()
+        };
+        let listed = |pid| (pid, identify(pid));
+        let mut seen = HashSet::new();
+        let mut found = Vec::new();
+        // Twice, for processes that were orphaned during the first pass.
+        for _ in 0..2 {
+            let mut queue: VecDeque<_> = match self.roots() {
+                Some(roots) => roots.into_iter().map(listed).collect(),
+                None => scanned(process::id()).into(),
+            };
+            while let Some((pid, process)) = queue.pop_front() {
+                if identify(pid) == process && seen.insert(pid) {
+                    found.push((pid, process));
+                    queue.extend(scanned(pid));
+                    let threads = numbered(&format!("/proc/{pid}/task"));
+                    queue.extend(threads.filter_map(|thread| children_of(pid, thread)).flatten().map(listed));
+                }
+            }
+        }
+        found
+    }
+
+    /// The children that belong to the command. `None` if the kernel does not list them.
+    fn roots(&self) -> Option<Vec<u32>> {
+        let mut children = own_children()?;
+        children.retain(|pid| !self.bystanders.contains(pid));
+        Some(children)
+    }
+
+    /// Reaps. Returns `false` only if the kernel says that no child is left but bystanders. Its list omits none: a child
+    /// leaves it only when this thread reaps it.
+    pub(crate) fn any_left(&mut self) -> bool {
+        self.reap() && (self.bystanders.is_empty() || self.roots().is_none_or(|roots| !roots.is_empty()))
     }
 
     /// Reaps the children that have ended. Returns `false` only if the kernel says that no child is left.
     fn reap(&mut self) -> bool {
-        // `__WALL`: also children that `clone` created with another exit signal than SIGCHLD.
-        let options =
-            WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::from_bits_retain(0x4000_0000);
         loop {
-            match wait(options) {
-                Ok(Some((pid, _))) if Some(pid) != self.main() => {}
-                Ok(Some((_, status))) if !status.stopped() => self.ended = Some(status),
-                Ok(Some((pid, _))) if self.resumes_main => drop(kill_process(pid, Signal::CONT)),
-                Ok(Some(_)) | Err(Errno::INTR) => {}
+            match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED | OF_THIS_THREAD) {
+                Ok(Some((pid, status))) if status.stopped() => {
+                    if self.resumes_main && Some(pid) == self.main() {
+                        let _ = kill_process(pid, Signal::CONT);
+                    }
+                }
+                Ok(Some((pid, status))) if Some(pid) == self.main() => self.ended = Some(status),
+                Ok(Some((pid, _))) => self.bystanders.retain(|other| *other != number(pid)),
+                Err(Errno::INTR) => {}
                 Err(Errno::CHILD) => return false,
                 Ok(None) | Err(_) => return true,
             }
         }
+    }
+
+    async fn change_within(&mut self, limit: Duration) {
+        let _ = timeout(limit, self.changed.recv()).await;
     }
 }
 
@@ -169,18 +251,28 @@ pub(crate) fn exit_code(status: WaitStatus) -> u8 {
     code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX)
 }
 
-fn descendants() -> Vec<ProcessId> {
-    let mut by_parent = HashMap::<u32, Vec<ProcessId>>::new();
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    for (process, parent) in pids.filter_map(|pid| ProcessId::with_parent(pid).ok()) {
-        by_parent.entry(parent).or_default().push(process);
-    }
-    let mut found = by_parent.remove(&process::id()).unwrap_or_default();
-    let mut next = 0;
-    while let Some(parent) = found.get(next).map(|process| process.pid) {
-        found.extend(by_parent.remove(&parent).unwrap_or_default());
-        next += 1;
-    }
-    found
+fn number(pid: Pid) -> u32 {
+    pid.as_raw_pid().cast_unsigned()
+}
+
+/// `None` if there is no such process, or `/proc` hides it.
+fn identify(pid: u32) -> Option<ProcessId> {
+    ProcessId::with_parent(pid).ok().map(|(process, _)| process)
+}
+
+/// The children of the main thread.
+fn own_children() -> Option<Vec<u32>> {
+    children_of(process::id(), process::id())
+}
+
+/// `None` if the process is hidden, or the kernel lacks `CONFIG_PROC_CHILDREN`.
+fn children_of(pid: u32, thread: u32) -> Option<Vec<u32>> {
+    let list = fs::read_to_string(format!("/proc/{pid}/task/{thread}/children")).ok()?;
+    list.split_whitespace().map(|child| child.parse().ok()).collect()
+}
+
+/// The entries of a folder whose names are numbers.
+fn numbered(folder: &str) -> impl Iterator<Item = u32> + use<> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }

@@ -20,17 +20,18 @@ use super::cgroup;
 
 /// What shows that the owner of a session, and all that it started, are dead.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Proof {
+pub(crate) enum Proof<'a> {
     /// Its cgroup is empty. That remains to be checked.
     EmptyCgroup,
-    /// This process is a subreaper with no child left. That counts if the owner was its descendant.
-    NoChildren,
+    /// This process is a subreaper with no child left but these bystanders. That counts if the owner was its descendant,
+    /// and not theirs.
+    NoChildren(&'a [u32]),
     /// Like `NoChildren`, in the watchdog of the given `elect run`, which has died. Valid only if that process was the
     /// owner.
     WatchdogOf(ProcessId),
 }
 
-impl Proof {
+impl Proof<'_> {
     /// Returns why the proof does not cover `owner`.
     fn check(self, owner: &Owner, own: &Owner) -> Result<()> {
         ensure!(owner.boot == own.boot, "the file is from an earlier boot or from another machine");
@@ -43,9 +44,11 @@ impl Proof {
                 ensure!(!exists, "process {pid} still exists");
                 cgroup::check_empty(owner, own)?;
             }
-            Self::NoChildren => {
+            Self::NoChildren(bystanders) => {
+                let mut line = owner.ancestors.iter().chain([&owner.process]);
                 ensure!(
-                    owner.ancestors.contains(&own.process),
+                    owner.ancestors.contains(&own.process)
+                        && !line.any(|process| bystanders.contains(&process.pid)),
                     "process {pid} was not started by this command"
                 );
             }
@@ -65,7 +68,7 @@ pub(crate) enum Outcome {
 }
 
 /// Checks the proof, waits for `linger`, ends the session and removes the file.
-pub(crate) async fn end(path: &Path, proof: Proof, linger: Duration) -> Result<Outcome> {
+pub(crate) async fn end(path: &Path, proof: Proof<'_>, linger: Duration) -> Result<Outcome> {
     let path = std::path::absolute(path)?;
     let unreadable = || format!("cannot read the session file {}", path.display());
     // A named pipe must not block us.
@@ -97,7 +100,7 @@ pub(crate) async fn end(path: &Path, proof: Proof, linger: Duration) -> Result<O
 }
 
 /// Like [`end`], for a supervisor whose exit code is its command's: the outcome is only logged.
-pub(crate) async fn end_and_log(path: &Path, proof: Proof, linger: Duration) {
+pub(crate) async fn end_and_log(path: &Path, proof: Proof<'_>, linger: Duration) {
     match end(path, proof, linger).await {
         Ok(Outcome::Ended) => tracing::info!(event = "revoked", "ended the session of the dead process"),
         Ok(Outcome::NoFile) => {}

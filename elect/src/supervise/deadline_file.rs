@@ -5,47 +5,37 @@ use std::{
     io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    thread,
+    time::Duration,
 };
 
 use election::clock::Instant;
-use tokio::{sync::watch, task::spawn_blocking};
 
 /// The variable that holds the file's path.
 pub(crate) const VARIABLE: &str = "ELECT_DEADLINE_FILE";
 
-/// The file's path in the temporary folder of `elect run`.
-pub(crate) fn path(folder: &Path) -> PathBuf {
-    folder.join("leading/deadline")
+/// How often `elect run` looks whether the file was cleaned away, and writes it again.
+pub(super) const RESTORED_EVERY: Duration = Duration::from_millis(50);
+
+/// The name of the file's own folder once the leadership has ended.
+const ENDED: &str = "ended";
+
+/// The folder that holds only this file, in the temporary folder of `elect run`.
+pub(super) fn own_folder(folder: &Path) -> PathBuf {
+    folder.join("leading")
+}
+
+pub(super) fn path(folder: &Path) -> PathBuf {
+    own_folder(folder).join("deadline")
 }
 
 /// Makes every later check fail. It moves the file's own folder away, so a write in progress cannot bring it back.
-pub(crate) fn remove(folder: &Path) {
-    let _ = fs::rename(folder.join("leading"), folder.join("ended"));
+pub(super) fn remove(folder: &Path) {
+    let _ = fs::rename(own_folder(folder), folder.join(ENDED));
 }
 
-/// Writes the file now, and again for each deadline that is sent. A slow disk delays only the file.
-pub(crate) fn keep(folder: &Path, first: Instant) -> io::Result<watch::Sender<Instant>> {
+pub(super) fn write(folder: &Path, deadline: Instant) -> io::Result<()> {
     let path = path(folder);
-    let own_folder = folder.join("leading");
-    fs::create_dir(&own_folder)?;
-    fs::set_permissions(own_folder, Permissions::from_mode(0o711))?;
-    write(&path, first)?;
-    let (sender, mut deadlines) = watch::channel(first);
-    tokio::spawn(async move {
-        while deadlines.changed().await.is_ok() {
-            let path = path.clone();
-            let deadline = *deadlines.borrow_and_update();
-            if let Ok(Err(error)) = spawn_blocking(move || write(&path, deadline)).await
-                && deadlines.has_changed().is_ok()
-            {
-                tracing::warn!(%error, "cannot write {VARIABLE}: `elect check` will fail");
-            }
-        }
-    });
-    Ok(sender)
-}
-
-fn write(path: &Path, deadline: Instant) -> io::Result<()> {
     let next = path.with_extension("next");
     fs::write(&next, format!("{}\n", deadline.as_nanos()))?;
     // COMMAND may run as another user.
@@ -53,7 +43,15 @@ fn write(path: &Path, deadline: Instant) -> io::Result<()> {
     fs::rename(next, path)
 }
 
+/// Waits a moment for a file that was cleaned away.
 pub(crate) fn read(path: &Path) -> io::Result<Instant> {
+    let has_ended = || path.parent().is_some_and(|own| own.with_file_name(ENDED).exists());
+    for _ in 0..10 {
+        if path.exists() || has_ended() {
+            break;
+        }
+        thread::sleep(RESTORED_EVERY);
+    }
     let nanos = fs::read_to_string(path)?.trim().parse();
     nanos.map(Instant::from_nanos).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

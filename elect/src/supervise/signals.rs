@@ -1,43 +1,69 @@
 //! [`Signals`]: the signals that a supervisor passes on to its command.
 
-use std::{fmt::Display, fs, future::pending, thread};
+use std::{collections::HashSet, fmt::Display, fs, future::pending, os::unix::net, process};
 
 use anyhow::Result;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{DumpableBehavior, Pid, Signal, getpgid, kill_process, set_dumpable_behavior};
 use serde::{Deserialize, Serialize};
-use signal_hook::iterator::{SignalsInfo, exfiltrator::WithRawSiginfo};
-use tokio::sync::mpsc;
+use signal_hook::{
+    iterator::{backend::SignalDelivery, exfiltrator::WithRawSiginfo},
+    low_level::emulate_default_handler,
+};
+use tokio::{io::AsyncReadExt, net::UnixStream};
 
-const PASSED_ON: [Signal; 6] =
-    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+use crate::stderr;
+
+/// These are passed on, and end a wait.
+const STOPPING: [Signal; 5] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::ALARM];
+
+/// These are passed on, and dropped during a wait.
+const OTHERS: [Signal; 4] = [Signal::USR1, Signal::USR2, Signal::WINCH, Signal::POWER];
+
+/// What a terminal sends to its whole foreground process group.
+const OF_TERMINALS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::WINCH];
 
 /// The `si_code` of a signal from the terminal, as opposed to one from `kill`.
 const SI_KERNEL: i32 = 0x80;
 
 /// While this exists, these signals do not end the process.
-pub(crate) struct Signals(mpsc::UnboundedReceiver<Received>);
+pub(crate) struct Signals {
+    delivery: SignalDelivery<UnixStream, WithRawSiginfo>,
+    /// The numbers of all that were received.
+    seen: HashSet<i32>,
+    /// Whether SIGINT came while there was no command to handle it.
+    is_interrupted: bool,
+}
 
 impl Signals {
     pub(crate) fn catch() -> Result<Self> {
-        // Under `nohup`, SIGHUP stays ignored, also for the command.
-        let caught = PASSED_ON.into_iter().filter(|signal| *signal != Signal::HUP || !is_ignored(*signal));
-        let mut signals = SignalsInfo::<WithRawSiginfo>::new(caught.map(Signal::as_raw))?;
-        let (sender, receiver) = mpsc::unbounded_channel();
-        thread::Builder::new().name("signals".into()).spawn(move || {
-            for info in &mut signals {
-                let is_key = info.si_code == SI_KERNEL && info.si_signo != Signal::HUP.as_raw();
-                let group = if is_key { process_group("self") } else { None };
-                let _ = sender.send(Received { number: info.si_signo, group });
-            }
-        })?;
-        Ok(Self(receiver))
+        // An ignored signal stays ignored, also for the command: SIGHUP under `nohup`, SIGINT after a script's `&`.
+        let ignored = ignored();
+        let numbers = STOPPING.into_iter().chain(OTHERS).map(Signal::as_raw);
+        let caught = numbers.filter(|number| ignored & (1 << (number - 1)) == 0);
+        let (reader, writer) = net::UnixStream::pair()?;
+        reader.set_nonblocking(true)?;
+        let delivery =
+            SignalDelivery::with_pipe(UnixStream::from_std(reader)?, writer, WithRawSiginfo, caught)?;
+        Ok(Self { delivery, seen: HashSet::new(), is_interrupted: false })
+    }
+
+    /// Returns a signal that has already arrived.
+    pub(crate) fn try_next(&mut self) -> Option<Received> {
+        let info = self.delivery.pending().next()?;
+        self.seen.insert(info.si_signo);
+        let to_group = info.si_code == SI_KERNEL && OF_TERMINALS.map(Signal::as_raw).contains(&info.si_signo);
+        Some(Received { number: info.si_signo, group: if to_group { process_group("self") } else { None } })
     }
 
     /// Cancel safe.
     pub(crate) async fn next(&mut self) -> Received {
-        match self.0.recv().await {
-            Some(received) => received,
-            None => pending().await,
+        loop {
+            if let Some(received) = self.try_next() {
+                return received;
+            }
+            if self.delivery.get_read_mut().read_u8().await.is_err() {
+                return pending().await;
+            }
         }
     }
 
@@ -45,10 +71,32 @@ impl Signals {
     pub(crate) async fn stop_requested(&mut self) -> Received {
         loop {
             let received = self.next().await;
+            self.is_interrupted |= received.is_interrupt();
             if received.asks_to_stop() {
                 return received;
             }
         }
+    }
+
+    /// The last step of a supervisor. If a signal that it has received has ended the command or the wait, it dies of that
+    /// signal, as `flock` does: a shell leaves its loop only if Ctrl-C has killed its child. Otherwise returns `code`.
+    pub(crate) fn finish(mut self, code: u8) -> u8 {
+        while let Some(received) = self.try_next() {
+            self.is_interrupted |= received.is_interrupt();
+        }
+        let number = if self.is_interrupted { Signal::INT.as_raw() } else { i32::from(code) - 128 };
+        let signal = Received { number, group: None };
+        if !self.seen.contains(&number) || !signal.asks_to_stop() {
+            return code;
+        }
+        // Process 1 cannot die of its own signal.
+        if process::id() != 1 {
+            stderr::flush(stderr::BEFORE_EXIT);
+            // Its core dump would replace the command's.
+            let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
+            let _ = emulate_default_handler(number);
+        }
+        signal.exit_code()
     }
 }
 
@@ -62,7 +110,11 @@ pub(crate) struct Received {
 
 impl Received {
     pub(crate) fn asks_to_stop(self) -> bool {
-        ![Signal::USR1, Signal::USR2].map(Signal::as_raw).contains(&self.number)
+        STOPPING.map(Signal::as_raw).contains(&self.number)
+    }
+
+    fn is_interrupt(self) -> bool {
+        self.number == Signal::INT.as_raw()
     }
 
     /// The exit code that a shell reports for a process that the signal has ended.
@@ -73,10 +125,25 @@ impl Received {
     /// Sends it to `command`, unless that has it from the terminal: many programs abort at a second Ctrl-C.
     pub(crate) fn pass_on(self, command: Option<Pid>) {
         if let Some((command, signal)) = command.zip(Signal::from_named_raw(self.number))
-            && (self.group.is_none() || self.group != process_group(command.as_raw_nonzero()))
+            && !self.group.is_some_and(|group| is_in_group(command, group))
         {
             let _ = kill_process(command, signal);
         }
+    }
+
+    /// Sends it to a command that has just started, if the terminal has sent it too early for that command.
+    pub(crate) fn catch_up(self, command: Option<Pid>) {
+        if self.group.is_some() {
+            Self { group: None, ..self }.pass_on(command);
+        }
+    }
+}
+
+fn is_in_group(command: Pid, group: u32) -> bool {
+    match process_group(command.as_raw_nonzero()) {
+        Some(own) => own == group,
+        // `/proc` hides it.
+        None => group == 0 || getpgid(Some(command)).is_ok_and(|own| own.as_raw_pid() == group.cast_signed()),
     }
 }
 
@@ -86,9 +153,9 @@ fn process_group(process: impl Display) -> Option<u32> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(2)?.parse().ok()
 }
 
-fn is_ignored(signal: Signal) -> bool {
+/// The ignored signals: bit 0 is signal 1.
+fn ignored() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
+    let mask = |line: &str| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok();
+    status.lines().find_map(mask).unwrap_or_default()
 }

@@ -1,11 +1,12 @@
 //! `elect _watchdog`: the parent of COMMAND, which stops it in time even if `elect run` is killed or paused.
 //!
 //! It exits with COMMAND's code, and only when it has no child left. If it has stopped COMMAND itself, it ends by
-//! SIGKILL, which no exit code can be mistaken for. While COMMAND runs it logs nothing: standard error may block.
+//! SIGKILL, which no exit code can be mistaken for.
 
 use std::{
     ffi::OsString,
     fs,
+    future::pending,
     os::{
         fd::{AsRawFd, OwnedFd},
         unix::process::parent_id,
@@ -37,10 +38,14 @@ use super::{
     exec::{Exec, own_program},
     signals::{Received, Signals},
 };
-use crate::{exit, options::Global};
+use crate::{exit, options::Global, stderr};
 
 /// The longest sleep before the clock is read again: timers stand still while the machine is suspended.
 const LONGEST_SLEEP: Duration = Duration::from_millis(100);
+
+/// How long the processes that COMMAND leaves behind may take to end by themselves, unless the grace time is shorter.
+/// SIGTERM would make a `tee` or `gzip` lose the end of COMMAND's output.
+const LONGEST_DRAIN: Duration = Duration::from_secs(1);
 
 /// When COMMAND is stopped unless a renewal comes first, in nanoseconds of `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,17 +67,20 @@ impl Stop {
         Instant::from_nanos(self.kill_at)
     }
 
-    /// The same grace time, beginning now at the latest.
-    fn begun_now(self) -> Self {
-        let early = self.terminate_at.saturating_sub(Instant::now().as_nanos());
-        Self { terminate_at: self.terminate_at - early, kill_at: self.kill_at - early }
+    fn grace(self) -> Duration {
+        Duration::from_nanos(self.kill_at - self.terminate_at)
     }
 }
 
 /// What `elect run` sends, as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
-    Start { token: u64, stop: Stop },
+    /// `folder` has the deadline file.
+    Start {
+        token: u64,
+        stop: Stop,
+        folder: PathBuf,
+    },
     Extend(Stop),
     PassOn(Received),
 }
@@ -136,9 +144,9 @@ impl Watchdog {
         watchdog
     }
 
-    pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
+    pub(crate) async fn execute(mut self, global: &Global) -> Result<u8> {
         // Caught and dropped: `elect run` passes on those that are meant for COMMAND.
-        let _signals = Signals::catch()?;
+        let mut signals = Signals::catch()?;
         let mut children = Children::adopt()?;
         let pipe = pipe::OpenOptions::new().open_receiver(format!("/proc/{}/fd/{}", self.parent, self.pipe));
         let parent = ProcessId::with_parent(self.parent);
@@ -147,12 +155,18 @@ impl Watchdog {
         let mut orders = BufReader::new(pipe.context("cannot open the pipe from `elect run`")?).lines();
 
         let end = match next(&mut orders).await {
-            Some(Order::Start { token, stop }) if Instant::now() < stop.terminate_at() => {
-                children.start(Exec::command(&self.command, global).env("ELECT_TOKEN", token.to_string()))?;
+            Some(Order::Start { token, stop, folder }) if Instant::now() < stop.terminate_at() => {
+                self.folder = folder;
+                let mut command = Exec::command(&self.command, global);
+                command.env("ELECT_TOKEN", token.to_string());
+                children.start(command.env(deadline_file::VARIABLE, deadline_file::path(&self.folder)))?;
                 // COMMAND stays in the process group of `elect run`, with its terminal. We leave it, so that Ctrl-Z
                 // or a signal to the group cannot stop us too.
                 let _ = setsid();
-                watch(&mut children, &mut orders, stop).await
+                while let Some(signal) = signals.try_next() {
+                    signal.catch_up(children.main());
+                }
+                Watch { children: &mut children, orders: Some(orders), stop }.run().await
             }
             Some(_) => End::Deadline,
             None => End::ParentDied,
@@ -166,40 +180,80 @@ impl Watchdog {
         } else if let End::Exited(code) = end {
             return Ok(code);
         }
+        stderr::flush(stderr::BEFORE_EXIT);
         let _ = kill_process(getpid(), Signal::KILL);
         Ok(exit::TRY_AGAIN)
     }
 }
 
-/// Waits until COMMAND ends, or it has had its grace time. The caller kills what is left.
-async fn watch(
-    children: &mut Children,
-    orders: &mut Lines<BufReader<pipe::Receiver>>,
-    mut stop: Stop,
-) -> End {
-    let end = loop {
-        tokio::select! {
-            biased;
-            status = children.main_ended() => return End::Exited(exit_code(status)),
-            order = next(orders) => match order {
-                Some(Order::Extend(later)) => stop = later,
-                Some(Order::PassOn(signal)) => signal.pass_on(children.main()),
-                Some(Order::Start { .. }) => {}
-                None => break End::ParentDied,
-            },
-            () = until(stop.terminate_at()) => break End::Deadline,
+/// The watchdog while processes of COMMAND run.
+struct Watch<'a> {
+    children: &'a mut Children,
+    /// `None` once `elect run` has died.
+    orders: Option<Lines<BufReader<pipe::Receiver>>>,
+    stop: Stop,
+}
+
+impl Watch<'_> {
+    /// Returns when all processes have ended, or have had their grace time. The caller kills what is left.
+    async fn run(mut self) -> End {
+        let code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
+        if code.is_some() {
+            let drained = Instant::now() + self.stop.grace().min(LONGEST_DRAIN);
+            self.wait(Children::all_ended, |stop| stop.terminate_at().min(drained)).await;
         }
-    };
-    let kill_at = stop.begun_now().kill_at();
-    if Instant::now() < kill_at {
-        // To all of them: a shell does not pass it on.
-        children.signal_all(Signal::TERM);
-        tokio::select! {
-            () = children.all_ended() => {}
-            () = until(kill_at) => {}
+        if self.children.any_left() && Instant::now() < self.stop.kill_at() {
+            let grace = self.stop.grace();
+            let graced = Instant::now() + grace;
+            // To all of them: a shell does not pass it on.
+            let pids = self.children.signal_all(Signal::TERM);
+            let why =
+                if code.is_some() { "the command has left processes behind" } else { "stopping the command" };
+            tracing::warn!(event = "terminated", ?pids, ?grace, "{why}: sent SIGTERM");
+            let limit = |stop: Stop| stop.kill_at().min(graced);
+            while Instant::now() < limit(self.stop) && self.wait(Children::all_ended, limit).await.is_none() {
+            }
+        }
+        if self.children.any_left() {
+            let pids = self.children.signal_all(Signal::KILL);
+            tracing::warn!(event = "killed", ?pids, "the grace time is over: sent SIGKILL. --grace sets it");
+        }
+        match (code, self.orders) {
+            (_, None) => End::ParentDied,
+            (Some(code), _) => End::Exited(code),
+            (None, _) => End::Deadline,
         }
     }
-    end
+
+    /// Follows orders until `event`. Returns `None` if `limit` comes first, and at the moment when `elect run` dies.
+    async fn wait<T>(
+        &mut self,
+        event: impl AsyncFn(&mut Children) -> T,
+        limit: impl Fn(Stop) -> Instant,
+    ) -> Option<T> {
+        loop {
+            let order = async {
+                match &mut self.orders {
+                    Some(orders) => next(orders).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                happened = event(self.children) => return Some(happened),
+                order = order => match order {
+                    Some(Order::Extend(later)) => self.stop = later,
+                    Some(Order::PassOn(signal)) => signal.pass_on(self.children.main()),
+                    Some(Order::Start { .. }) => {}
+                    None => {
+                        self.orders = None;
+                        return None;
+                    }
+                },
+                () = until(limit(self.stop)) => return None,
+            }
+        }
+    }
 }
 
 /// `None` when the pipe is closed. Cancel safe.

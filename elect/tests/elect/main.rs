@@ -12,3 +12,5 @@ mod run;
 mod serve;
 mod supervised;
 mod support;
+mod surroundings;
+mod transparency;

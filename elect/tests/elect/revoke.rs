@@ -271,3 +271,22 @@ async fn as_process_1_it_passes_on_sigterm_and_ends_the_session_after_a_crash() 
     }
     Ok(())
 }
+
+/// The shell leaves the service to `elect revoke` as a child that is not COMMAND's.
+#[tokio::test]
+async fn a_service_that_was_started_before_it_is_neither_killed_nor_taken_for_dead() -> Result<()> {
+    let site = Site::any().await?;
+    let script = format!(
+        r#"timeout 60 "$@" &
+        exec {ELECT} revoke a.session -- sh -c 'until [ -e go ] || [ ! -d "$PWD" ]; do sleep 0.02; done'"#
+    );
+    let revoke = service(&site, &site.url(), &site.election("e"), "a", &["sh", "-c", &script, "sh"])?;
+    let leader = claiming(&site, 0).await?;
+    fs::write(site.folder.path().join("go"), "")?;
+    let ended = revoke.ended().await?;
+    let records = site.records(&site.election("e")).await?;
+    send(leader.pids[0], Signal::KILL)?;
+    assert_says(&ended, 0, "was not started by");
+    assert_eq!(records.len(), 1);
+    Ok(())
+}

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// A COMMAND that waits until the file `go` exists.
-const UNTIL_GO: &str = r#"echo started; until [ -e go ] || [ ! -d "$PWD" ]; do sleep 0.02; done"#;
+pub(crate) const UNTIL_GO: &str = r#"echo started; until [ -e go ] || [ ! -d "$PWD" ]; do sleep 0.02; done"#;
 
 /// A ticker that leads through `url`, and one that waits.
 async fn two_tickers(site: &Site, url: &str, election: &str) -> Result<(Running, Leader, Running)> {
@@ -31,14 +31,14 @@ async fn two_tickers(site: &Site, url: &str, election: &str) -> Result<(Running,
     Ok((first, leader, second))
 }
 
-fn shell(site: &Site, options: &[&str], script: &str) -> Command {
+pub(crate) fn shell(site: &Site, options: &[&str], script: &str) -> Command {
     let mut command = site.elect(&["run"]);
     command.args(options).args([&site.election("e"), "--", "sh", "-c", script]).env("ELECT", ELECT);
     command
 }
 
 /// The same command, started by `wrapper`.
-fn wrapped(wrapper: &[&str], command: &Command) -> Command {
+pub(crate) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
     let mut wrapped = Command::new("env");
     wrapped.args(wrapper).arg(command.get_program()).args(command.get_args());
     wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
@@ -232,6 +232,7 @@ async fn failures_have_exit_codes_of_their_own() -> Result<()> {
         (&["run", election, "--", "/dev/null"], 126, "Permission denied"),
         (&["run", election, "true"], 125, "-- <COMMAND>"),
         (&["run", "--grace", "1h", election, "--", "true"], 125, "raise the URL's ttl"),
+        (&["run", "--hold", "18446744073709551615s999999999ns1ns", election, "--", "true"], 125, "100 years"),
         (&["run", "--url", "consul://h", election, "--", "true"], 125, "unknown scheme"),
         (
             &["run", "--url", "zk://h?session_file=/no/such/file", election, "--", "true"],
@@ -267,14 +268,18 @@ async fn signals_end_the_wait_and_reach_the_command_which_leads_until_it_ends() 
     let site = Site::any().await?;
     let election = site.election("e");
     let script = format!("for s in TERM INT HUP USR1; do trap \"echo got $s\" $s; done; {UNTIL_GO}; exit 3");
-    let first = Running::start(&shell(&site, &["--hold", "1h"], &script))?;
+    // The tests may have been started with SIGINT ignored.
+    let start = |options: &[&str], script: &str| {
+        Running::start(&wrapped(&["--default-signal"], &shell(&site, options, script)))
+    };
+    let first = start(&["--hold", "1h"], &script)?;
     first.prints("started").await?;
-    for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
-        let waiting = Running::start(&shell(&site, &[], "echo ran"))?;
+    for signal in [Signal::INT, Signal::TERM] {
+        let waiting = start(&[], "echo ran")?;
         site.candidates(&election, 2).await?;
         waiting.signal(signal)?;
         let ended = waiting.ended().await?;
-        assert_eq!((ended.code, &*ended.stdout), (Some(code), ""));
+        assert_eq!((ended.signal, &*ended.stdout), (Some(signal.as_raw()), ""));
         assert_eq!(site.records(&election).await?.len(), 1);
     }
     for (signal, name) in [(Signal::USR1, "USR1"), (Signal::INT, "INT"), (Signal::TERM, "TERM")] {
@@ -285,10 +290,10 @@ async fn signals_end_the_wait_and_reach_the_command_which_leads_until_it_ends() 
     fs::write(site.folder.path().join("go"), "")?;
     assert_eq!(first.ended().await?.code, Some(3), "a request to stop also ends --hold");
 
-    let unreachable = Running::start(&shell(&site, &["--url", "raft://127.0.0.1:1?timeout=1h"], "true"))?;
+    let unreachable = start(&["--url", "raft://127.0.0.1:1?timeout=1h"], "true")?;
     until("a watchdog", PATIENCE, || async { Ok(child_of(unreachable.id()).ok()) }).await?;
     unreachable.interrupt()?;
-    assert_eq!(unreachable.ended().await?.code, Some(130));
+    assert_eq!(unreachable.ended().await?.signal, Some(Signal::INT.as_raw()));
     Ok(())
 }
 
@@ -302,8 +307,8 @@ async fn the_command_can_read_the_terminal_and_gets_ctrl_c_once() -> Result<()> 
     fs::write(site.folder.path().join("command"), command)?;
     let keys = r#"echo hello; until [ -s read ] || [ ! -d "$PWD" ]; do sleep 0.02; done; printf '\003'"#;
     let run = format!("exec {ELECT} run {} -- sh command", site.election("e"));
-    let mut terminal = Command::new("sh");
-    terminal.args(["-c", &format!("({keys}) | script -qec '{run}' /dev/null")]);
+    let mut terminal = Command::new("env");
+    terminal.args(["--default-signal", "sh", "-c", &format!("({keys}) | script -qec '{run}' /dev/null")]);
     let ended = finish(terminal.env("ELECT_URL", site.url()).current_dir(site.folder.path())).await?;
     assert_eq!(ended.code, Some(7), "{ended:?}");
     assert_eq!((lines(&site, "read"), lines(&site, "interrupts").len()), (vec!["hello".to_owned()], 1));

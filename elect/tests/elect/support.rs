@@ -4,6 +4,7 @@ use std::{
     collections::HashMap,
     fs::{self, File},
     ops::Deref,
+    os::unix::process::ExitStatusExt,
     process::{Command, Stdio},
     sync::{
         Arc, LazyLock, Weak,
@@ -175,6 +176,7 @@ pub(crate) struct Running {
 pub(crate) struct Ended {
     /// `None` if a signal ended it.
     pub(crate) code: Option<i32>,
+    pub(crate) signal: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
@@ -221,8 +223,13 @@ impl Running {
 
     pub(crate) async fn ended(&self) -> Result<Ended> {
         let status = until("a process to end", PATIENCE, || async { self.process.exit_status() }).await;
-        let code = status.with_context(|| self.output())?.code();
-        Ok(Ended { code, stdout: self.stdout(), stderr: self.stderr() })
+        let status = status.with_context(|| self.output())?;
+        Ok(Ended {
+            code: status.code(),
+            signal: status.signal(),
+            stdout: self.stdout(),
+            stderr: self.stderr(),
+        })
     }
 
     fn output(&self) -> String {

@@ -44,6 +44,10 @@ pub enum Tool {
     Cron,
     /// dpkg, strip and namespaces.
     Dpkg,
+    /// tini, with which `elect run` is compared.
+    Tini,
+    /// setcap and namespaces, for a process that `hidepid` hides from its own user.
+    HiddenProcesses,
     /// libfaketime, which gives a process a clock of its own.
     Faketime,
     /// The Postgres server.
@@ -73,6 +77,8 @@ impl Tool {
             Self::Systemd => "systemd in namespaces (requires root)",
             Self::Cron => "cron in namespaces (requires root)",
             Self::Dpkg => "dpkg in namespaces (requires root)",
+            Self::Tini => "tini",
+            Self::HiddenProcesses => "setcap in namespaces (requires root)",
             Self::Faketime => "libfaketime",
             Self::Postgres => "Postgres",
             Self::PgBouncer => "PgBouncer",
@@ -108,6 +114,8 @@ impl Tool {
             Self::Systemd => Self::Namespaces.is_present() && Path::new("/lib/systemd/systemd").exists(),
             Self::Cron => Self::Namespaces.is_present() && on_path("cron").and(faketime()).is_some(),
             Self::Dpkg => Self::Namespaces.is_present() && on_path("dpkg").and(on_path("strip")).is_some(),
+            Self::Tini => on_path("tini").is_some(),
+            Self::HiddenProcesses => Self::Namespaces.is_present() && on_path("setcap").is_some(),
             Self::Faketime => faketime().is_some(),
             Self::Postgres => postgres().is_some(),
             Self::PgBouncer => Self::Postgres.is_present() && on_path("pgbouncer").is_some(),
@@ -131,7 +139,9 @@ pub fn has(tool: Tool) -> bool {
     }
     let name = tool.name();
     let remedy = match tool {
-        Tool::Namespaces | Tool::Ipv6 | Tool::Systemd | Tool::Cron | Tool::Dpkg if !namespaces_allowed() => {
+        Tool::Namespaces | Tool::Ipv6 | Tool::Systemd | Tool::Cron | Tool::Dpkg | Tool::HiddenProcesses
+            if !namespaces_allowed() =>
+        {
             "run the tests as root"
         }
         Tool::MemoryCgroup => "run the tests as root, with the memory controller enabled",

@@ -148,6 +148,8 @@ pub(crate) const EVERYTHING: &[Need] = &[
     Need::program("systemd-analyze", &["systemd"]),
     Need::program("cron", &["cron"]),
     Need::program("python3", &["python3"]),
+    Need::program("tini", &["tini"]),
+    Need::program("setcap", &["libcap2-bin"]),
 ];
 
 /// Debian has a folder for each version.

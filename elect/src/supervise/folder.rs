@@ -1,0 +1,165 @@
+//! [`Folder`]: the temporary folder of `elect run`, which is restored if it is cleaned away.
+
+use std::{
+    env,
+    fs::{self, DirBuilder, Permissions},
+    io::{self, ErrorKind},
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread::{self, Thread},
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use election::clock::Instant;
+use election_core::backend::{Mutex, log_due};
+use rustix::process::geteuid;
+use tempfile::TempDir;
+
+use super::deadline_file;
+
+/// How often the folder is looked for while there is no deadline file.
+const RESTORED_WHILE_WAITING: Duration = Duration::from_secs(1);
+
+/// Holds the session file, unless the URL names one, and the deadline file. It is removed when dropped.
+pub(crate) struct Folder {
+    shared: Arc<Shared>,
+    /// Writes the deadline file, so that a slow disk delays only the file.
+    keeper: Thread,
+    _removal: TempDir,
+}
+
+struct Shared {
+    path: PathBuf,
+    /// In nanoseconds; 0 until the leadership begins.
+    deadline: AtomicU64,
+    /// Locked while folders are restored, so that none comes back after the end.
+    has_ended: Mutex<bool>,
+}
+
+impl Folder {
+    pub(crate) fn create() -> Result<Self> {
+        Self::in_first_parent(|_| Ok(()))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.shared.path
+    }
+
+    /// Writes the deadline file. If the folder has become unusable, moves to a new one, without the session file.
+    pub(crate) fn begin(&mut self, deadline: Instant) -> Result<()> {
+        if self.shared.begin(deadline).is_err() {
+            *self = Self::in_first_parent(|shared| shared.begin(deadline))?;
+        }
+        self.keeper.unpark();
+        Ok(())
+    }
+
+    /// Has the deadline file rewritten. Never blocks.
+    pub(crate) fn extend(&self, deadline: Instant) {
+        self.shared.deadline.store(deadline.as_nanos(), Ordering::SeqCst);
+        self.keeper.unpark();
+    }
+
+    /// Makes every later check fail.
+    pub(crate) fn end(&self) {
+        *self.shared.has_ended.lock() = true;
+        deadline_file::remove(self.path());
+    }
+
+    /// A container with a read-only root still has `/dev/shm`.
+    fn in_first_parent(prepare: impl Fn(&Shared) -> io::Result<()>) -> Result<Self> {
+        let create = |parent: &Path| {
+            let folder = tempfile::Builder::new().prefix("elect-").tempdir_in(parent)?;
+            // It becomes part of a URL.
+            let path = folder.path().to_str().ok_or(ErrorKind::InvalidFilename)?.into();
+            open_to_command(folder.path())?;
+            let shared = Shared { path, deadline: AtomicU64::new(0), has_ended: Mutex::new(false) };
+            prepare(&shared).map(|()| (folder, Arc::new(shared)))
+        };
+        let wanted = env::temp_dir();
+        let fallback =
+            |error| ["/dev/shm", "/tmp"].iter().find_map(|path| create(path.as_ref()).ok()).ok_or(error);
+        let (folder, shared) = create(&wanted).or_else(fallback).with_context(|| {
+            format!("cannot write to {}, /dev/shm or /tmp: set TMPDIR to a writable folder", wanted.display())
+        })?;
+        let kept = shared.clone();
+        let keeper = thread::Builder::new().name("folder".into()).spawn(move || kept.keep());
+        Ok(Self {
+            shared,
+            keeper: keeper.context("cannot start a thread")?.thread().clone(),
+            _removal: folder,
+        })
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+impl Shared {
+    fn begin(&self, deadline: Instant) -> io::Result<()> {
+        self.write(deadline)?;
+        self.deadline.store(deadline.as_nanos(), Ordering::SeqCst);
+        Ok(())
+    }
+
+    fn write(&self, deadline: Instant) -> io::Result<()> {
+        self.restore(&self.path)?;
+        self.restore(&deadline_file::own_folder(&self.path))?;
+        deadline_file::write(&self.path, deadline)
+    }
+
+    fn keep(&self) {
+        let mut written = 0;
+        loop {
+            let deadline = self.deadline.load(Ordering::SeqCst);
+            let kept = if deadline == 0 {
+                self.restore(&self.path)
+            } else if deadline == written && deadline_file::path(&self.path).exists() {
+                Ok(())
+            } else {
+                self.write(Instant::from_nanos(deadline)).map(|()| written = deadline)
+            };
+            if *self.has_ended.lock() {
+                return;
+            }
+            if let Err(error) = kept
+                && deadline != 0
+                && log_due("the deadline file cannot be written")
+            {
+                tracing::warn!(folder = ?self.path, %error, "cannot write the deadline file: `elect check` will fail");
+            }
+            thread::park_timeout(if deadline == 0 {
+                RESTORED_WHILE_WAITING
+            } else {
+                deadline_file::RESTORED_EVERY
+            });
+        }
+    }
+
+    /// Creates `folder` if it is missing.
+    fn restore(&self, folder: &Path) -> io::Result<()> {
+        if !folder.exists() {
+            let has_ended = self.has_ended.lock();
+            if !*has_ended && DirBuilder::new().mode(0o700).create(folder).is_ok() {
+                open_to_command(folder)?;
+            }
+        }
+        // In a shared /tmp, any user can take the name once it is free.
+        let found = fs::symlink_metadata(folder)?;
+        let is_ours = found.is_dir() && found.uid() == geteuid().as_raw();
+        if is_ours { Ok(()) } else { Err(io::Error::other("another user has replaced the folder")) }
+    }
+}
+
+/// COMMAND may run as another user.
+fn open_to_command(folder: &Path) -> io::Result<()> {
+    fs::set_permissions(folder, Permissions::from_mode(0o711))
+}

@@ -1,0 +1,212 @@
+//! `elect run` on a crowded or restricted machine, and beside processes that are not COMMAND's.
+
+use std::{
+    env,
+    fs::{self, File},
+    iter,
+    os::unix::fs::symlink,
+    path::Path,
+    process::{self, Command},
+};
+
+use anyhow::{Context, Result};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use testkit::{
+    Backend,
+    need::{self, Tool},
+    until,
+};
+
+use crate::{
+    run::{UNTIL_GO, shell, wrapped},
+    supervised::{ensure_dead, is_alive, lines, send, ticker, ticking},
+    support::{PATIENCE, Running, Site, finish},
+};
+
+/// Runs its arguments, `elect` first, as the user `$0`, who need not be able to reach that program's folder.
+const AS_USER: &str = r#"exec 9< "$1"; shift
+    exec setpriv --reuid "$0" --regid "$0" --clear-groups --pdeathsig keep /proc/self/fd/9 "$@""#;
+
+/// A user without processes. Tests that run at the same time take different `n`.
+fn unused_user(n: u32) -> String {
+    (1_000_000 + process::id() * 2 + n).to_string()
+}
+
+#[tokio::test]
+async fn a_credential_plugin_keeps_its_exit_status_and_its_agent() -> Result<()> {
+    let Some(site) = Site::on(Backend::Kubernetes).await? else { return Ok(()) };
+    let url = site.url();
+    let parameters = election_core::backend::url::parameters(url.split_once('?').context("no parameters")?.1);
+    let (_, path) = parameters.flatten().find(|(name, _)| *name == "kubeconfig").context("no kubeconfig")?;
+    let mut config: Value = serde_json::from_slice(&fs::read(path)?)?;
+    let version = "client.authentication.k8s.io/v1beta1";
+    let answer =
+        json!({ "apiVersion": version, "kind": "ExecCredential", "status": config["users"][0]["user"] });
+    // Its output stays open after its exit, so that a reaper of all children would come first.
+    let plugin = format!("sleep 60 > /dev/null 2>&1 & echo $! >> agents; echo '{answer}'; sleep 0.3 &");
+    config["users"][0]["user"] =
+        json!({ "exec": { "apiVersion": version, "command": "sh", "args": ["-c", plugin] } });
+    fs::write(site.folder.path().join("kubeconfig"), config.to_string())?;
+    let url = format!("{}&kubeconfig=kubeconfig", election_core::backend::url::without(&url, "kubeconfig"));
+
+    for (script, code) in [("exit 3", 3), ("kill -KILL $PPID; sleep 60", 75)] {
+        let ended = finish(&shell(&site, &["--url", &url], script)).await?;
+        assert!(ended.code == Some(code) && !ended.stderr.contains("left processes"), "{ended:?}");
+    }
+    for agent in lines(&site, "agents") {
+        assert!(is_alive(agent.parse()?));
+        send(agent.parse()?, Signal::KILL)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn processes_that_proc_hides_are_stopped_before_the_successor_starts() -> Result<()> {
+    if !need::has(Tool::HiddenProcesses) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let (link, url) = site.proxied().await?;
+    let hide = r#"set -e; cd /; mount -t proc -o hidepid=2 proc /proc; mount -t tmpfs none /mnt
+        cp /bin/sh /mnt/sh; PATH=$PATH:/usr/sbin:/sbin setcap cap_net_bind_service+ep /mnt/sh; exec "$@""#;
+    // A hidden grandchild with a hidden child. Both outlive SIGTERM.
+    let work = r#"trap "echo terminated" TERM; echo pid $$; i=0; while [ $((i += 1)) -lt 3000 ]; do sleep 0.02; done"#;
+    let script = r#"/mnt/sh -c '/mnt/sh -c "$WORK" & eval "$WORK"' &
+        while [ -e /proc/$!/stat ]; do sleep 0.02; done; echo hidden; wait"#;
+    let mut run = shell(&site, &["--url", &url], script);
+    run.env("WORK", work).env("TMPDIR", "/mnt");
+    let user = unused_user(0);
+    let first = Running::start(&wrapped(
+        &["unshare", "--mount", "sh", "-c", hide, "sh", "sh", "-c", AS_USER, &user],
+        &run,
+    ))?;
+    first.prints("hidden").await?;
+    let pids = until("both processes", PATIENCE, || async {
+        let output = first.stdout();
+        let pids: Vec<u32> =
+            output.lines().filter_map(|line| line.strip_prefix("pid ")?.parse().ok()).collect();
+        Ok((pids.len() == 2).then_some(pids))
+    })
+    .await?;
+    let _second = ticker(&site, &site.url(), &site.election("e"), "b")?;
+    link.sever();
+    ticking(&site, 0).await?;
+    ensure_dead(&pids).context("SAFETY BROKEN")?;
+    assert!(first.stdout().contains("terminated"), "{}", first.stdout());
+    Ok(())
+}
+
+#[tokio::test]
+async fn with_a_full_standard_error_a_standby_takes_its_turn_and_obeys_signals() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let full =
+        r#"mkfifo log.$$ && exec 3<> log.$$; dd if=/dev/zero of=log.$$ oflag=nonblock; exec "$@" 2>&3"#;
+    let start = |script: &str| {
+        Running::start(&wrapped(&["RUST_LOG=debug", "sh", "-c", full, "sh"], &shell(&site, &[], script)))
+    };
+    let leader = Running::start(&shell(&site, &[], UNTIL_GO))?;
+    leader.prints("started").await?;
+    let leaving = start("true")?;
+    site.candidates(&election, 2).await?;
+    leaving.signal(Signal::TERM)?;
+    assert_eq!(leaving.ended().await?.signal, Some(Signal::TERM.as_raw()));
+
+    let standby = start("trap 'exit 7' TERM; echo leading; sleep 60 & wait")?;
+    site.candidates(&election, 2).await?;
+    fs::write(site.folder.path().join("go"), "")?;
+    standby.prints("leading").await?;
+    standby.signal(Signal::TERM)?;
+    assert_eq!(standby.ended().await?.code, Some(7));
+    assert!(site.records(&election).await?.is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_standby_leads_whatever_has_become_of_its_temporary_folder() -> Result<()> {
+    let site = Site::any().await?;
+    let (election, tmp) = (site.election("e"), site.folder.path().join("tmp"));
+    type Change = fn(&Path) -> std::io::Result<()>;
+    let changes: [Change; 3] = [
+        |own| fs::remove_dir_all(own),
+        |own| fs::rename(own.with_file_name(""), own.with_file_name("../gone")),
+        // Another user takes the name.
+        |own| fs::remove_dir_all(own).and_then(|()| symlink("..", own)),
+    ];
+    for change in changes {
+        fs::create_dir_all(&tmp)?;
+        let leader = Running::start(&shell(&site, &[], "echo started; exec sleep 60"))?;
+        leader.prints("started").await?;
+        let script = r#""$ELECT" check && echo "$ELECT_DEADLINE_FILE""#;
+        let standby = Running::start(shell(&site, &[], script).env("TMPDIR", &tmp))?;
+        site.candidates(&election, 2).await?;
+        standby.pause()?;
+        change(&fs::read_dir(&tmp)?.next().context("no temporary folder")??.path())?;
+        standby.resume()?;
+        leader.signal(Signal::TERM)?;
+        let ended = standby.ended().await?;
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        assert!(!Path::new(ended.stdout.trim()).ancestors().nth(2).context("a folder")?.exists());
+        assert!(!site.folder.path().join("leading").exists() && !site.folder.path().join("ended").exists());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_folder_that_is_cleaned_under_a_leader_gets_its_files_back() -> Result<()> {
+    let site = Site::any().await?;
+    let script = r#"folder=${ELECT_DEADLINE_FILE%/*/*}; mv "$folder" cleaned
+        "$ELECT" check || echo 'TIMING: the deadline file is still missing'
+        until [ -s "$folder/session" ] || [ ! -d "$PWD" ]; do sleep 0.02; done; "$ELECT" check"#;
+    let ended = finish(&shell(&site, &[], script)).await?;
+    assert!(ended.stdout.is_empty(), "{}", ended.stdout);
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn any_limit_of_descriptors_or_threads_is_enough_or_is_named() -> Result<()> {
+    if !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let mut run = shell(&site, &[], "exit 3");
+    run.env("TMPDIR", "/dev/shm").current_dir("/");
+    let user = unused_user(1);
+    let files = [5, 8, 12, 16, 20, 24, 32].map(|limit| (format!("--nofile={limit}"), "ulimit -n"));
+    let threads = [1, 2, 3, 4, 5, 6, 8, 24].map(|limit| (format!("--nproc={limit}"), "ulimit -u"));
+    for limits in [&files[..], &threads] {
+        for (i, (limit, says)) in limits.iter().enumerate() {
+            let as_user = if *says == "ulimit -u" { &["sh", "-c", AS_USER, &user][..] } else { &[] };
+            let ended = finish(&wrapped(&[&["prlimit", limit], as_user].concat(), &run)).await?;
+            let is_named = ended.code == Some(125) && ended.stderr.contains(says) && i + 1 < limits.len();
+            assert!(
+                (is_named || ended.code == Some(3)) && !ended.stderr.contains("panic"),
+                "{limit}: {ended:?}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Not a test: a user of the library that has run out of descriptors.
+#[tokio::test]
+async fn exhausted_process() -> Result<()> {
+    let Ok(url) = env::var("EXHAUSTED_URL") else { return Ok(()) };
+    let files: Vec<File> = iter::from_fn(|| File::open("/dev/null").ok()).collect();
+    let error = election::connect(&url).await.err().context("connected without a descriptor")?;
+    assert!(error.to_string().contains("ulimit -n"), "{error}");
+    drop(files);
+    Ok(election::connect(&url).await?.close().await?)
+}
+
+#[tokio::test]
+async fn the_library_reports_that_its_runtime_cannot_start_and_tries_again() -> Result<()> {
+    let site = Site::any().await?;
+    let mut process = Command::new("prlimit");
+    process.arg("--nofile=64").arg(env::current_exe()?).args(["--exact", "surroundings::exhausted_process"]);
+    let ended = finish(process.env("EXHAUSTED_URL", site.url())).await?;
+    assert!(ended.code == Some(0) && ended.stdout.contains("1 passed"), "{ended:?}");
+    Ok(())
+}
