@@ -1,5 +1,6 @@
 //! `elect serve`.
 
+mod connections;
 mod http;
 mod tracker;
 
@@ -14,7 +15,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     exit,
-    options::{Global, Identity, Role, Shutdown},
+    options::{Global, Identity, Role, Shutdown, duration},
 };
 use tracker::Tracker;
 
@@ -52,7 +53,7 @@ pub(crate) struct Serve {
 }
 
 fn positive(text: &str) -> Result<Duration, &'static str> {
-    let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
+    let duration = duration(text).ok().filter(|duration| !duration.is_zero());
     duration.ok_or("give a time above zero with its unit, as in 500ms or 2s")
 }
 
@@ -73,7 +74,7 @@ impl Serve {
         let listener =
             listener.with_context(|| format!("cannot listen on {:?}: give another --listen", self.listen))?;
         tracing::info!("listening on http://{}", listener.local_addr()?);
-        tokio::spawn(axum::serve(listener, http::routes(trackers.clone(), metrics)).into_future());
+        tokio::spawn(connections::serve(listener, http::routes(trackers.clone(), metrics)));
         let work = async |coordinator: &dyn Coordinator, shutdown: Shutdown| {
             // A failure stops all elections as a shutdown does. Dropping them would resign while answers are still valid.
             let failed = watch::Sender::new(false);

@@ -10,6 +10,7 @@ mod psql;
 mod revoke;
 mod run;
 mod serve;
+mod serve_under_stress;
 mod supervised;
 mod support;
 mod surroundings;

@@ -26,7 +26,11 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start(site: &Site, arguments: &[&str]) -> Result<Self> {
-        let process = Running::start(site.elect(&["serve", "--listen", "127.0.0.1:0"]).args(arguments))?;
+        Self::of(site.elect(&["serve", "--listen", "127.0.0.1:0"]).args(arguments)).await
+    }
+
+    pub(crate) async fn of(command: &std::process::Command) -> Result<Self> {
+        let process = Running::start(command)?;
         let line = process.logs("listening on").await?;
         let address = line.split_once("http://").context("no address")?.1.to_owned();
         Ok(Self { process, address, client: Client::builder().no_proxy().build()? })
