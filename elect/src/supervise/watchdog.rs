@@ -171,6 +171,10 @@ impl Watchdog {
             Some(_) => End::Deadline,
             None => End::ParentDied,
         };
+        if children.any_left() {
+            let pids = children.signal_all(Signal::KILL);
+            tracing::warn!(event = "killed", ?pids, "the grace time is over: sent SIGKILL. --grace sets it");
+        }
         children.kill_all().await;
 
         if matches!(end, End::ParentDied) || parent_id() != self.parent {
@@ -213,10 +217,6 @@ impl Watch<'_> {
             let limit = |stop: Stop| stop.kill_at().min(graced);
             while Instant::now() < limit(self.stop) && self.wait(Children::all_ended, limit).await.is_none() {
             }
-        }
-        if self.children.any_left() {
-            let pids = self.children.signal_all(Signal::KILL);
-            tracing::warn!(event = "killed", ?pids, "the grace time is over: sent SIGKILL. --grace sets it");
         }
         match (code, self.orders) {
             (_, None) => End::ParentDied,
