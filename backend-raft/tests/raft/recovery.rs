@@ -8,6 +8,7 @@ use crate::common::{Cluster, TTL, WithTtl, candidate, config_of, elapsed, elect,
 use election_core::clock::Instant;
 use election_core::{Coordinator, ElectionName};
 use election_raft::RaftCoordinator;
+use testkit::proxy::Direction;
 
 /// Replicating these campaigns takes a second, and a single batch takes longer than an election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -24,6 +25,24 @@ async fn large_values_pass_slow_links_between_the_members() {
     });
     let won = futures::future::join_all(campaigns).await;
     won.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
+}
+
+/// The member's first batch takes longer than a connection may be silent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_catches_up_over_a_link_of_less_than_a_megabit() {
+    let mut cluster = Cluster::prepare("profile=wan");
+    let (members, links) = cluster.throttle(0).await;
+    cluster.form();
+    let follower = cluster.follower();
+    cluster.kill(follower);
+    let config = config_of(members).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
+    let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
+    for _ in 0..4 {
+        let candidate = candidate("c").with_value(vec![7; 64 * 1024]).unwrap();
+        elect(&*client.elector("e").unwrap(), candidate).await.resign().await.unwrap();
+    }
+    links[follower as usize - 1].throttle(Direction::ToServer, 80_000);
+    cluster.restart(follower);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LengthDelimitedCodecError};
 
-use super::limits::WRITE_TIMEOUT;
+use super::limits::{MIN_PROGRESS, WRITE_TIMEOUT};
 use super::protocol::Sender;
 use crate::host::Socket;
 
@@ -64,10 +64,19 @@ impl FrameReader {
         self.0.decoder_mut().set_max_frame_length(max_length);
     }
 
-    /// The next frame, which must be complete `within` this time. `None` at the end of the stream.
+    /// The next frame. `within` this time it must be complete, or have grown by [`MIN_PROGRESS`]. `None` at the end of
+    /// the stream.
     pub(crate) async fn next_frame(&mut self, within: Duration) -> io::Result<Option<BytesMut>> {
-        let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "read timed out: the peer is silent");
-        timeout(within, self.0.next()).await.map_err(silent)?.transpose().map_err(|error| {
+        let frame = loop {
+            let buffered = self.0.read_buffer().len();
+            if let Ok(frame) = timeout(within, self.0.next()).await {
+                break frame;
+            }
+            if self.0.read_buffer().len() < buffered + MIN_PROGRESS {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "read timed out: the peer is silent"));
+            }
+        };
+        frame.transpose().map_err(|error| {
             match error.get_ref().is_some_and(|inner| inner.is::<LengthDelimitedCodecError>()) {
                 true => {
                     invalid(format!("a message of more than {} bytes", self.0.decoder().max_frame_length()))

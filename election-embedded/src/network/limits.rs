@@ -26,8 +26,10 @@ pub(crate) const MAX_MEMBER_FRAME: usize = 8 * MIB;
 
 /// How long a handshake may take, TLS included.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A connection is closed if no complete frame arrives for this long.
+/// A connection is closed if for this long neither a complete frame arrives, nor [`MIN_PROGRESS`] of one.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// The bytes by which a large frame on a slow link differs from a peer that trickles to hold a connection.
+pub(crate) const MIN_PROGRESS: usize = 16 * KIB;
 /// A connection is closed if one write blocks for this long.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
