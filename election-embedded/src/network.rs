@@ -10,7 +10,7 @@
 //!
 //! | module | role |
 //! | --- | --- |
-//! | `cluster_client` | finds the leader among the `member_list`, and retries |
+//! | `cluster_client` | finds the leader among the `member_list`, and retries; checks that they are one group (`seed_reports`) |
 //! | `client` | talks to one node; reconnects (`connect`, `handshake`, `tls`) |
 //! | `client_connection` | matches responses to requests on one socket |
 //! | `frame`, `protocol` | the bytes and the messages |
@@ -31,6 +31,7 @@ pub mod limits;
 mod member_list;
 mod principal;
 pub mod protocol;
+mod seed_reports;
 pub(crate) mod tls;
 
 pub use client::{NodeClient, NodeClientConfig, VerifyPeer};

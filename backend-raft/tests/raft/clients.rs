@@ -37,6 +37,26 @@ async fn members_of_two_groups_in_one_list_are_refused() {
     tokio::join!(refused([&a.members[0], &b.members[1]]), refused([&b.members[0], &a.members[1]]));
 }
 
+/// No id has two addresses here: the groups have no id in common.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_list_that_spans_two_groups_with_different_ids_is_refused() {
+    let mut cluster = Cluster::start("profile=wan");
+    let fourth = format!("4@{}", cluster.free_address());
+    let alone =
+        cluster.start_url(&format!("raft://{fourth}?node=4&data={}", cluster.data(4).display()), "4.log");
+    alone.ready();
+    let mut config = cluster.client_config().with_ttl(TTL);
+    config.servers.push(fourth);
+    // On a busy machine the client may find out only after it has connected.
+    let refused = async {
+        let client = RaftCoordinator::connect(config).await?;
+        client.elector("e")?.campaign(candidate("c")).await?.lost().await;
+        client.elector("e")?.campaign(candidate("c")).await
+    };
+    let error = soon("refused", refused).await.unwrap_err();
+    assert!(error.to_string().contains("two groups"), "{error}");
+}
+
 /// The client's list mixes two groups. The second is unreachable at first, so the client notices only once it leads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_ends_when_the_list_turns_out_to_be_two_groups() {

@@ -22,7 +22,8 @@ use super::client_connection::{Reply, Subscription};
 use super::error::{CallError, ClusterError};
 use super::limits;
 use super::member_list::{Clients, MemberList};
-use super::protocol::{Answer, Failure, HandshakeError, Item, Request, Response, Status};
+use super::protocol::{Answer, Failure, HandshakeError, Item, Request, Response};
+use super::seed_reports::SeedReports;
 use super::tls::Security;
 use crate::state_machine::{Command, Member, NodeId};
 
@@ -277,7 +278,9 @@ impl ClusterClient {
         request: Request,
         time_left: Duration,
     ) -> Result<Reply, CallError> {
-        let within = self.attempt_timeout.min(time_left);
+        // A large value may take long on a slow link. If it were sent again, the copy would queue behind it, and take
+        // even longer. The session's renewals notice a member that hangs.
+        let within = if has_large_value(&request) { time_left } else { self.attempt_timeout.min(time_left) };
         let Some((_, node)) = self.local.as_ref().filter(|(own, _)| *own == target) else {
             return client.send(request, within).await;
         };
@@ -355,47 +358,61 @@ impl ClusterClient {
     }
 
     /// Checks that all seeds belong to one cluster, since two clusters would elect two leaders in each election.
-    /// Returns when every seed has answered once. A process with a local member skips this check, because the members
-    /// compare their lists: on Raft when they form the cluster, on Paxos in every handshake, this client's too.
+    /// Returns when all seeds have answered, and agree. A process with a local member skips this check, because the
+    /// members compare their lists: on Raft when they form the cluster, on Paxos in every handshake, this client's too.
     pub(crate) async fn verify_single_cluster(&self) {
-        let mut pending =
-            if self.local.is_some() { Clients::new() } else { self.members.temporary_seed_clients() };
-        // By member id: its address, and the seed that first reported it. Within one cluster an id never changes its
-        // address, so two addresses for one id mean two clusters.
-        let mut addresses = BTreeMap::<NodeId, (String, String)>::new();
-        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-        'rounds: while !pending.is_empty() {
-            let ask = |(id, seed): (NodeId, NodeClient)| async move {
-                (id, seed.call(Request::Status, self.attempt_timeout).await)
-            };
-            for (id, result) in future::join_all(pending.clone().into_iter().map(ask)).await {
-                let Ok(Response::Status(Status { members, .. })) = result else { continue };
-                // A seed that has not joined a cluster yet has nothing to compare.
-                let Some(seed) = pending.remove(&id).filter(|_| !members.is_empty()) else { continue };
-                let seed = seed.address();
-                for Member { id, address, .. } in members {
-                    let (known, first) =
-                        addresses.entry(id).or_insert_with(|| (address.clone(), seed.to_owned()));
-                    if *known != address {
-                        let why = format!(
-                            "{first} and {seed} belong to two groups (node {id} is at {known} in one and at {address} in \
-                             the other): list the members of only one group"
-                        );
-                        tracing::error!("elections are disabled, because they could have two leaders: {why}");
-                        self.two_clusters.set(why.into()).ok();
-                        // Signal a leader change: every stream then reopens, and so runs into this error.
-                        self.leader.send_modify(|_| {});
-                        break 'rounds;
-                    }
-                }
-            }
-            self.verified.cancel();
-            tokio::time::sleep(backoff.next_delay()).await;
+        if self.local.is_none()
+            && let Err(why) = self.compare_seeds().await
+        {
+            tracing::error!("elections are disabled, because they could have two leaders: {why}");
+            self.two_clusters.set(why.into()).ok();
+            // Signal a leader change: every stream then reopens, and so runs into this error.
+            self.leader.send_modify(|_| {});
         }
         self.verified.cancel();
     }
 
-    /// Waits briefly for the first round of [`verify_single_cluster`](Self::verify_single_cluster).
+    /// Asks the seeds for their members until they agree. Fails with the evidence if they belong to two clusters.
+    async fn compare_seeds(&self) -> Result<(), String> {
+        let mut reports = SeedReports::default();
+        let mut pending = Clients::new();
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+        let mut is_first_round = true;
+        loop {
+            self.members.keep_seed_clients(&mut pending, |id| !reports.agrees(id));
+            if pending.is_empty() {
+                return Ok(());
+            }
+            if !is_first_round {
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+            let ask = |(id, seed): (&NodeId, &NodeClient)| {
+                let (id, seed) = (*id, seed.clone());
+                let mut must_know = reports.unknown_to(id);
+                async move {
+                    // Without a confirmation, a seed that does not know a member may merely lag.
+                    if !must_know.is_empty()
+                        && seed.call(Request::Confirm, self.attempt_timeout).await.is_err()
+                    {
+                        must_know.clear();
+                    }
+                    (id, must_know, seed.call(Request::Status, self.attempt_timeout).await)
+                }
+            };
+            for (id, must_know, result) in future::join_all(pending.iter().map(ask)).await {
+                if let Ok(Response::Status(status)) = result {
+                    reports.add(id, pending[&id].address(), status, &must_know)?;
+                }
+            }
+            // Seeds that differ get a second round before the first session.
+            if !is_first_round || pending.keys().all(|id| reports.unknown_to(*id).is_empty()) {
+                self.verified.cancel();
+            }
+            is_first_round = false;
+        }
+    }
+
+    /// Waits briefly for the first result of [`verify_single_cluster`](Self::verify_single_cluster).
     pub(crate) async fn wait_verified(&self) {
         timeout(VERIFY_TIMEOUT, self.verified.cancelled()).await.ok();
     }
@@ -454,6 +471,14 @@ impl Retry {
             }
         }
     }
+}
+
+fn has_large_value(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Write { command: Command::Campaign { value, .. } | Command::SetValue { value, .. }, .. }
+            if value.len() > BYTES_PER_WRITE
+    )
 }
 
 /// An exceeded limit tells the user more than a later "not leader" or timeout.

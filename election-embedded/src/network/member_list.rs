@@ -57,9 +57,12 @@ impl MemberList {
         client
     }
 
-    /// Separate clients for the seeds, whose connections close when the result is dropped.
-    pub(super) fn temporary_seed_clients(&self) -> Clients {
-        self.seeds.iter().map(|(id, seed)| (*id, self.new_client(*id, seed.address()))).collect()
+    /// Makes `clients` hold a separate client for each seed that is `wanted`, and closes the connections of the others.
+    pub(super) fn keep_seed_clients(&self, clients: &mut Clients, wanted: impl Fn(NodeId) -> bool) {
+        clients.retain(|id, _| wanted(*id));
+        for (id, seed) in self.seeds.iter().filter(|(id, _)| wanted(**id)) {
+            clients.entry(*id).or_insert_with(|| self.new_client(*id, seed.address()));
+        }
     }
 
     pub(super) fn current(&self) -> Arc<Clients> {

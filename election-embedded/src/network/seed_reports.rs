@@ -1,0 +1,110 @@
+//! [`SeedReports`]: compares what the seeds (the configured member addresses) report about their group's members.
+//!
+//! Two things hold within one group, so a report that contradicts either shows two groups:
+//!
+//! - An id never changes its address.
+//! - An id is never forgotten. A member may lag and not know a new id yet, but not after a quorum has confirmed it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::protocol::Status;
+use crate::state_machine::{Member, NodeId};
+
+#[derive(Default)]
+pub(super) struct SeedReports {
+    /// Every member that any seed has reported.
+    members: BTreeMap<NodeId, Reported>,
+    /// The ids that each seed knew in its latest report.
+    known: BTreeMap<NodeId, BTreeSet<NodeId>>,
+}
+
+struct Reported {
+    address: String,
+    /// The address of the seed that reported it first.
+    by: String,
+}
+
+impl SeedReports {
+    /// Whether `seed` has reported, and knows every member that any other has reported.
+    pub(super) fn agrees(&self, seed: NodeId) -> bool {
+        self.known.contains_key(&seed) && self.unknown_to(seed).is_empty()
+    }
+
+    /// The reported members that `seed` did not know. Empty if it has not reported yet.
+    pub(super) fn unknown_to(&self, seed: NodeId) -> Vec<NodeId> {
+        let Some(known) = self.known.get(&seed) else { return Vec::new() };
+        self.members.keys().copied().filter(|id| !known.contains(id)).collect()
+    }
+
+    /// Adds the status of the seed at `address`. `must_know` are members that were reported before a quorum confirmed
+    /// this seed. Fails with the evidence if there are two groups.
+    pub(super) fn add(
+        &mut self,
+        seed: NodeId,
+        address: &str,
+        status: Status,
+        must_know: &[NodeId],
+    ) -> Result<(), String> {
+        // A seed that has not joined a group yet has nothing to compare.
+        if status.members.is_empty() {
+            return Ok(());
+        }
+        let two_groups = |first: &str, evidence: String| {
+            Err(format!(
+                "{first} and {address} belong to two groups ({evidence}): list the members of only one group"
+            ))
+        };
+        let mut known = BTreeSet::from_iter(status.used);
+        for Member { id, address: theirs, .. } in status.members {
+            known.insert(id);
+            let new = || Reported { address: theirs.clone(), by: address.into() };
+            let Reported { address: first, by } = self.members.entry(id).or_insert_with(new);
+            if *first != theirs {
+                return two_groups(
+                    by,
+                    format!("node {id} is at {first} in one and at {theirs} in the other"),
+                );
+            }
+        }
+        if let Some((id, Reported { by, .. })) =
+            self.members.iter().find(|(id, _)| must_know.contains(id) && !known.contains(id))
+        {
+            return two_groups(by, format!("node {id} is a member of one, and unknown to the other"));
+        }
+        self.known.insert(seed, known);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(members: &[NodeId], used: &[NodeId]) -> Status {
+        let member = |id: &NodeId| Member { id: *id, address: format!("h{id}:1"), votes: true };
+        Status { members: members.iter().map(member).collect(), used: used.to_vec(), ..Status::default() }
+    }
+
+    #[test]
+    fn a_seed_that_lags_behind_a_change_of_members_is_no_second_group() {
+        let mut reports = SeedReports::default();
+        reports.add(1, "h1:1", status(&[1, 2, 3], &[1, 2, 3]), &[]).unwrap();
+        reports.add(2, "h2:1", status(&[1, 2, 4], &[1, 2, 3, 4]), &[]).unwrap();
+        assert!(reports.agrees(2) && !reports.agrees(1) && !reports.agrees(3));
+        assert_eq!(reports.unknown_to(1), [4]);
+        // By the time that it is confirmed, node 4 has been removed again.
+        reports.add(1, "h1:1", status(&[1, 2], &[1, 2, 3, 4]), &[4]).unwrap();
+        assert!(reports.agrees(1));
+    }
+
+    #[test]
+    fn a_seed_is_compared_once_it_has_joined_a_group() {
+        let mut reports = SeedReports::default();
+        reports.add(1, "h1:1", status(&[1], &[1]), &[]).unwrap();
+        reports.add(2, "h2:1", status(&[], &[]), &[]).unwrap();
+        assert!(!reports.agrees(2));
+        reports.add(2, "h2:1", status(&[2], &[2]), &[]).unwrap();
+        let why = reports.add(2, "h2:1", status(&[2], &[2]), &reports.unknown_to(2)).unwrap_err();
+        assert!(why.starts_with("h1:1 and h2:1 belong to two groups (node 1 "), "{why}");
+    }
+}
