@@ -75,8 +75,12 @@ spec:
             - name: NODE
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
+            # The host names are the same in every namespace, and pods reuse addresses: only `cluster` tells groups apart.
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: { fieldPath: metadata.namespace }
             - name: ELECTION_URL
-              value: "paxos://billing-1.billing:7001,billing-2.billing:7001,billing-3.billing:7001?node=$(NODE)&listen=0.0.0.0:7001&ttl=2s&plaintext=yes"
+              value: "paxos://billing-1.billing:7001,billing-2.billing:7001,billing-3.billing:7001?node=$(NODE)&cluster=billing-$(NAMESPACE)&listen=0.0.0.0:7001&ttl=2s&plaintext=yes"
           ports:
             - { name: paxos, containerPort: 7001 }
             - { name: http, containerPort: 8080 }

@@ -7,13 +7,13 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_embedded::state_machine::{Incarnation, Member, NodeId, Outcome, Replica, State};
 use rand::RngExt;
 use tokio::sync::watch;
 
-use crate::clock::wall_micros;
 use crate::config::MAX_TTL;
 use crate::messages::{
     Answer, Ballot, Batch, Chosen, FoundingId, Index, MAX_BYTES, Proposal, Reply, Request, Seats,
@@ -35,8 +35,6 @@ const FOUNDING_GAP: Index = 1 << 20;
 pub(crate) struct Acceptor {
     id: NodeId,
     members: Vec<Member>,
-    /// Added to the wall clock in [`Answer::Joined`].
-    clock_offset: Index,
     replica: Replica,
     current: IncarnationState,
     /// When this id may last have voted. A new process must assume that its predecessor did so until it started.
@@ -69,19 +67,12 @@ struct IncarnationState {
 
 impl Acceptor {
     /// The acceptor of a process that starts at `now`.
-    pub(crate) fn new(
-        id: NodeId,
-        members: Vec<Member>,
-        clock_offset: Index,
-        replica: Replica,
-        now: Instant,
-    ) -> Self {
+    pub(crate) fn new(id: NodeId, members: Vec<Member>, replica: Replica, now: Instant) -> Self {
         let current = IncarnationState { incarnation: rand::rng().random(), ..Default::default() };
         let leader = watch::Sender::new(None);
         Self {
             id,
             members,
-            clock_offset,
             replica,
             current,
             last_vote: now,
@@ -258,7 +249,7 @@ impl Acceptor {
         if self.current.index.is_none() {
             self.follow(Ballot { founding, node: founder, ..Ballot::default() }, now);
         }
-        Answer::Joined { floor: (wall_micros() + self.clock_offset).max(self.highest + FOUNDING_GAP) }
+        Answer::Joined { floor: self.highest + FOUNDING_GAP }
     }
 
     /// Whether every lease that this id has helped to prove has run out. Promises prove none, so they do not count.
@@ -276,9 +267,10 @@ impl Acceptor {
         self.replica.install(State::default(), 0, Vec::new());
     }
 
-    /// Counts the silence from `now`, because a previous process of this id may have voted until then.
-    pub(crate) fn assume_vote(&mut self, now: Instant) {
-        self.last_vote = now;
+    /// Counts the silence from `until`, because another process may vote until then: a previous one of this id, or a
+    /// member with another list.
+    pub(crate) fn assume_vote(&mut self, until: Instant) {
+        self.last_vote = self.last_vote.max(until);
     }
 
     /// Notes an index that another member has heard of.
@@ -339,20 +331,27 @@ impl Acceptor {
             .map(|accepted| &accepted.batch)
     }
 
+    /// How long the batch that it has accepted in its current instance takes on a link of 1 Mbit/s. Where a link has
+    /// one queue for all connections, nothing else passes in that time.
+    pub(crate) fn batch_time(&self) -> Duration {
+        let bytes = self.current.accepted.as_ref().map_or(0, |accepted| accepted.batch.size());
+        Duration::from_micros(8 * bytes as u64)
+    }
+
     /// Lets the log grow to [`CATCH_UP_LOG_BYTES`] until the result is dropped.
     pub(crate) fn keep_log(&self) -> Arc<()> {
         self.catching_up.clone()
     }
 
-    /// About [`MAX_BYTES`] of the batches that were chosen after `index`; `None` if the log does not reach back to it.
-    pub(crate) fn chosen_after(&self, index: Index) -> Option<Vec<Arc<Batch>>> {
+    /// About `budget` bytes of the batches that were chosen after `index`; `None` if the log does not reach back to it.
+    pub(crate) fn chosen_after(&self, index: Index, budget: usize) -> Option<Vec<Arc<Batch>>> {
         if Some(index) >= self.current.index {
             return Some(Vec::new());
         }
         let first = self.current.log.binary_search_by_key(&index, |batch| batch.start).ok()?;
         let mut bytes = 0;
         let fits = |batch: &&Arc<Batch>| {
-            let fits = bytes < MAX_BYTES;
+            let fits = bytes < budget;
             bytes += batch.size();
             fits
         };

@@ -53,7 +53,7 @@ pub struct Config {
     /// Every member as `host:port` or `id@host:port`. Without an id, a member's id is its position in the list, from 1.
     /// All members must list the same ids with the same addresses, spelled alike.
     pub servers: Vec<String>,
-    /// The group's name. Processes that carry another one are refused.
+    /// The group's name. Processes that carry another one are refused. Give each group on a network its own.
     pub cluster: String,
     /// The member that this process embeds; without it the process is a client.
     pub node: Option<NodeConfig>,

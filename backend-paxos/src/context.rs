@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use election_core::backend::log_due;
 use election_core::clock::Instant;
 use election_embedded::network::{
@@ -18,11 +19,12 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use crate::acceptor::Acceptor;
+use crate::clock::wall_micros;
 use crate::config::{Config, NodeConfig};
-use crate::messages::{self, Message, Reply, Request};
+use crate::messages::{self, Index, Message, Reply, Request};
 
 /// How long one message may take. Suspicion and stepping down have timeouts of their own, so this one can be long.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The latest reply of each acceptor.
 pub(crate) type Replies = BTreeMap<NodeId, Reply>;
@@ -37,6 +39,8 @@ pub(crate) struct Context {
     pub(crate) replica: Replica,
     /// The other members.
     pub(crate) peers: BTreeMap<NodeId, NodeClient>,
+    security: Security,
+    clock_offset: Index,
     acceptor: Mutex<Acceptor>,
 }
 
@@ -44,24 +48,52 @@ impl Context {
     /// Must be called on the member's runtime.
     pub(crate) fn new(config: Config, own: &NodeConfig, security: &Security) -> Self {
         let id = own.id;
-        let list = config.group().by_id();
         let replica = Replica::default();
-        let boot = BootInfo { incarnation: 0, nonce: rand::rng().random(), commits: 0 };
-        let client = |(peer, address): (&NodeId, &String)| {
-            let client = NodeClient::new(NodeClientConfig {
-                address: address.clone(),
-                hello: Hello::new(&config.cluster_and_list(), Sender::Member { id, boot }, *peer),
-                security: security.clone(),
-                verify_peer: None,
-                runtime: Handle::current(),
-            });
-            (*peer, client)
+        let acceptor = Acceptor::new(id, config.voters(), replica.clone(), Instant::now());
+        let mut ctx = Self {
+            id,
+            ids: config.group().by_id().into_keys().collect(),
+            config,
+            boot: BootInfo { incarnation: 0, nonce: rand::rng().random(), commits: 0 },
+            replica,
+            peers: BTreeMap::new(),
+            security: security.clone(),
+            clock_offset: own.clock_offset(),
+            acceptor: Mutex::new(acceptor),
         };
-        let peers = list.iter().filter(|(peer, _)| **peer != id).map(client).collect();
-        let ids = list.keys().copied().collect();
-        let acceptor =
-            Acceptor::new(id, config.voters(), own.clock_offset(), replica.clone(), Instant::now());
-        Self { id, ids, config, boot, replica, peers, acceptor: Mutex::new(acceptor) }
+        let others = ctx.ids.iter().filter(|node| **node != id);
+        ctx.peers = others.map(|node| (*node, ctx.connect(*node, ctx.sender()))).collect();
+        ctx
+    }
+
+    /// How this member introduces itself.
+    pub(crate) fn sender(&self) -> Sender {
+        Sender::Member { id: self.id, boot: self.boot }
+    }
+
+    /// The listed address of a member.
+    pub(crate) fn address(&self, node: NodeId) -> String {
+        self.config.group().by_id().remove(&node).unwrap_or_default()
+    }
+
+    /// A client of a member, with a connection of its own. Must be called on the member's runtime.
+    pub(crate) fn connect(&self, node: NodeId, sender: Sender) -> NodeClient {
+        let cluster = match sender {
+            Sender::Member { .. } => self.config.cluster_and_list(),
+            Sender::Client => self.config.cluster.clone(),
+        };
+        NodeClient::new(NodeClientConfig {
+            address: self.address(node),
+            hello: Hello::new(&cluster, sender, node),
+            security: self.security.clone(),
+            verify_peer: None,
+            runtime: Handle::current(),
+        })
+    }
+
+    /// This member's wall clock plus its epoch, as an index.
+    pub(crate) fn clock(&self) -> Index {
+        wall_micros() + self.clock_offset
     }
 
     /// This member's acceptor.
@@ -85,19 +117,23 @@ impl Context {
         node: NodeId,
         message: &Message,
     ) -> Result<T, CallError> {
+        self.send_encoded(node, messages::encode(message)?).await
+    }
+
+    /// The same for a message that is encoded already.
+    pub(crate) async fn send_encoded<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        message: Bytes,
+    ) -> Result<T, CallError> {
         let peer = self.peers.get(&node).ok_or_else(|| messages::malformed("it names no other member"))?;
-        let request = network::Request::Peer(messages::encode(message)?);
-        match peer.call(request, CALL_TIMEOUT).await {
-            Ok(Response::Peer(bytes)) => Ok(messages::decode(&bytes)?),
-            Ok(other) => Err(messages::malformed(format!("{other:?}")).into()),
-            Err(error) => {
-                if matches!(error, CallError::Failure(Failure::Forbidden { .. })) && log_due("paxos refused")
-                {
-                    tracing::error!(node, %error, "a member refuses this one");
-                }
-                Err(error)
+        call(peer, message).await.inspect_err(|error| {
+            if matches!(error, CallError::Failure(Failure::Forbidden { .. } | Failure::Removed(_)))
+                && log_due("paxos refused")
+            {
+                tracing::error!(node, %error, "a member refuses this one");
             }
-        }
+        })
     }
 
     /// Sends a request to every acceptor, this member's included, again and again, until `decide` has a result.
@@ -125,5 +161,13 @@ impl Context {
             }
             calls.push(ask(node, (pause * 2).clamp(Duration::from_millis(1), self.config.heartbeat)));
         }
+    }
+}
+
+/// Sends an encoded [`Message`], and decodes its reply.
+pub(crate) async fn call<T: DeserializeOwned>(peer: &NodeClient, message: Bytes) -> Result<T, CallError> {
+    match peer.call(network::Request::Peer(message), CALL_TIMEOUT).await? {
+        Response::Peer(bytes) => Ok(messages::decode(&bytes)?),
+        other => Err(messages::malformed(format!("{other:?}")).into()),
     }
 }

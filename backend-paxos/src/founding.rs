@@ -2,7 +2,7 @@
 //!
 //! The founders cannot know what an earlier group has promised. So they wait until it cannot matter:
 //!
-//! 1. A process joins a founding only if its id has not voted for [`MAX_TTL`](crate::MAX_TTL). A new process counts
+//! 1. A process joins a founding only if its id has not voted for [`MAX_TTL`]. A new process counts
 //!    from its start. That limit is a constant, because no member remembers the settings of an earlier group.
 //! 2. It leaves its old group *when it joins*, and draws a new incarnation. If it stayed until the new group worked,
 //!    it could help the old one to a majority again in between.
@@ -17,26 +17,41 @@
 //! Rival founders need no ballots. An incarnation belongs to one founding, so the same argument covers them.
 //!
 //! All this assumes that an id's previous process has ended when the next one starts. Without a disk, nothing can tell
-//! a member that has restarted from one that runs twice.
+//! a member that has restarted from one that runs twice. It also assumes one member list. What a member can see of
+//! either, [`crate::address_check`] turns into a longer wait.
 
+use std::time::Duration;
+
+use election_core::backend::log_due;
 use election_core::clock::Instant;
+use election_embedded::network::{CallError, Failure};
 use election_embedded::state_machine::State;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use rand::RngExt;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::context::{Context, Replies};
-use crate::messages::{Answer, Ballot, Request, Seats};
+use crate::config::MAX_TTL;
+use crate::context::{Context, Replies, call};
+use crate::messages::{Answer, Ballot, Index, Message, Request, Seats, encode};
 use crate::metrics;
+
+/// Wall clocks that differ by less cannot lower the tokens, because a founding takes longer. In microseconds.
+const CLOCK_TOLERANCE: Index = MAX_TTL.as_micros() as Index / 2;
+/// How long a founder waits for a member's clock.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tries to found a group. Returns the ballot under which this member should propose its first batch.
 pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
+    let started = Instant::now();
+    let clock = group_clock(ctx).await?;
     let founding = rand::rng().random_range(1..=u64::MAX);
     let request = Request::Found { founding, founder: ctx.id };
     let own = ctx.handle(&request);
     (own.answer != Answer::Refused).then_some(())?;
     let decide = |replies: &Replies| {
         let mut seats = Seats::new();
-        let mut index = 0;
+        let mut index = clock;
         for (node, reply) in replies {
             if let Answer::Joined { floor } = reply.answer {
                 seats.insert(*node, reply.incarnation);
@@ -48,9 +63,62 @@ pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
         (includes_itself && ctx.is_majority(seats.len())).then_some((seats, index))
     };
     let (seats, index) = timeout(ctx.config.quorum_timeout(), ctx.gather(request, decide)).await.ok()?;
+    // After so long a pause, another group may have come and gone since the clocks were read.
+    (Instant::now() < started + MAX_TTL).then_some(())?;
     let ballot = Ballot { founding, round: 1, node: ctx.id, incarnation: own.incarnation };
     ctx.acceptor().install(ballot, index, seats, State::default(), Instant::now()).then_some(())?;
     tracing::info!(name: "paxos.founded", node = ctx.id, founding, index, "this member has founded a group");
     metrics::count(metrics::FOUNDINGS);
     Some(ballot)
+}
+
+/// The lowest wall clock that is not behind a majority of the members' clocks: of three, the median. A minority of
+/// clocks that are behind cannot lower it. A minority that are ahead raise it only if too few of the others answer.
+/// `None` if no majority answers.
+async fn group_clock(ctx: &Context) -> Option<Index> {
+    let message = encode(&Message::Clock).ok()?;
+    let ask = |peer| timeout(CLOCK_TIMEOUT, call::<Index>(peer, message.clone()));
+    let mut answers: FuturesUnordered<_> = ctx.peers.values().map(ask).collect();
+    let majority = ctx.ids.len() / 2 + 1;
+    let mut clocks = vec![ctx.clock()];
+    // Members of an older version do not tell their clocks. They raise the floor to them when they join.
+    let mut older = 0;
+    let differ = |clocks: &[Index]| clocks[clocks.len() - 1] - clocks[0] > CLOCK_TOLERANCE;
+    while (clocks.len() < majority || differ(&clocks))
+        && let Some(answer) = answers.next().await
+    {
+        match answer {
+            Ok(Ok(clock)) => clocks.push(clock),
+            Ok(Err(CallError::Failure(Failure::Forbidden { .. }))) => older += 1,
+            Ok(Err(_)) | Err(_) => {}
+        }
+        clocks.sort_unstable();
+    }
+    ctx.is_majority(clocks.len() + older).then_some(())?;
+    let clock = clocks[majority.min(clocks.len()) - 1];
+    if differ(&clocks) && log_due("paxos clocks") {
+        tracing::warn!(
+            ?clocks,
+            chosen = clock,
+            "the members' wall clocks differ (in microseconds, with their epochs), and a new group's tokens start at \
+             one of them: set the clocks, and give all members the same epoch"
+        );
+    }
+    Some(clock)
+}
+
+/// Warns while the tokens are ahead of this member's wall clock: nothing can tell any more once all members have
+/// restarted. Never returns.
+pub(crate) async fn watch_clock(ctx: &Context) {
+    loop {
+        sleep(CLOCK_TIMEOUT).await;
+        let ahead = ctx.acceptor().index().unwrap_or(0).saturating_sub(ctx.clock());
+        if ahead > CLOCK_TOLERANCE && log_due("paxos tokens ahead") {
+            tracing::warn!(
+                "the group's tokens are {} s ahead of this member's wall clock, and may fall if all members restart \
+                 within that time: set this clock if it is wrong, or else give every member a higher epoch",
+                ahead / 1_000_000
+            );
+        }
+    }
 }

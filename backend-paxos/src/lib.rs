@@ -31,12 +31,14 @@
 //! simulation checks safety from them.
 
 mod acceptor;
+mod address_check;
 mod backend;
 mod clock;
 mod config;
 mod context;
 mod engine;
 mod founding;
+mod link;
 mod member;
 mod messages;
 mod metrics;

@@ -18,7 +18,7 @@ use crate::config::{BACKEND, Config, MAX_TTL, NodeConfig, invalid};
 use crate::context::Context;
 use crate::engine::PaxosEngine;
 use crate::service::PaxosService;
-use crate::{metrics, takeover};
+use crate::{founding, metrics, takeover};
 
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -153,7 +153,9 @@ async fn run(
     let context = Arc::new(ServerContext { handler: service.clone(), security, limiter: limiter.clone() });
     tokio::join!(
         serve(listener, context, CancellationToken::new()),
-        takeover::run(ctx, engine),
+        takeover::run(ctx.clone(), engine, service.addresses.watch_rivals()),
+        service.addresses.run(),
+        founding::watch_clock(&ctx),
         report_gauges(&service, &limiter)
     );
 }

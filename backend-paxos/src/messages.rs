@@ -59,7 +59,11 @@ pub(crate) fn command_size(command: &Command) -> usize {
     size_of::<Command>() + command.size()
 }
 
-/// The limit for a batch, for the batches that a lagging acceptor gets at once, and for a chunk of the state, in bytes.
+/// A batch takes no further command once it has this many bytes. Renewals wait behind it, so it must pass a slow link
+/// quickly: with the largest value it takes a tenth of a second at 10 Mbit/s.
+pub(crate) const BATCH_BYTES: usize = 48 * 1024;
+
+/// The limit for the batches that a lagging acceptor gets at once, and for a chunk of the state, in bytes.
 pub(crate) const MAX_BYTES: usize = 1024 * 1024;
 
 /// A batch under a ballot.
@@ -116,7 +120,8 @@ pub(crate) enum Answer {
         /// The highest index that it has heard of, in any founding.
         highest: Index,
     },
-    /// To `Found`: it has left its group. The new one must not start below `floor`.
+    /// To `Found`: it has left its group. The new one must not start below `floor`, which is above all
+    /// indices that it knows of.
     Joined { floor: Index },
     /// Phase 1b, with the proposal that it has accepted in its current instance.
     Promised(Option<Proposal>),
@@ -149,6 +154,8 @@ pub(crate) enum Message {
     State(Chunk),
     /// Answered with `false` as soon as the recipient does not propose, or with `true` after a while.
     Follow,
+    /// Answered with the recipient's wall clock, as an [`Index`]. Older members refuse it.
+    Clock,
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Failure> {

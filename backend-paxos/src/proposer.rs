@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_embedded::network::Failure;
@@ -20,8 +21,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::acceptor::Acceptor;
 use crate::context::{Context, Replies};
+use crate::link::Link;
 use crate::messages::{
-    Answer, Ballot, Batch, Chosen, Index, MAX_BYTES, Message, Proposal, Reply, Request, Seats, command_size,
+    Answer, BATCH_BYTES, Ballot, Batch, Chosen, Index, Message, Proposal, Reply, Request, Seats, command_size,
 };
 use crate::{metrics, state_transfer};
 
@@ -61,6 +63,8 @@ struct Tally {
     votes: BTreeMap<NodeId, Vote>,
     /// The acceptors that are being sent the state.
     receiving: Seats,
+    /// When each acceptor last followed the ballot without voting: it was behind, or a large message was under way.
+    contacts: BTreeMap<NodeId, (Incarnation, Instant)>,
 }
 
 impl Tally {
@@ -95,7 +99,7 @@ pub(crate) async fn run(ctx: &Arc<Context>, ballot: Ballot, serve: impl FnOnce(A
     });
     let _step_down = proposer.stepped_down.clone().drop_guard();
     let propose = async {
-        let unfinished = timeout(ctx.config.quorum_timeout(), proposer.prepare(index)).await.ok()?;
+        let unfinished = timeout(proposer.patience(), proposer.prepare(index)).await.ok()?;
         let mut links: FuturesUnordered<_> = ctx.peers.keys().map(|node| proposer.link(*node)).collect();
         tokio::select! {
             biased;
@@ -172,7 +176,7 @@ impl Proposer {
                 bytes += command_size(&command);
                 commands.push(command);
                 waiters.push(waiter);
-                next = if bytes < MAX_BYTES { queue.try_recv().ok() } else { None };
+                next = if bytes < BATCH_BYTES { queue.try_recv().ok() } else { None };
             }
             let applicants: Seats = {
                 let tally = self.tally.borrow();
@@ -260,6 +264,14 @@ impl Proposer {
         Some(through)
     }
 
+    /// Records that an acceptor follows this ballot, if it does. That proves nothing, and only keeps the proposer going.
+    fn record_contact(&self, node: NodeId, reply: &Reply) {
+        if reply.promised == self.ballot {
+            self.tally
+                .send_modify(|tally| tally.contacts.extend([(node, (reply.incarnation, Instant::now()))]));
+        }
+    }
+
     async fn majority(&self, matches: impl Fn(&Vote) -> bool) {
         // The sender lives as long as self.
         self.tally.subscribe().wait_for(|tally| self.ctx.is_majority(tally.count(&matches))).await.ok();
@@ -274,15 +286,19 @@ impl Proposer {
         // Retains the log from the start of a state transfer until the peer votes or fails. If the log were trimmed
         // meanwhile, the peer would need another transfer.
         let mut kept_log = None;
+        let on_contact = |reply: &Reply| self.record_contact(node, reply);
+        let mut link = Link::new(ctx, node, self.ballot, &on_contact);
         loop {
             let sequence = *asked.borrow_and_update();
             let request = {
                 let acceptor = self.acceptor()?;
-                let batch = acceptor.accepted_under(self.ballot).filter(|batch| batch.end() > through);
-                let missed = acceptor.chosen_after(through).unwrap_or_default();
+                let missed = acceptor.chosen_after(through, link.budget()).unwrap_or_default();
+                // An acceptor that stays behind cannot vote, so the batch would only take up the link.
+                let reached = missed.last().map_or(through, |batch| batch.end());
+                let batch = acceptor.accepted_under(self.ballot).filter(|batch| batch.start == reached);
                 self.request(batch.cloned(), Chosen { index: acceptor.index()?, missed })
             };
-            let Ok(reply) = ctx.send::<Reply>(node, &Message::Paxos(request)).await else {
+            let Ok(reply) = link.send::<Reply>(&Message::Paxos(request)).await else {
                 kept_log.take();
                 sleep(ctx.config.heartbeat).await;
                 continue;
@@ -297,12 +313,13 @@ impl Proposer {
                 kept_log.take();
                 sleep(ctx.config.heartbeat).await;
             } else if let Some(index) = reply.index.filter(|index| self.can_send_batches_after(*index)) {
+                on_contact(&reply);
                 through = index;
             } else {
                 kept_log.replace(self.acceptor()?.keep_log());
                 let snapshot = state_transfer::Snapshot::of(&*self.acceptor()?, &ctx.replica)?;
                 self.tally.send_modify(|tally| tally.receiving.extend([(node, reply.incarnation)]));
-                let taken = snapshot.send(ctx, node).await;
+                let taken = snapshot.send(&mut link, node).await;
                 self.tally.send_modify(|tally| tally.receiving.retain(|receiver, _| *receiver != node));
                 match taken {
                     Some(index) => through = index,
@@ -313,33 +330,37 @@ impl Proposer {
     }
 
     fn can_send_batches_after(&self, index: Index) -> bool {
-        self.ctx.acceptor().chosen_after(index).is_some()
+        self.ctx.acceptor().chosen_after(index, 0).is_some()
     }
 
     /// Completes when no majority has been in contact for a while. The acceptors that this proposer still reaches must
     /// be free to follow another one, or to fall silent for a founding.
     async fn majority_lost(&self) {
-        // The timeout counts from `excused`: the start, or the last time that the majority depended on a state
-        // transfer.
+        // The timeout counts from `excused`: the start, or the last time that the majority depended on an acceptor
+        // that is still being sent what it needs to vote.
         let mut excused = Instant::now();
-        let patience = self.ctx.config.quorum_timeout();
         loop {
             sleep(self.ctx.config.heartbeat).await;
+            let patience = self.patience();
             let now = Instant::now();
             let tally = self.tally.borrow();
             let is_recent =
                 |vote: &Vote| vote.incarnation == self.ballot.incarnation || now < vote.received + patience;
             let voters = tally.count(is_recent);
             metrics::set(metrics::VOTERS, voters as u64);
-            // A state transfer can outlast the quorum timeout. Do not step down while its recipient is needed for a
-            // majority, or the transfer would restart forever.
-            let receiving = tally.receiving.iter().filter(|(node, incarnation)| {
-                tally.seats.get(node) == Some(incarnation) && !tally.votes.get(node).is_some_and(is_recent)
+            // A state transfer, a catch-up or one large message can outlast the timeout. Do not step down while its
+            // recipient is needed for a majority, or it would be sent again forever.
+            let loading = tally.seats.iter().filter(|(node, seated)| {
+                let is_in_contact =
+                    |(from, at): &(Incarnation, Instant)| from == *seated && now < *at + patience;
+                !tally.votes.get(node).is_some_and(is_recent)
+                    && (tally.receiving.get(node) == Some(seated)
+                        || tally.contacts.get(node).is_some_and(is_in_contact))
             });
             if self.ctx.is_majority(voters) {
                 continue;
             }
-            if self.ctx.is_majority(voters + receiving.count()) {
+            if self.ctx.is_majority(voters + loading.count()) {
                 excused = now;
             } else if now >= excused + patience {
                 return tracing::warn!(
@@ -348,6 +369,11 @@ impl Proposer {
                 );
             }
         }
+    }
+
+    /// How long it goes on without a majority.
+    fn patience(&self) -> Duration {
+        self.ctx.config.quorum_timeout() + self.ctx.acceptor().batch_time()
     }
 
     /// This member's acceptor, unless it has promised another ballot since.

@@ -1,12 +1,11 @@
 //! [`PaxosService`]: a member's request handler. It passes the messages of other members to the acceptor, and requests
 //! about sessions and elections to the [`ClientService`].
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{Mutex, log_due};
+use election_core::backend::log_due;
 use election_embedded::network::{
     Answer, BootInfo, Failure, HandshakeError, Hello, Identity, LocalNode, Principal, Request, Response,
     Security, Sender, Status,
@@ -19,6 +18,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::address_check::AddressCheck;
 use crate::config::LIST_SEPARATOR;
 use crate::context::Context;
 use crate::engine::{PaxosEngine, Role};
@@ -30,12 +30,11 @@ const FOLLOW_PERIOD: Duration = Duration::from_secs(1);
 
 pub(crate) struct PaxosService {
     pub(crate) ctx: Arc<Context>,
+    pub(crate) addresses: AddressCheck,
     engine: Arc<PaxosEngine>,
     clients: ClientService,
     reads: ReadIndex,
     snapshots: state_transfer::Receiver,
-    /// The last two processes that have spoken for each id, the latest first.
-    processes: Mutex<BTreeMap<NodeId, [u64; 2]>>,
     local_caller: ConnectionInfo,
     /// The member's runtime, on which in-process requests are served.
     runtime: Handle,
@@ -48,11 +47,11 @@ impl PaxosService {
         let reads = ReadIndex::start(engine.clone(), ctx.replica.clone(), patience);
         Self {
             clients: ClientService::new(engine.clone(), ctx.replica.clone(), reads.clone(), patience),
+            addresses: AddressCheck::new(ctx.clone()),
             ctx,
             engine,
             reads,
             snapshots: state_transfer::Receiver::default(),
-            processes: Mutex::default(),
             local_caller: ConnectionInfo::local(security),
             runtime: Handle::current(),
         }
@@ -78,7 +77,7 @@ impl PaxosService {
     }
 
     async fn serve_member(&self, id: NodeId, boot: BootInfo, request: Request) -> Result<Response, Failure> {
-        self.detect_duplicate(id, boot.nonce);
+        self.addresses.verify(id, boot.nonce).await?;
         match request {
             Request::Peer(message) => self.serve_message(decode(&message)?).await.map(Response::Peer),
             Request::Confirm => self.read_index().await.map(Response::Confirmed),
@@ -88,11 +87,16 @@ impl PaxosService {
 
     /// Refuses a member, and the client in its process, unless it has this member's list. Returns the `Hello` with the
     /// bare name of the cluster.
-    fn check_list(&self, hello: &Hello) -> Result<Hello, HandshakeError> {
+    fn check_list(&self, hello: &Hello, origin: &Result<Principal, String>) -> Result<Hello, HandshakeError> {
         let config = &self.ctx.config;
         let name = hello.cluster.split_once(LIST_SEPARATOR).map_or(hello.cluster.as_str(), |(name, _)| name);
         let has_member = name != hello.cluster || matches!(hello.sender, Sender::Member { .. });
         if has_member && name == config.cluster && hello.cluster != config.cluster_and_list() {
+            if let (Sender::Member { id, .. }, Ok(origin)) = (hello.sender, origin)
+                && origin.is_node(id)
+            {
+                self.addresses.met_other_list(id);
+            }
             let list = config.list();
             if log_due("paxos list") {
                 tracing::error!(
@@ -112,28 +116,12 @@ impl PaxosService {
         match message {
             Message::Paxos(request) => encode(&self.ctx.handle(&request)),
             Message::State(chunk) => encode(&self.snapshots.receive(&self.ctx, chunk).await?),
+            Message::Clock => encode(&self.ctx.clock()),
             Message::Follow => {
                 let stepped_down = self.engine.role(|role| matches!(role, Role::Follower));
                 encode(&timeout(FOLLOW_PERIOD, stepped_down).await.is_err())
             }
         }
-    }
-
-    /// Logs when a process speaks again after another one has spoken under its id. A living group counts only one of
-    /// the two, but each could take part in a founding.
-    fn detect_duplicate(&self, node: NodeId, process: u64) {
-        let mut processes = self.processes.lock();
-        let [latest, previous] = processes.entry(node).or_insert([process; 2]);
-        if process == *latest {
-            return;
-        }
-        if process == *previous && log_due("paxos duplicate") {
-            tracing::error!(
-                node,
-                "two processes run as one member: stop one, or a partition can give two leaders"
-            );
-        }
-        *previous = std::mem::replace(latest, process);
     }
 
     /// Has a majority confirm this member as the proposer, and returns its index.
@@ -203,7 +191,7 @@ impl Handler for PaxosService {
         origin: &Result<Principal, String>,
     ) -> Result<Principal, HandshakeError> {
         let Context { id, ids, config, .. } = &*self.ctx;
-        let principal = authenticate(&self.check_list(hello)?, origin, &config.cluster, *id)?;
+        let principal = authenticate(&self.check_list(hello, origin)?, origin, &config.cluster, *id)?;
         let node = match hello.sender {
             Sender::Member { id, .. } => Some(id),
             Sender::Client => principal.node(),

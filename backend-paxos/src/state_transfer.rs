@@ -12,7 +12,8 @@ use election_embedded::state_machine::{NodeId, Replica, State};
 
 use crate::acceptor::Acceptor;
 use crate::context::Context;
-use crate::messages::{Ballot, Chunk, Index, MAX_BYTES, Message, Seats, malformed};
+use crate::link::Link;
+use crate::messages::{Ballot, Chunk, Index, Message, Seats, malformed};
 
 /// A proposer's state at one index.
 pub(crate) struct Snapshot {
@@ -32,18 +33,19 @@ impl Snapshot {
     }
 
     /// Returns the snapshot's index if `node` has taken it.
-    pub(crate) async fn send(self, ctx: &Context, node: NodeId) -> Option<Index> {
+    pub(crate) async fn send(self, link: &mut Link<'_>, node: NodeId) -> Option<Index> {
         let Self { ballot, index, seats, state } = self;
         let encoded = blocking::run(move || state.encode().map_err(io::Error::other)).await;
         let mut rest = Bytes::from(encoded.ok()?);
         tracing::info!(node, index, bytes = rest.len(), "sending the state to a member");
         let mut offset = 0;
         while !rest.is_empty() {
-            let bytes = rest.split_to(rest.len().min(MAX_BYTES));
+            let bytes = rest.split_to(rest.len().min(link.budget()));
+            let end = offset + bytes.len();
             let chunk =
                 Chunk { ballot, index, seats: seats.clone(), offset, bytes, is_last: rest.is_empty() };
-            ctx.send::<bool>(node, &Message::State(chunk)).await.ok()?.then_some(())?;
-            offset += MAX_BYTES;
+            link.send::<bool>(&Message::State(chunk)).await.ok()?.then_some(())?;
+            offset = end;
         }
         Some(index)
     }

@@ -7,8 +7,10 @@ use std::time::Duration;
 use election_core::backend::log_due;
 use election_core::clock::Instant;
 use rand::RngExt;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::address_check::Rivals;
 use crate::config::MAX_TTL;
 use crate::context::{Context, Replies};
 use crate::engine::{PaxosEngine, Role};
@@ -22,7 +24,7 @@ enum Plan {
 }
 
 /// The life of a member: it follows a proposer, and when there is none it tries to become one. Never returns.
-pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>) {
+pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>, mut rivals: watch::Receiver<Rivals>) {
     let mut leader = ctx.acceptor().watch_leader();
     loop {
         let followed = *leader.borrow_and_update();
@@ -33,10 +35,14 @@ pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>) {
             }
             continue;
         }
+        let unrivalled = async {
+            rivals.wait_for(Rivals::is_empty).await.ok();
+            pre_vote(&ctx).await
+        };
         let plan = tokio::select! {
             biased;
             _ = leader.changed() => continue,
-            plan = pre_vote(&ctx) => plan,
+            plan = unrivalled => plan,
         };
         engine.set_role(Role::Candidate);
         let ballot = match plan {
@@ -44,7 +50,11 @@ pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>) {
             Plan::Found => founding::found(&ctx).await,
         };
         if let Some(ballot) = ballot {
-            proposer::run(&ctx, ballot, |proposer| engine.set_role(Role::Proposer(proposer))).await;
+            tokio::select! {
+                biased;
+                _ = rivals.wait_for(|rivals| !rivals.is_empty()) => {}
+                _ = proposer::run(&ctx, ballot, |proposer| engine.set_role(Role::Proposer(proposer))) => {}
+            }
         }
         if ctx.replica.serving().is_some() {
             tracing::info!(node = ctx.id, "this member is no longer the proposer");
@@ -68,7 +78,13 @@ async fn proposer_lost(ctx: &Context, ballot: Ballot) {
     let gone = async { while ctx.send(ballot.node, &Message::Follow).await.unwrap_or(false) {} };
     let silent = async {
         loop {
-            let due = ctx.acceptor().last_heard() + ctx.config.heartbeat * 3;
+            let due = {
+                let acceptor = ctx.acceptor();
+                // A new proposer sends the unfinished batch again, and so would the next one.
+                let is_sent_again = acceptor.accepted_under(ballot).is_none();
+                let sending = if is_sent_again { acceptor.batch_time() } else { Duration::ZERO };
+                acceptor.last_heard() + ctx.config.heartbeat * 3 + sending
+            };
             match due.saturating_duration_since(Instant::now()) {
                 Duration::ZERO => return,
                 left => sleep(left).await,

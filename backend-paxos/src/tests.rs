@@ -52,7 +52,7 @@ fn accept(round: u64, batch: Arc<Batch>) -> Request {
 }
 
 fn fresh() -> Acceptor {
-    Acceptor::new(1, Vec::new(), 0, Replica::default(), START)
+    Acceptor::new(1, Vec::new(), Replica::default(), START)
 }
 
 /// Gives member 1 the group's first state, and a seat in it.
@@ -231,8 +231,8 @@ fn the_log_is_kept_while_a_member_catches_up() {
     for _ in 0..6 {
         choose(&mut acceptor);
     }
-    assert!(acceptor.chosen_after(FIRST).is_some());
+    assert!(acceptor.chosen_after(FIRST, 0).is_some());
     drop(kept);
     choose(&mut acceptor);
-    assert!(acceptor.chosen_after(FIRST).is_none());
+    assert!(acceptor.chosen_after(FIRST, 0).is_none());
 }

@@ -19,7 +19,9 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group_and_have_no_volume(
     let container = &pod["containers"][0];
     assert!(container.contains_mapping_key("readinessProbe"));
     // A variable can refer only to earlier ones.
-    let (node, url) = (&container["env"][0], container["env"][1]["value"].as_str().unwrap());
+    let (node, url) = (&container["env"][0], container["env"][2]["value"].as_str().unwrap());
+    assert_eq!(container["env"][1]["name"].as_str(), Some("NAMESPACE"));
+    let url = url.replace("$(NAMESPACE)", "staging");
     assert_eq!(node["name"].as_str(), Some("NODE"));
     assert!(node["valueFrom"]["fieldRef"]["fieldPath"].as_str().unwrap().contains("pod-index"));
     let port = container["ports"][0]["containerPort"].as_integer().unwrap();
@@ -31,6 +33,7 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group_and_have_no_volume(
     for (id, ordinal) in (1..).zip(ordinals) {
         let config = url.replace("$(NODE)", &ordinal.to_string()).parse::<Config>().unwrap();
         assert_eq!(config.servers, addresses);
+        assert_eq!(config.cluster, "billing-staging");
         let own = config.node.unwrap();
         assert_eq!((own.id, own.listen), (id, Some(format!("0.0.0.0:{port}"))));
     }

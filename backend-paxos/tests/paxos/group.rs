@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// Far above every bound.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The warnings of all tests.
 static LOG: LazyLock<NamedTempFile> = LazyLock::new(|| {
@@ -30,24 +30,24 @@ static LOG: LazyLock<NamedTempFile> = LazyLock::new(|| {
     file
 });
 
-async fn logged(text: &str) -> Result<()> {
+pub(crate) async fn logged(text: &str) -> Result<()> {
     until(text, PATIENCE, || async { Ok(std::fs::read_to_string(LOG.path())?.contains(text).then_some(())) })
         .await
 }
 
-struct Group {
-    members: BTreeMap<u64, Member>,
-    ports: Vec<Port>,
+pub(crate) struct Group {
+    pub(crate) members: BTreeMap<u64, Member>,
+    pub(crate) ports: Vec<Port>,
 }
 
 impl Group {
     /// Reserves the addresses.
-    fn of(size: usize) -> Result<Self> {
+    pub(crate) fn of(size: usize) -> Result<Self> {
         LazyLock::force(&LOG);
         Ok(Self { members: BTreeMap::new(), ports: (0..size).map(|_| Port::lease()).collect::<Result<_>>()? })
     }
 
-    async fn founded(size: usize) -> Result<Self> {
+    pub(crate) async fn founded(size: usize) -> Result<Self> {
         let mut group = Self::of(size)?;
         for id in 1..=size as u64 {
             group.start(id).await?;
@@ -56,29 +56,29 @@ impl Group {
         Ok(group)
     }
 
-    fn addresses(&self) -> Vec<String> {
+    pub(crate) fn addresses(&self) -> Vec<String> {
         self.ports.iter().map(|port| port.address().to_string()).collect()
     }
 
     /// With timings for a busy machine.
-    fn config(&self, parameters: &str) -> Result<Config> {
+    pub(crate) fn config(&self, parameters: &str) -> Result<Config> {
         let url =
             format!("paxos://{}?ttl=5s&heartbeat=100ms&timeout=30s{parameters}", self.addresses().join(","));
         Ok(url.parse::<Config>()?)
     }
 
-    async fn start(&mut self, id: u64) -> Result<()> {
+    pub(crate) async fn start(&mut self, id: u64) -> Result<()> {
         self.members.insert(id, Member::start(&self.config(&format!("&node={id}"))?).await?);
         Ok(())
     }
 
-    async fn stop(&mut self, id: u64) -> Result<()> {
+    pub(crate) async fn stop(&mut self, id: u64) -> Result<()> {
         self.members.remove(&id).context("it does not run")?.shutdown().await;
         Ok(())
     }
 
     /// Waits until every running member has its seat, and returns the proposer.
-    async fn ready(&self) -> Result<u64> {
+    pub(crate) async fn ready(&self) -> Result<u64> {
         let mut proposer = 0;
         for member in self.members.values() {
             proposer = timeout(PATIENCE, member.ready()).await?;
@@ -86,12 +86,16 @@ impl Group {
         Ok(proposer)
     }
 
-    async fn client(&self) -> Result<Arc<PaxosCoordinator>> {
+    pub(crate) async fn client(&self) -> Result<Arc<PaxosCoordinator>> {
         Ok(PaxosCoordinator::connect(self.config("")?).await?)
     }
 }
 
-async fn lead(coordinator: &PaxosCoordinator, election: &str, candidate: Candidate) -> Result<Leadership> {
+pub(crate) async fn lead(
+    coordinator: &PaxosCoordinator,
+    election: &str,
+    candidate: Candidate,
+) -> Result<Leadership> {
     let elector = coordinator.elector(election)?;
     let campaign = async {
         loop {

@@ -1,5 +1,8 @@
 //! What is particular to Paxos, on groups inside this process. `testkit` runs the conformance laws and chaos.
 
+mod clocks;
 mod config;
 mod deploy;
 mod group;
+mod slow_links;
+mod two_groups;

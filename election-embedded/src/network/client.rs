@@ -60,6 +60,8 @@ struct Inner {
     config: NodeClientConfig,
     state: watch::Sender<State>,
     refused: Mutex<Option<HandshakeError>>,
+    /// The process at the other end of the latest connection.
+    process: Mutex<Option<BootInfo>>,
 }
 
 /// A client of one node. Clones share the connection.
@@ -69,7 +71,8 @@ pub struct NodeClient(Arc<Inner>);
 impl NodeClient {
     /// Creates a client without connecting.
     pub fn new(config: NodeClientConfig) -> Self {
-        Self(Arc::new(Inner { config, state: watch::Sender::new(State::Idle), refused: Mutex::default() }))
+        let state = watch::Sender::new(State::Idle);
+        Self(Arc::new(Inner { config, state, refused: Mutex::default(), process: Mutex::default() }))
     }
 
     /// The node's `host:port`.
@@ -168,6 +171,31 @@ impl NodeClient {
 
     /// Makes a new connection, and uses it from now on. A failure leaves the state unchanged.
     async fn connect(&self) -> Result<(), CallError> {
+        let (Transport { reader, writer, certificates }, boot) = self.open().await?;
+        let connection = Connection::start(reader, writer, self.0.config.hello.sender)?;
+        self.set_refused(None);
+        *self.0.process.lock() = Some(boot);
+        self.0.state.send_replace(State::Ready(connection.clone()));
+        if let Some(certificates) = certificates {
+            spawn(watch_certificates(Arc::downgrade(&self.0), Arc::downgrade(&connection), certificates));
+        }
+        Ok(())
+    }
+
+    /// Finds out which process answers at the node's address now, on a connection that is closed after its handshake.
+    /// If the connection in use leads to another process, that is closed too.
+    pub async fn identify(&self) -> Result<BootInfo, CallError> {
+        let (_, boot) = self.open().await?;
+        if let Some(connection) = self.open_connection()
+            && *self.0.process.lock() != Some(boot)
+        {
+            connection.close("another process answers at the node's address now".into());
+        }
+        Ok(boot)
+    }
+
+    /// Resolves the address, connects, and runs the handshake.
+    async fn open(&self) -> Result<(Transport, BootInfo), CallError> {
         let NodeClientConfig { address, hello, security, verify_peer, .. } = &self.0.config;
         let unreachable = |error: std::io::Error| CallError::Connection(error.to_string());
         let addresses = connect::resolve(address).await.map_err(unreachable)?;
@@ -177,18 +205,11 @@ impl NodeClient {
             if let Some(verify) = verify_peer {
                 verify(hello.target, boot).await.map_err(CallError::WrongDataDirectory)?;
             }
-            Ok(transport)
+            Ok((transport, boot))
         };
         let result =
             timeout(CONNECT_TIMEOUT, attempt).await.unwrap_or(Err(CallError::Timeout(CONNECT_TIMEOUT)));
-        let Transport { reader, writer, certificates } = result.inspect_err(|error| self.warn(error))?;
-        let connection = Connection::start(reader, writer, hello.sender)?;
-        self.set_refused(None);
-        self.0.state.send_replace(State::Ready(connection.clone()));
-        if let Some(certificates) = certificates {
-            spawn(watch_certificates(Arc::downgrade(&self.0), Arc::downgrade(&connection), certificates));
-        }
-        Ok(())
+        result.inspect_err(|error| self.warn(error))
     }
 
     /// Logs the connection errors that need an operator.

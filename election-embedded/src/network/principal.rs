@@ -48,7 +48,7 @@ impl Principal {
     }
 
     /// Whether it may act as member `id`.
-    pub(crate) fn is_node(&self, id: NodeId) -> bool {
+    pub fn is_node(&self, id: NodeId) -> bool {
         match self {
             Self::Certificate(identity) => *identity == Identity::Node(id),
             Self::Address(_) => true,

@@ -30,6 +30,7 @@
 //! Five members; more ballots, batches and foundings than the [`Bounds`] of the tests; two live processes under one id;
 //! a request that arrives after its proposer has begun another round; renewals beside a batch in flight (`raft_renewal`
 //! has those); liveness. The simulation has all of these but the two live processes.
+//! Neither has members whose lists differ, or whose names lead to another group (rules 14 to 16).
 
 mod state;
 mod tests;

@@ -1,0 +1,54 @@
+//! Wall clocks that are ahead at a founding. An `epoch` stands for one: it is added to the member's clock.
+
+use anyhow::{Result, bail};
+use election_core::{Candidate, Coordinator};
+use election_paxos::Member;
+use testkit::within;
+
+use crate::group::{Group, PATIENCE, lead, logged};
+
+/// Starts the first members of three. Member 1 is the first to found a group, and its clock is ahead.
+async fn with_one_clock_ahead(members: u64) -> Result<Group> {
+    let mut group = Group::of(3)?;
+    group.members.insert(1, Member::start(&group.config("&node=1&epoch=1")?).await?);
+    for id in 2..=members {
+        group.start(id).await?;
+    }
+    group.ready().await?;
+    Ok(group)
+}
+
+async fn restart_all(group: &mut Group) -> Result<()> {
+    for member in std::mem::take(&mut group.members).into_values() {
+        member.shutdown().await;
+    }
+    for id in 1..=3 {
+        group.start(id).await?;
+    }
+    group.ready().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_clock_of_three_that_was_ahead_does_not_lower_the_tokens_after_a_restart() -> Result<()> {
+    let mut group = with_one_clock_ahead(3).await?;
+    let before = lead(&*group.client().await?, "e", Candidate::new("a")?).await?.token();
+    restart_all(&mut group).await?;
+    let after = lead(&*group.client().await?, "e", Candidate::new("b")?).await?.token();
+    assert!(after > before, "{after} after {before}");
+    Ok(())
+}
+
+/// Of two clocks that differ, either may be the wrong one.
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_ahead_of_a_clock_are_reported_and_a_client_that_saw_them_refuses_lower_ones() -> Result<()> {
+    let mut group = with_one_clock_ahead(2).await?;
+    logged("the members' wall clocks differ").await?;
+    logged("ahead of this member's wall clock, and may fall if all members restart").await?;
+    let client = group.client().await?;
+    let leadership = lead(&client, "e", Candidate::new("a")?).await?;
+    restart_all(&mut group).await?;
+    within("the end of the leadership", PATIENCE, leadership.lost()).await?;
+    let Err(error) = client.elector("e")?.campaign(Candidate::new("a")?).await else { bail!("it leads") };
+    assert!(error.to_string().contains("its tokens are lower than before"), "{error}");
+    Ok(())
+}

@@ -1,0 +1,82 @@
+//! Large values on links where they take longer than any timeout between the members.
+
+use anyhow::Result;
+use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
+use election_paxos::{Config, Member, PaxosCoordinator};
+use futures::future::try_join_all;
+use testkit::proxy::{Direction, Proxy};
+use testkit::within;
+
+use crate::group::{Group, PATIENCE, lead};
+
+/// Three members that reach each other through proxies. Clients use the addresses of `group`.
+struct Proxied {
+    group: Group,
+    links: Vec<Proxy>,
+}
+
+impl Proxied {
+    /// Members 1 and 2 are up.
+    async fn founded() -> Result<Self> {
+        let group = Group::of(3)?;
+        let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;
+        let mut proxied = Self { group, links };
+        proxied.start(1).await?;
+        proxied.start(2).await?;
+        proxied.group.ready().await?;
+        Ok(proxied)
+    }
+
+    fn config(&self, parameters: &str) -> Result<Config> {
+        let mut config = self.group.config(parameters)?;
+        config.servers = self.links.iter().map(Proxy::endpoint).collect();
+        Ok(config)
+    }
+
+    async fn start(&mut self, id: u64) -> Result<()> {
+        let listen = &self.group.addresses()[id as usize - 1];
+        let member = Member::start(&self.config(&format!("&node={id}&listen={listen}"))?).await?;
+        self.group.members.insert(id, member);
+        Ok(())
+    }
+
+    fn throttle(&self, bytes_per_second: usize) {
+        self.links.iter().for_each(|link| link.throttle(Direction::ToServer, bytes_per_second));
+    }
+}
+
+/// Campaigns in so many elections at once, each time with the largest value.
+async fn lead_with_values(client: &PaxosCoordinator, elections: usize) -> Result<Vec<Leadership>> {
+    let candidate = Candidate::new("a")?.with_value(vec![7; MAX_VALUE_BYTES])?;
+    let names: Vec<_> = (0..elections).map(|number| format!("e{number}")).collect();
+    try_join_all(names.iter().map(|name| lead(client, name, candidate.clone()))).await
+}
+
+/// Together the values take three times as long as the proposer waits for a majority, and so does the state.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_burst_of_large_values_and_then_the_state_pass_a_slow_link() -> Result<()> {
+    let mut proxied = Proxied::founded().await?;
+    let (steady, bursting) = (proxied.group.client().await?, proxied.group.client().await?);
+    let leadership = lead(&steady, "steady", Candidate::new("b")?).await?;
+    proxied.throttle(200_000);
+    let _leaderships = lead_with_values(&bursting, 9).await?;
+    proxied.start(3).await?;
+    proxied.group.ready().await?;
+    leadership.check()?;
+    Ok(())
+}
+
+/// No batch is smaller than one command, and this one takes twice as long as the proposer waits for a majority.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_value_that_outlasts_the_timeouts_is_chosen_once() -> Result<()> {
+    let proxied = Proxied::founded().await?;
+    let client = proxied.group.client().await?;
+    let before = lead(&client, "before", Candidate::new("a")?).await?;
+    proxied.throttle(30_000);
+    let _leaderships = lead_with_values(&client, 1).await?;
+    let elector = client.elector("after")?;
+    let after = within("a campaign", PATIENCE, elector.campaign(Candidate::new("a")?)).await??;
+    let commands = after.token().get() - before.check()?.get();
+    assert!(commands == 2, "TIMING: {commands} commands or takeovers for two campaigns");
+    Ok(())
+}
