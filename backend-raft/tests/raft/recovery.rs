@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::common::admin::{admin, wait_until_idle};
-use crate::common::{Cluster, TTL, WithTtl, candidate, config_of, elapsed, elect, next_leader, soon, win};
+use crate::common::{
+    Cluster, TTL, WithTtl, candidate, config_of, elapsed, elect, eventually, next_leader, soon, win,
+};
 
 use election_core::clock::Instant;
 use election_core::{Coordinator, ElectionName};
@@ -27,7 +29,7 @@ async fn large_values_pass_slow_links_between_the_members() {
     won.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
 }
 
-/// The member's first batch takes longer than a connection may be silent.
+/// A full batch takes longer than a connection may be silent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_catches_up_over_a_link_of_less_than_a_megabit() {
     let mut cluster = Cluster::prepare("profile=wan");
@@ -37,12 +39,15 @@ async fn a_member_catches_up_over_a_link_of_less_than_a_megabit() {
     cluster.kill(follower);
     let config = config_of(members).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
     let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
-    for _ in 0..4 {
+    for _ in 0..10 {
         let candidate = candidate("c").with_value(vec![7; 64 * 1024]).unwrap();
         elect(&*client.elector("e").unwrap(), candidate).await.resign().await.unwrap();
     }
-    links[follower as usize - 1].throttle(Direction::ToServer, 80_000);
-    cluster.restart(follower);
+    links[follower as usize - 1].throttle(Direction::ToServer, 90_000);
+    cluster.start_node(follower);
+    let admin = admin(&cluster).await;
+    eventually("the member to catch up", async || admin.status().await.is_ready(follower).then_some(()))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
