@@ -103,6 +103,10 @@ impl Backend for Kubernetes {
         observe::list(self, name).await
     }
 
+    async fn confirm_leader(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<bool> {
+        observe::confirm_leader(self, name).await
+    }
+
     async fn follow(&self, _: &Sessions<Self>, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
         observe::follow(self, name, feed).await
     }

@@ -24,6 +24,8 @@ pub(crate) struct View {
     /// This counts from the *receipt* of the message that first showed its last renewal. The holder counts from before
     /// it sent that renewal, which is earlier.
     pub(crate) expires: Instant,
+    /// Until when the holder counts as seen alive: one TTL from the last message that did not show its last renewal yet.
+    pub(crate) confirmed_until: Instant,
     /// When the claim of the holder of a deleted Lease has certainly ended. We do not join a new Lease before that.
     pub(crate) not_before: Instant,
     /// The version in which we first saw this holder.
@@ -63,6 +65,7 @@ impl Election {
         let view = View {
             lease: Arc::default(),
             expires: never,
+            confirmed_until: never,
             not_before: never,
             holder_since: 0,
             revision: 0,
@@ -104,6 +107,7 @@ impl Election {
             if revision <= view.revision && read_sent.is_none_or(|sent| sent <= view.received) {
                 return false;
             }
+            let previous = (view.revision > 0).then_some(view.received);
             (view.revision, view.received) = (revision, now);
             let old = &view.lease;
             if (old.uid(), old.version) == (lease.uid(), lease.version) {
@@ -117,6 +121,7 @@ impl Election {
             }
             if !old.has_same_renewal(&lease) {
                 view.expires = now + self.outlast(&lease);
+                view.confirmed_until = previous.map_or(now, |previous| previous + self.outlast(&lease));
             }
             if !matches!(lease.holder, Some(Holder::Foreign(_))) || old.holder != lease.holder {
                 view.holder_since = lease.version;

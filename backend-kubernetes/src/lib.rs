@@ -34,6 +34,7 @@
 //! - **Takeover.** The first in the queue replaces a holder whose `renewTime` it has not seen change for that holder's
 //!   TTL, on its own clock. No wall clocks are compared. So a process that starts when no other is running waits one TTL
 //!   behind a dead leader, and observes it meanwhile, however long ago it died.
+//!   [`live_candidates`](election_core::Coordinator::live_candidates) waits to see whether it renews.
 //! - **Dead candidates** are removed from the queue by their neighbours, within two TTLs
 //!   (`dead_waiters_are_removed_with_their_leases_while_the_leader_leads`).
 //!

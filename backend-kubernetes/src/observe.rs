@@ -16,9 +16,12 @@ use crate::names::lease_name;
 use crate::session_leases;
 use crate::watch::LINGER;
 
-/// Returns the holder as a leader, unless it has only been named.
-fn leader(view: &View) -> Option<Leader> {
-    match view.lease.holder.as_ref()? {
+/// Returns the holder as a leader, unless it has only been named, or has expired.
+///
+/// A crashed leader without a successor is never removed. It counts as gone once a read, sent after its TTL, has shown no
+/// renewal: silence alone could be the watch's fault.
+fn leader(view: &View, read_sent: Instant) -> Option<Leader> {
+    match view.lease.holder.as_ref().filter(|_| read_sent < view.expires)? {
         Holder::Ours(record) => {
             let value = record.value.clone().unwrap_or_default().0;
             Some(Leader::new(record.id.clone(), Bytes::from(value), record.token?))
@@ -32,26 +35,51 @@ fn leader(view: &View) -> Option<Leader> {
     }
 }
 
-async fn read(backend: &Kubernetes, election: &Arc<Election>) -> Result<()> {
-    retry(backend.api.timeout).run(|| backend.limited(election.read())).await
+/// Brings the view up to date. Returns an instant before the read was sent.
+async fn read(backend: &Kubernetes, election: &Arc<Election>) -> Result<Instant> {
+    let sent = Instant::now();
+    retry(backend.api.timeout).run(|| backend.limited(election.read())).await?;
+    Ok(sent)
 }
 
 pub(crate) async fn list(backend: &Kubernetes, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
     let api = &backend.api;
-    // Not from `backend.elections`, which would start a watch.
-    let election = Election::new(lease_name(name.as_str()), api.clone(), backend.timing);
-    read(backend, &election).await?;
+    let name = lease_name(name.as_str());
+    // Only an election that is in use has timed its holder.
+    let used = backend.elections.find(&name);
+    let election = used.unwrap_or_else(|| Election::new(name, api.clone(), backend.timing));
+    let sent = read(backend, &election).await?;
     let view = election.view();
     let mut listed = Vec::new();
-    if let (Some(Holder::Foreign(_)), Some(leader)) = (&view.lease.holder, leader(&view)) {
+    if let Some(leader) = leader(&view, sent) {
         listed.push(CandidateStatus::new(leader.id, leader.value, Some(leader.token)));
     }
-    for record in view.lease.records() {
+    let named = view.lease.holder_record().filter(|holder| holder.token.is_none() && sent < view.expires);
+    for record in named.into_iter().chain(&view.lease.queue) {
         if let Some(value) = retry(api.timeout).run(|| session_leases::value(api, record)).await? {
-            listed.push(CandidateStatus::new(record.id.clone(), Bytes::from(value), record.token));
+            listed.push(CandidateStatus::new(record.id.clone(), Bytes::from(value), None));
         }
     }
     Ok(listed)
+}
+
+pub(crate) async fn confirm_leader(backend: &Kubernetes, name: &ElectionName) -> Result<bool> {
+    let election = backend.elections.get(name.as_str());
+    let mut views = election.views();
+    loop {
+        let sent = read(backend, &election).await?;
+        let view = views.borrow_and_update().clone();
+        let has_leader = leader(&view, sent).is_some();
+        if !has_leader || Instant::now() < view.confirmed_until {
+            // For the list or the campaign that follows.
+            election.keep_until(Instant::now() + LINGER);
+            return Ok(has_leader);
+        }
+        tokio::select! {
+            _ = views.changed() => {}
+            () = sleep_until(view.expires) => {}
+        }
+    }
 }
 
 pub(crate) async fn follow(backend: &Kubernetes, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
@@ -68,15 +96,12 @@ async fn publish(backend: &Kubernetes, election: &Arc<Election>, feed: &mut Lead
     let mut failures = backend.elections.failures();
     loop {
         let ticket = feed.begin_read();
-        let sent = Instant::now();
-        read(backend, election).await?;
+        let sent = read(backend, election).await?;
         // Ignore watch failures from before this read.
         failures.mark_unchanged();
         loop {
-            // A crashed leader without a successor is never removed. It counts as gone once a read, sent after its
-            // TTL, has shown no renewal: silence alone could be the watch's fault.
             let view = views.borrow_and_update().clone();
-            let leader = leader(&view).filter(|_| sent < view.expires);
+            let leader = leader(&view, sent);
             let has_leader = leader.is_some();
             feed.publish_read(ticket, leader)?;
             tokio::select! {

@@ -55,6 +55,11 @@ impl Elections {
         })
     }
 
+    /// Returns an election if it is in use. This starts no watch.
+    pub(crate) fn find(&self, lease: &str) -> Option<Arc<Election>> {
+        self.used.lock().get(lease).and_then(Weak::upgrade)
+    }
+
     pub(crate) fn failures(&self) -> watch::Receiver<Option<Error>> {
         self.failure.subscribe()
     }
@@ -140,8 +145,7 @@ impl Elections {
                 Err(_) => continue,
             };
             delivered = revision(lease.metadata.resource_version.as_deref())?;
-            let election = self.used.lock().get(&lease.name_any()).and_then(Weak::upgrade);
-            if let Some(election) = election {
+            if let Some(election) = self.find(&lease.name_any()) {
                 election.learn((!is_deleted).then_some(lease), delivered, None)?;
             }
         }

@@ -49,6 +49,10 @@ impl Backend for Postgres {
         observe::list(&*sessions.current(Operation::Observe).await?, election).await
     }
 
+    async fn confirm_leader(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        observe::confirm_leader(&*sessions.current(Operation::Observe).await?, election).await
+    }
+
     async fn follow(
         &self,
         sessions: &Sessions<Self>,

@@ -31,6 +31,7 @@
 //!
 //! A crashed process's session ends only after another process has watched it for a TTL. So a process that starts when no
 //! other is running waits one TTL behind a dead leader, and lists and observes it meanwhile, however long ago it died.
+//! [`live_candidates`](election_core::Coordinator::live_candidates) waits to see whether it renews.
 //!
 //! # The schema
 //!

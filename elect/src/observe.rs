@@ -11,7 +11,7 @@ use crate::{
     exit,
     options::{Global, Role},
     output,
-    state::{self, Leader, State},
+    state::{self, Leader, Queue, State},
 };
 
 /// Prints who leads, and then every change
@@ -49,9 +49,22 @@ impl Observe {
 }
 
 async fn print_changes(coordinator: &dyn Coordinator, election: &ElectionName, json: bool) -> Result<()> {
-    let mut states = state::follow(coordinator.elector(election.as_str())?);
+    let elector = coordinator.elector(election.as_str())?;
+    let mut states = state::follow(elector.clone());
     let mut last = None;
-    while let Some(state) = states.try_next().await? {
+    while let Some(mut state) = states.try_next().await? {
+        // A leader that is found at the start, or after an outage, may have died long ago.
+        if state.leader().is_some() && matches!(last, None | Some(State::Unknown)) {
+            let live = match coordinator.live_candidates(election.as_str()).await {
+                Err(error) if error.is_retryable() => State::Unknown,
+                listed => Queue::from(listed?).state,
+            };
+            if live != state {
+                state = live;
+                // The events that are on their way may be older than the list.
+                states = state::follow(elector.clone());
+            }
+        }
         if last.as_ref() != Some(&state) {
             let change = Change { at: Timestamp::now(), election: election.as_str(), state: &state };
             output::print(&if json { serde_json::to_string(&change)? } else { sentence(&change) })?;

@@ -15,7 +15,8 @@ const OBSERVE_AGAIN: Duration = Duration::from_secs(1);
 pub(crate) enum State {
     Elected(Leader),
     Vacant,
-    /// The service cannot be reached. The last leader is left out on purpose: it may have been replaced.
+    /// The service cannot be reached, or the leader has not been seen alive yet. The last leader is left out on purpose:
+    /// it may have been replaced.
     #[default]
     Unknown,
 }

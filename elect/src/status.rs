@@ -17,8 +17,8 @@ use crate::{
 ///
 /// The exit code is 0 if every election has a leader, and 1 if not. This command does not campaign.
 ///
-/// On PostgreSQL and Kubernetes a dead leader is listed until some process has waited or observed for a TTL. To monitor an
-/// election there, use `elect serve`.
+/// On PostgreSQL and Kubernetes it waits to see the leader renew: up to a third of the TTL, or all of it if the leader is
+/// dead.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
     /// The elections' names
@@ -37,7 +37,7 @@ impl Status {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         let coordinator = global.connect(Role::Observer).await?;
         let reads = self.elections.iter().map(ElectionName::as_str).map(async |election| {
-            anyhow::Ok(Report { election, queue: coordinator.candidates(election).await?.into() })
+            anyhow::Ok(Report { election, queue: coordinator.live_candidates(election).await?.into() })
         });
         let reports = try_join_all(reads).await?;
         // The session has no records, so it does no harm if it is left to expire.

@@ -131,7 +131,7 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     ///
     /// The list reflects every change to the queue that completed before the call. It includes candidates of other
     /// clients (`etcdctl elect`, Curator's `LeaderLatch`). This reads all records; to track only the leader, use
-    /// [`observe`](Elector::observe).
+    /// [`observe`](Elector::observe). To learn whether the leader is alive, use [`live_candidates`](Self::live_candidates).
     ///
     /// # Errors
     /// [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout) if the service cannot be reached
@@ -140,6 +140,20 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// # Cancel safety
     /// Cancel safe: it only reads.
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>>;
+
+    /// Like [`candidates`](Self::candidates), but lists no leader that has been dead for longer than its session lasts.
+    ///
+    /// PostgreSQL and Kubernetes expire nothing by themselves, so a process that has just started cannot tell a leader
+    /// from the record of one that died long ago. There this waits until the leader renews, which takes up to a third of
+    /// its TTL, or has not renewed for its whole TTL. An [observer](Elector::observe) that keeps running notices a later
+    /// death by itself, and so do the lists of its coordinator. On the other backends this does not wait.
+    ///
+    /// # Errors
+    /// As [`candidates`](Self::candidates).
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    async fn live_candidates(&self, name: &str) -> Result<Vec<CandidateStatus>>;
 
     /// Immediately ends all leaderships of this coordinator, then removes its records and its session from the service.
     ///

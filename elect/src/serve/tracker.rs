@@ -32,10 +32,13 @@ pub(super) struct Tracker {
 
 #[derive(Default)]
 struct Known {
+    backend: Option<&'static str>,
     /// The result of the latest read.
     read: Queue,
     /// When `read` becomes too old. That clock also counts the time in which this process or its machine was paused.
     read_expires: Option<clock::Instant>,
+    /// Whether the leader has been seen alive since the start or the last outage. Until then it is not reported.
+    is_confirmed: bool,
     /// This process's latest leadership, which may have ended.
     own: Option<LeadershipHandle>,
     /// Until when a client may act on an answer of `/leader`.
@@ -50,10 +53,14 @@ struct Known {
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Report {
     pub(super) election: String,
+    /// `None` until this process has a coordinator.
+    backend: Option<&'static str>,
     #[serde(flatten)]
     pub(super) queue: Queue,
     /// Whether this process leads.
     pub(super) leading: bool,
+    /// Whether the state is unknown only because the leader has not been seen alive yet.
+    confirming: bool,
     /// Since when the leader leads.
     #[serde(skip_serializing_if = "Option::is_none")]
     since: Option<Since>,
@@ -114,10 +121,14 @@ impl Tracker {
     /// Only reads are reported: they are linearizable, so they cannot overtake each other as a read and an event could.
     async fn keep_reading(&self, coordinator: &dyn Coordinator, refresh: Duration) -> Result<Infallible> {
         let mut states = state::follow(coordinator.elector(self.election())?);
+        self.update(|known| known.backend = Some(coordinator.backend_name()));
+        let confirm = || coordinator.live_candidates(self.election());
+        let mut confirmation = confirm();
+        let mut is_confirmed = false;
         loop {
             let expires = clock::Instant::now() + refresh + OVERDUE;
             let mut reading = coordinator.candidates(self.election());
-            let read = loop {
+            let read: Queue = loop {
                 match tokio::time::timeout(LOOK_EVERY, &mut reading).await {
                     Ok(Ok(candidates)) => break candidates.into(),
                     Ok(Err(error)) if error.is_retryable() => break Queue::default(),
@@ -125,8 +136,24 @@ impl Tracker {
                     Err(_) => self.update(|_| {}),
                 }
             };
-            self.update(|known| (known.read, known.read_expires) = (read, Some(expires)));
-            let changed = tokio::time::timeout(refresh, states.try_next()).await.unwrap_or(Ok(None))?;
+            let is_reachable = read.state != State::Unknown;
+            is_confirmed &= self.known.borrow().fresh_read().state != State::Unknown;
+            self.update(|known| {
+                known.read = read;
+                known.read_expires = Some(expires);
+                known.is_confirmed = is_confirmed;
+            });
+            let changed = tokio::select! {
+                changed = tokio::time::timeout(refresh, states.try_next()) => changed.unwrap_or(Ok(None))?,
+                confirmed = &mut confirmation, if !is_confirmed && is_reachable => {
+                    is_confirmed = match confirmed {
+                        Err(error) if !error.is_retryable() => return Err(error.into()),
+                        confirmed => confirmed.is_ok(),
+                    };
+                    confirmation = confirm();
+                    None
+                }
+            };
             // The observer has lost contact. Report that now, instead of waiting for the next read to time out.
             if changed == Some(State::Unknown) {
                 self.update(|known| known.read = Queue::default());
@@ -188,9 +215,15 @@ impl Tracker {
         // If the read disagrees about the leader, its queue is out of date too.
         let read = known.fresh_read();
         let waiting = if state == read.state { read.waiting.clone() } else { Vec::new() };
-        let queue = Queue { state, waiting };
-        let changes = known.changes.clone();
-        Report { election: self.election.to_string(), queue, leading: left.is_some(), since, changes }
+        Report {
+            election: self.election.to_string(),
+            backend: known.backend,
+            confirming: state == State::Unknown && read.state.leader().is_some() && !known.is_confirmed,
+            queue: Queue { state, waiting },
+            leading: left.is_some(),
+            since,
+            changes: known.changes.clone(),
+        }
     }
 
     /// Why this process could not lead now, if it were its turn.
@@ -242,14 +275,18 @@ impl Known {
     ///
     /// About its own leadership this process knows better than a read, which may be from before its start or its end.
     fn state(&self) -> (State, Option<Duration>) {
-        let Some(own) = &self.own else { return (self.fresh_read().state.clone(), None) };
-        if let Ok(deadline) = own.valid_until() {
+        if let Some(own) = &self.own
+            && let Ok(deadline) = own.valid_until()
+        {
             let candidate = state::Candidate::new(own.candidate().id().as_str(), own.candidate().value());
             let left = deadline.saturating_duration_since(own.now());
             return (State::Elected(Leader { candidate, token: own.token() }), Some(left));
         }
+        let ended = self.own.as_ref().map(LeadershipHandle::token);
         match &self.fresh_read().state {
-            State::Elected(leader) if leader.token == own.token() => (State::Unknown, None),
+            State::Elected(leader) if !self.is_confirmed || Some(leader.token) == ended => {
+                (State::Unknown, None)
+            }
             state => (state.clone(), None),
         }
     }

@@ -75,7 +75,7 @@ async fn the_page_is_live_escapes_values_fits_a_phone_and_names_no_leader_when_c
     let server = Server::start(&site, &["--url", &url, &election]).await?;
     let to_server = Proxy::to(&server.address).await?;
     let mut browser = Browser::open(&site, &to_server.endpoint()).await?;
-    assert_eq!(browser.shows(&["Live", &election, "No leader"]).await?, "No leader");
+    assert_eq!(browser.shows(&["Live", "on Raft", &format!("No leader in {election}")]).await?, "No leader");
 
     let (id, markup) = ("w".repeat(128), "<img src=x onerror=alert(1)>");
     let elector = election::connect(&site.url()).await?.elector(&election)?;

@@ -149,6 +149,30 @@ async fn no_old_leader_is_reported_during_an_outage(site: Site) -> Result<()> {
     Ok(())
 }
 
+// The other services expire a session by themselves.
+on_backends!(a_dead_leader_is_not_reported_as_leading: kubernetes = Kubernetes, postgres = Postgres);
+async fn a_dead_leader_is_not_reported_as_leading(site: Site) -> Result<()> {
+    let election = site.election("billing");
+    let first = Server::start(&site, &["--campaign", "--id", "first", &election]).await?;
+    first.leader(200, "first").await?;
+    let early = Server::start(&site, &[&election]).await?;
+    early.leader(503, "first").await?;
+    first.process.kill()?;
+    first.process.ended().await?;
+
+    let status = Running::start(&site.elect(&["status", &election]))?;
+    let observer = Running::start(&site.elect(&["observe", &election]))?;
+    let late = Server::start(&site, &[&election]).await?;
+    let report = Events::of(&late).await?.next(|report| report["state"] == "vacant").await?;
+    assert!(report["backend"].is_string() && !report.to_string().contains("first"), "{report}");
+    early.leader(503, "vacant").await?;
+    observer.prints("no leader").await?;
+    assert!(!observer.stdout().contains("first"), "{}", observer.stdout());
+    let status = status.ended().await?;
+    assert!(status.code == Some(1) && !status.stdout.contains("first"), "{status:?}");
+    Ok(())
+}
+
 /// Gets an answer from the leading sidecar, lets `end` it, and checks that the next leader waits for that answer.
 async fn outlasts_its_answer(
     sidecar: &Server,

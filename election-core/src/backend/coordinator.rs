@@ -142,6 +142,12 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
         listed.map_err(|error| error.within(B::BACKEND, Operation::Observe, name))
     }
 
+    async fn live_candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
+        let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
+        self.0.confirm_leader(&election).await?;
+        self.candidates(name).await
+    }
+
     async fn close(&self) -> Result<()> {
         self.0.sessions.close().await
     }

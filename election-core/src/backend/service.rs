@@ -65,6 +65,22 @@ pub trait Backend: SessionService + Sized {
         election: &ElectionName,
     ) -> impl Future<Output = Result<Vec<CandidateStatus>>> + Send;
 
+    /// Waits until an election's leader has been seen alive, and returns `true`; or until there is none, and returns
+    /// `false`. A leader that is found dead must not be listed or observed by the calls that follow.
+    ///
+    /// The default suits a service that expires sessions by itself, where a leader's record is its sign of life.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn confirm_leader(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+    ) -> impl Future<Output = Result<bool>> + Send {
+        let _ = (sessions, election);
+        async { Ok(true) }
+    }
+
     /// Watches an election for all its observers in the process. The future is dropped with the last observer. It must:
     ///
     /// - [publish](LeaderFeed::publish) each change that the service reports, in order;

@@ -92,6 +92,15 @@ pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, coun
     );
 }
 
+/// Gives the service the time to remove a crashed leader's record. Some never do while no process watches it.
+pub(super) async fn unwatched_expiry(fixture: &dyn Fixture, election: &ElectionName) {
+    let is_gone = || async {
+        sleep(QUIET).await;
+        fixture.records(election).await == 0
+    };
+    let _ = timeout(fixture.takeover_bound(), poll_until(is_gone)).await;
+}
+
 /// Campaigns and expects to win. For uncontested elections without earlier faults.
 pub(super) async fn lead(process: &dyn Process, election: &ElectionName) -> Leadership {
     Campaign::start(process, election).wins(HANG_TIMEOUT).await

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::fixture::{Fixture, Process};
 use super::helpers::{
     Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, cycle, drop_at_poll, eventually, lead,
-    records, setup, within,
+    records, setup, unwatched_expiry, within,
 };
 use crate::{Candidate, CandidateStatus, ElectionName, FencingToken, Kind, MAX_VALUE_BYTES};
 
@@ -71,6 +71,23 @@ pub async fn a_list_is_never_older_than_a_claim_before_it(fixture: &dyn Fixture)
             assert_eq!(list(&*watching, &election).await, []);
         }
     }
+}
+
+/// A process that has just started lists a leader as alive only if it is, even if no other process saw it die.
+pub async fn only_a_living_leader_is_listed_as_alive(fixture: &dyn Fixture) {
+    let ([first], election) = setup(fixture).await;
+    let live_tokens = async || {
+        let process = fixture.process().await;
+        let listed = process.coordinator().live_candidates(election.as_str());
+        let listed = within(HANG_TIMEOUT, "the living candidates", listed).await.expect("a list");
+        process.coordinator().close().await.expect("confirmed");
+        listed.iter().map(|candidate| candidate.token).collect::<Vec<_>>()
+    };
+    let leader = lead(&*first, &election).await;
+    assert_eq!(live_tokens().await, [Some(leader.token())]);
+    first.crash();
+    unwatched_expiry(fixture, &election).await;
+    assert_eq!(live_tokens().await, []);
 }
 
 /// A list is complete even if it is larger than one response of the service.

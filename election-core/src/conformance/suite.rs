@@ -120,6 +120,7 @@ macro_rules! conformance_tests {
             list_candidates Shared {
                 candidates_are_listed_in_the_order_of_the_queue
                 a_list_is_never_older_than_a_claim_before_it
+                only_a_living_leader_is_listed_as_alive
                 many_large_values_are_listed
                 a_list_dropped_anywhere_changes_nothing
                 listing_fails_in_bounded_time

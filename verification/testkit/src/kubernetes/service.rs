@@ -62,6 +62,9 @@ impl KubernetesService {
         let mut leases = Vec::new();
         for endpoint in servers.endpoints() {
             candidate.at(&endpoint).await_right(group, resource, verbs[0]).await?;
+            // A client ends with its runtime, and tests that share this service have one each.
+            let runtime = election_core::backend::runtime();
+            let _entered = runtime.enter();
             leases.push(Api::default_namespaced(admin.at(&endpoint).client()?));
         }
         Ok(Self { url: candidate.url()?, servers, ttl, admin, leases })
