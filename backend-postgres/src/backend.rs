@@ -9,7 +9,7 @@ use crate::campaign::Record;
 use crate::config::Config;
 use crate::database::Database;
 use crate::observe;
-use crate::session::{self, KnownEpoch, Session};
+use crate::session::{self, Known, Session};
 
 /// The coordinator on PostgreSQL: `PostgresCoordinator::connect(config)`.
 ///
@@ -21,7 +21,7 @@ pub type PostgresCoordinator = GenericCoordinator<Postgres>;
 #[derive(Debug)]
 pub struct Postgres {
     pub(crate) database: Arc<Database>,
-    pub(crate) epoch: KnownEpoch,
+    pub(crate) known: Arc<Known>,
 }
 
 impl Backend for Postgres {
@@ -29,7 +29,7 @@ impl Backend for Postgres {
     type Record = Record;
 
     async fn new(config: Config) -> Result<Self> {
-        Ok(Self { database: Arc::new(Database::new(config).await?), epoch: KnownEpoch::default() })
+        Ok(Self { database: Arc::new(Database::new(config).await?), known: Arc::default() })
     }
 
     fn options(&self) -> &SessionOptions {

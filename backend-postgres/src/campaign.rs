@@ -55,9 +55,15 @@ impl Record {
     async fn insert(&self) -> Result<Joined<(FencingToken, watch::Receiver<Status>)>> {
         let Self { session, election, candidate, serial, .. } = self;
         let arguments = format!("{serial}, '{election}', '{}', {}", candidate.id(), bytea(candidate.value()));
+        let highest = session.known.token.load(Ordering::SeqCst);
         let joined = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
         self.join_pending.store(false, Ordering::SeqCst);
         let token = FencingToken::new(joined.get(0)?);
+        if token.get() <= highest {
+            let evidence = format!("the token {token} was issued after the token {highest}");
+            return Err(session.end_epoch(Operation::Campaign, &evidence).await);
+        }
+        session.known.token.fetch_max(token.get(), Ordering::SeqCst);
         let status = if joined.flag(1)? { Status::Leading } else { Status::Waiting };
         let polls = session.watches.add(election, *serial, Some(token.get()), status);
         Ok(if status == Status::Leading { Joined::First(token) } else { Joined::Behind((token, polls)) })

@@ -65,11 +65,22 @@ impl Database {
     /// Arguments are literals, because only the simple query protocol sets the isolation level in the same round trip
     /// with every client and pooler. They are numbers, hexadecimal digits, or names of `[A-Za-z0-9._-]`.
     pub(crate) async fn call(&self, operation: Operation, call: &str) -> Result<Vec<Row>> {
+        self.call_after(operation, None, call).await
+    }
+
+    /// The same, after a call of `procedure` in the same transaction.
+    pub(crate) async fn call_after(
+        &self,
+        operation: Operation,
+        procedure: Option<&str>,
+        call: &str,
+    ) -> Result<Vec<Row>> {
         // The server must not keep waiting for a lock after we have given up.
         let wait = millis(self.timeout(operation));
         let schema = &self.schema;
+        let first = procedure.map(|procedure| format!("CALL {schema}.{procedure}; ")).unwrap_or_default();
         let sql = format!(
-            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = {wait}; SELECT * FROM {schema}.{call}"
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = {wait}; {first}SELECT * FROM {schema}.{call}"
         );
         self.run(operation, &sql).await
     }
@@ -95,6 +106,11 @@ impl Database {
     pub(crate) async fn connect(&self, operation: Operation) -> Result<()> {
         let Transport::Own { requests, .. } = &self.transport else { return Ok(()) };
         requests.connect(TimeLimit::start(operation, self.timeout(operation))).await
+    }
+
+    /// Whether notifications may arrive.
+    pub(crate) fn listens(&self) -> bool {
+        self.config.listen && matches!(self.transport, Transport::Own { .. })
     }
 
     /// If there are several servers, checks that they are one cluster and accept our credentials.
@@ -182,5 +198,5 @@ pub(crate) fn literal(number: Option<impl ToString>) -> String {
 
 fn malformed() -> Error {
     Error::new(Kind::Unexpected, Operation::Observe)
-        .with_message("a function of the schema returned an unexpected result: was the schema changed?")
+        .with_message("a function of the schema returned an unexpected result: apply Config::migration again")
 }

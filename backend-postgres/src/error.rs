@@ -9,13 +9,14 @@ pub(crate) const BACKEND: &str = "postgres";
 
 /// The SQLSTATEs that the functions in `schema.sql` raise.
 const SESSION_ENDED: &str = "EL001";
-const EARLIER_EPOCH: &str = "EL002";
+pub(crate) const EARLIER_EPOCH: &str = "EL002";
 const NOT_LEADER: &str = "EL003";
-const REJECTED_SETTING: &str = "EL004";
+pub(crate) const REJECTED_SETTING: &str = "EL004";
 const FOREIGN_TRANSACTION: &str = "EL005";
+const TABLES_IN_USE: &str = "EL006";
 
-/// The SQLSTATEs for a missing schema, function or table.
-pub(crate) const NO_SCHEMA: [&str; 3] = ["3F000", "42883", "42P01"];
+/// The SQLSTATEs for a missing schema, function or table, and for a `cluster` without its row.
+pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", "42883", "42P01", "P0002"];
 
 /// An error of a client library or of a [`Pool`](crate::Pool).
 pub type ClientError = Box<dyn StdError + Send + Sync>;
@@ -36,11 +37,16 @@ pub(crate) fn server_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<(S
     server_error(error.source()?)
 }
 
-pub(crate) fn has_code(error: &Error, codes: &[&str]) -> bool {
-    let code = error.downcast_ref::<DbError>().map(|error| error.code().code().to_owned());
+/// Returns the server's own message, if `error` has one of these SQLSTATEs.
+pub(crate) fn message_with_code<'a>(error: &'a Error, codes: &[&str]) -> Option<&'a str> {
+    let found = error.downcast_ref::<DbError>().and_then(|error| server_error(error));
     #[cfg(feature = "sqlx")]
-    let code = code.or_else(|| Some(server_error(error.downcast_ref::<sqlx::Error>()?)?.0));
-    code.is_some_and(|code| codes.contains(&code.as_str()))
+    let found = found.or_else(|| server_error(error.downcast_ref::<sqlx::Error>()?));
+    found.filter(|(code, _)| codes.contains(&code.as_str())).map(|(_, message)| message)
+}
+
+pub(crate) fn has_code(error: &Error, codes: &[&str]) -> bool {
+    message_with_code(error, codes).is_some()
 }
 
 pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
@@ -92,23 +98,38 @@ fn classify_pooler(code: &str, message: &str) -> Option<(Kind, &'static str)> {
 fn classify(code: &str) -> (Kind, &'static str) {
     match (code, code.get(..2).unwrap_or_default()) {
         (SESSION_ENDED, _) => (Kind::SessionLost, "campaign again"),
-        (EARLIER_EPOCH, _) => (
-            Kind::Unavailable,
-            "it is a former primary, an unrelated server, or was restored and needs a higher epoch_offset",
-        ),
-        (NOT_LEADER, _) => (Kind::NotLeader, "roll back, stop the work, and campaign again"),
-        (REJECTED_SETTING, _) => (Kind::InvalidConfig, "change the setting or migrate the schema"),
-        // Retryable: the pool's next connection may be clean.
-        (FOREIGN_TRANSACTION, _) => (Kind::Unavailable, "the pool returned a connection in a transaction"),
-        _ if NO_SCHEMA.contains(&code) => {
-            (Kind::InvalidConfig, "add create=yes to the URL, or apply Config::migration")
+        (EARLIER_EPOCH, _) => {
+            (Kind::Unavailable, "it is a former primary, an unrelated server, or was restored")
         }
+        (NOT_LEADER, _) => (Kind::NotLeader, "roll back, stop the work, and campaign again"),
+        (REJECTED_SETTING, _) => {
+            (Kind::InvalidConfig, "use the version of the library that migrated the schema")
+        }
+        (TABLES_IN_USE, _) => {
+            (Kind::InvalidConfig, "try again when no fenced transaction and no dump is running")
+        }
+        // Retryable: the pool's next connection may be clean.
+        (FOREIGN_TRANSACTION, _) => {
+            (Kind::Unavailable, "the pool must not return a connection that is in a transaction")
+        }
+        _ if NO_SCHEMA.contains(&code) => (
+            Kind::InvalidConfig,
+            "unless a restore is under way, start a process with create=yes in its URL, or apply Config::migration",
+        ),
+        // A table or function of the same name exists, or lacks a column.
+        ("42P07" | "42723" | "42703", _) => (
+            Kind::InvalidConfig,
+            "the schema holds other objects, or only a part of ours: choose another one, or drop it while no process runs",
+        ),
+        ("0A000", _) => (Kind::InvalidConfig, "this server lacks a feature of PostgreSQL: use another one"),
         ("3D000", _) => (Kind::InvalidConfig, "check the name of the database"),
         ("42501", _) | (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
         // lock_timeout, a cancelled statement, a deadlock or a serialization failure.
         ("55P03" | "57014", _) | (_, "40") => (Kind::Timeout, "retry"),
-        // Connections, a read-only server, resources, a standby, a shutdown, I/O.
-        (_, "08" | "25" | "53" | "55" | "57" | "58") => (Kind::Unavailable, "retry on a running primary"),
+        ("53300", _) => (Kind::Unavailable, "raise the limit on connections: each process needs two"),
+        (_, "53" | "54") => (Kind::Unavailable, "free that resource on the server, or raise its limit"),
+        // Connections, a read-only server, a standby, a shutdown, I/O.
+        (_, "08" | "25" | "55" | "57" | "58") => (Kind::Unavailable, "retry on a running primary"),
         _ => (Kind::Unexpected, "see the server's log"),
     }
 }
@@ -122,7 +143,9 @@ mod tests {
         for (kind, codes) in [
             (Kind::SessionLost, &["EL001"][..]),
             (Kind::NotLeader, &["EL003"]),
-            (Kind::InvalidConfig, &["EL004", "3F000", "42883", "42P01", "3D000"]),
+            (Kind::InvalidConfig, &["EL004", "EL006", "3F000", "42883", "42P01", "P0002", "3D000"]),
+            (Kind::InvalidConfig, &["42P07", "42723", "42703", "0A000"]),
+            (Kind::Unavailable, &["53100", "54000"]),
             (Kind::PermissionDenied, &["42501", "28P01", "28000"]),
             (Kind::Timeout, &["55P03", "57014", "40001", "40P01"]),
             (Kind::Unavailable, &["EL002", "EL005", "08P01", "25006", "53300", "55000", "57P01", "57P03"]),

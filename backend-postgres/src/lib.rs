@@ -8,7 +8,7 @@
 //! | queue | an election's rows in token order |
 //! | leadership | the first row, for as long as its session is proven |
 //! | fencing token | the epoch in the high bits, a number from a sequence in the low 44 |
-//! | epoch | the server's timeline plus an offset: it grows with every failover |
+//! | epoch | a number that grows with every failover, and every restore that is noticed |
 //! | fence | a lock on the leader's row: [`RecordFence`] |
 //! | observe | `LISTEN`, and one poll for all elections of the process |
 //!
@@ -26,12 +26,13 @@
 //! # }
 //! ```
 //!
-//! An uncontested campaign and a resignation take one round trip each. No clock of the database decides anything, and
+//! An uncontested campaign and a resignation take one round trip each. No clock of the database decides who leads, and
 //! no state is tied to a connection, so it works through a transaction pooler. The protocol is in `src/schema.sql`.
 //!
-//! A crashed process's session ends only after another process has watched it for a TTL. So a process that starts when no
-//! other is running waits one TTL behind a dead leader, and lists and observes it meanwhile, however long ago it died.
-//! [`live_candidates`](election_core::Coordinator::live_candidates) waits to see whether it renews.
+//! A crashed process's session ends only after other processes have watched it for a TTL, one after the other if they are
+//! short-lived. So a process that starts when no other is running waits one TTL behind a dead leader. If the database's
+//! clock says that the leader's last renewal is older than its TTL, lists, observers and `try_campaign` wait for the
+//! outcome too. [`live_candidates`](election_core::Coordinator::live_candidates) always waits to see a renewal.
 //!
 //! # The schema
 //!
@@ -44,6 +45,12 @@
 //! GRANT USAGE ON ALL SEQUENCES IN SCHEMA election TO app;
 //! ```
 //!
+//! The same SQL migrates a schema of format 1, while processes of either version run; `create=yes` does so if the role owns
+//! the schema. Until then this version works as the previous one did, and logs a warning.
+//!
+//! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. To raise that limit to
+//! 50 s, at any time: `UPDATE election.cluster SET max_ttl_ms = 50000`. Let the change reach the standbys before you use it.
+//!
 //! # Failover
 //!
 //! A promotion starts a new epoch. It ends all sessions, and no leader is elected for [`Config::max_ttl`]. Meanwhile
@@ -55,11 +62,25 @@
 //! not ensure that, because `c` can go on acknowledging after `b` is promoted. If the old primary keeps running with
 //! asynchronous replication, each server has its own leader, and the fence holds only within each server.
 //!
-//! Tokens can repeat after a restore from a backup or a volume snapshot, after the schema is dropped and created again,
-//! and if two standbys that share no WAL archive are promoted to the same timeline. In these cases, raise the epoch
+//! A server that does not tell its timeline begins an epoch at every start, because a failover then looks like a restart.
+//! Tokens grow there as long as a failover loses no commit.
+//!
+//! # Restores
+//!
+//! These begin an epoch too, so that leaders do not overlap:
+//!
+//! - a dump is restored, or the sequence is restarted;
+//! - the server has restarted and has another address or port, as a standby that was started without `standby.signal`;
+//! - a token is not above those in its queue, or those that its process has seen; or a leader finds a row ahead of its own.
+//!
+//! Nothing shows a new process that the server's files were set back at the same address, that the schema was dropped and
+//! created again, or that `setval` has lowered the sequence under an empty queue. Stop all processes before you do so.
+//!
+//! Tokens can repeat in those cases, after a restore of a backup from an earlier epoch or of one backup twice, and if two
+//! standbys that share no WAL archive are promoted to the same timeline. So after a restore, raise the epoch
 //! above every one that was ever used, and let the change reach the standbys before any process connects. The epoch of
-//! a token is `token >> 44`, and the limit is 524,287. If the highest was 100:
-//! `UPDATE election.cluster SET epoch_offset = 100`.
+//! a token is `token >> 44`; a promotion adds 16, and the limit is 524,287. If the highest was 100:
+//! `UPDATE election.cluster SET epoch_offset = 101`.
 
 mod backend;
 mod campaign;
@@ -75,6 +96,7 @@ mod passfile;
 mod poller;
 mod pool;
 mod session;
+mod timers;
 mod tls;
 mod watches;
 

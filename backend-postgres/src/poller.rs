@@ -3,23 +3,27 @@
 //! The database expires nothing by itself. A process times the sessions of its predecessors, of the leaders that it
 //! observes, and of its neighbours in id order. Notifications only make a poll happen sooner.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::clock::Instant;
-use election_core::{Backoff, Operation, Result};
+use election_core::{Backoff, Loss, Operation, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
 use crate::database::{Row, literal};
-use crate::session::{Session, outlast};
-use crate::watches::Status;
+use crate::error::{NO_SCHEMA, has_code};
+use crate::session::{Format, Session};
+use crate::watches::{Key, Status};
 
 /// How many neighbours a session times. So many dead sessions in a row expire together, not one TTL after another.
 const NEIGHBOURS: usize = 32;
+
+/// A session that has observed more elections than this subscribes to all.
+const SUBSCRIPTIONS: usize = 32;
 
 /// Polls until the future is dropped with its session.
 pub(crate) async fn run(session: &Session) {
@@ -27,8 +31,7 @@ pub(crate) async fn run(session: &Session) {
     let mut notifications = session.database.notifications.subscribe();
     let mut poller = Poller {
         session,
-        timers: HashMap::new(),
-        opens_epoch_at: session.opens_epoch_at,
+        subscribed: (session.format == Format::Current).then(BTreeSet::new),
         next: Instant::now(),
         retry: Backoff::new(interval / 64, interval),
     };
@@ -40,6 +43,10 @@ pub(crate) async fn run(session: &Session) {
         if let Err(error) = poller.poll(all).await {
             if session.state.valid().is_ok() && log_due(&error.reason()) {
                 tracing::warn!(%error, "a poll failed, retrying");
+            }
+            // The schema was dropped, and the leaders' rows with it.
+            if has_code(&error, &NO_SCHEMA) {
+                session.state.end(Loss::SessionExpired);
             }
             session.watches.unreachable();
             poller.next = Instant::now() + poller.retry.next_delay();
@@ -62,69 +69,93 @@ pub(crate) async fn run(session: &Session) {
 
 struct Poller<'a> {
     session: &'a Session,
-    timers: HashMap<i64, Timer>,
-    opens_epoch_at: Option<Instant>,
+    /// The elections that the server knows to be observed; `None` once it needs to be told nothing more.
+    subscribed: Option<BTreeSet<String>>,
     /// When to poll all watches again.
     next: Instant,
     retry: Backoff,
 }
 
-/// Times another session.
-#[derive(Clone, Copy)]
-struct Timer {
-    renewals: i64,
-    /// One TTL after the first response that showed `renewals` was received.
-    expires: Instant,
-}
-
 impl Poller<'_> {
     async fn poll(&mut self, all: bool) -> Result<()> {
         let session = self.session;
-        if self.opens_epoch_at.is_some_and(|at| Instant::now() >= at) {
-            session.call(Operation::Observe, "open_epoch", "").await?;
-            self.opens_epoch_at = None;
+        let opens_epoch_at = session.timers.lock().opens_epoch_at;
+        match opens_epoch_at {
+            Some(at) if Instant::now() >= at => {
+                session.call(Operation::Observe, "open_epoch", "").await?;
+                session.timers.lock().opens_epoch_at = None;
+            }
+            Some(at) => self.next = self.next.min(at),
+            None => {}
         }
-        self.next = self.next.min(self.opens_epoch_at.unwrap_or(self.next));
 
         let watches = session.watches.take(all);
         if watches.is_empty() && !all {
             return Ok(());
         }
+        self.subscribe(&watches).await?;
         let elections: Vec<_> = watches.iter().map(|((election, _), _)| format!("\"{election}\"")).collect();
         let tokens: Vec<_> = watches.iter().map(|(_, token)| literal(*token)).collect();
         let neighbours = if all { NEIGHBOURS } else { 0 };
         let arguments = format!("'{{{}}}', '{{{}}}', {neighbours}", elections.join(","), tokens.join(","));
-        let rows = session.call(Operation::Observe, "poll", &arguments).await?;
+        let rows = session.call_saving_timers(Operation::Observe, "poll", &arguments).await?;
         // Not when the request was sent: it may show a renewal that was sent after that.
         let received = Instant::now();
         session.polled.store(received.as_nanos(), Ordering::Relaxed);
 
         // The sessions to purge, each with the counter at which it has expired, if it has.
         let mut dead = HashMap::new();
-        let mut seen = HashMap::new();
+        let mut seen = HashSet::new();
+        let mut overtaken = None;
         for row in &rows {
-            if let Some((key, token)) = row.get::<usize>(0)?.checked_sub(1).and_then(|i| watches.get(i)) {
-                session.watches.update(key, status(row, token.is_some())?, row.optional(3)?);
+            let ahead = row.optional(3)?;
+            session.known.token.fetch_max(ahead.unwrap_or(0), Ordering::SeqCst);
+            if let Some((key, token)) = row.get::<usize>(0)?.checked_sub(1).and_then(|i| watches.get(i))
+                && session.watches.update(key, status(row, token.is_some())?, ahead)
+            {
+                overtaken = Some(&key.0);
             }
             let Some(other) = row.optional::<i64>(5)? else { continue };
             let renewals = row.get(6)?;
-            let ttl = outlast(row.get(7)?, session.state.timing().drift);
-            let running = self.timers.get(&other).filter(|timer| timer.renewals == renewals);
-            let timer = running.copied().unwrap_or(Timer { renewals, expires: received + ttl });
-            seen.insert(other, timer);
-            if other != session.id && received >= timer.expires {
+            let left_ms = row.get(7)?;
+            let expires = session.timers.lock().time(other, renewals, left_ms, received);
+            seen.insert(other);
+            if other != session.id && received >= expires {
                 dead.insert(other, Some(renewals));
             } else if row.flag(8)? {
                 dead.entry(other).or_insert(None);
             } else if other != session.id {
-                self.next = self.next.min(timer.expires);
+                self.next = self.next.min(expires);
             }
         }
         if all {
-            self.timers.clear();
+            session.timers.lock().retain(|other| seen.contains(&other));
         }
-        self.timers.extend(seen);
+        if let Some(election) = overtaken {
+            let evidence =
+                format!("the leader of {election} has a row ahead of its own, or its epoch is closed");
+            return Err(session.end_epoch(Operation::Observe, &evidence).await);
+        }
         self.expire(dead, all).await
+    }
+
+    /// Tells the server which notifications are of use, before the poll that they are to follow.
+    async fn subscribe(&mut self, watches: &[(Key, Option<u64>)]) -> Result<()> {
+        let Some(subscribed) = &mut self.subscribed else { return Ok(()) };
+        let observed = watches.iter().filter(|(_, token)| token.is_none()).map(|((election, _), _)| election);
+        let new: BTreeSet<_> = observed.filter(|election| !subscribed.contains(*election)).cloned().collect();
+        let listens = self.session.database.listens();
+        if !listens || subscribed.len() + new.len() > SUBSCRIPTIONS {
+            self.session.call(Operation::Observe, "subscribe", &format!("{listens}, NULL")).await?;
+            self.subscribed = None;
+        } else if !new.is_empty() {
+            let names: Vec<_> = new.iter().map(|election| format!("'{election}'")).collect();
+            self.session
+                .call(Operation::Observe, "subscribe", &format!("true, ARRAY[{}]", names.join(",")))
+                .await?;
+            subscribed.extend(new);
+        }
+        Ok(())
     }
 
     async fn expire(&mut self, dead: HashMap<i64, Option<i64>>, all: bool) -> Result<()> {

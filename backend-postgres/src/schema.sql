@@ -1,88 +1,170 @@
--- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 1.
--- Run this once, in one transaction. No function reads the database's clock to decide anything.
+-- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 2.
+-- Run this in one transaction. It creates the schema, or migrates one of format 1, also while processes of either
+-- format use it, and can be run again. The database's clock never decides who leads.
 
+-- The tables of format 1.
 DO $$ BEGIN
     -- CREATE SCHEMA IF NOT EXISTS would need the right to create schemas even if this one exists.
     IF to_regnamespace('@schema@') IS NULL THEN CREATE SCHEMA @schema@; END IF;
+    IF to_regclass('@schema@.cluster') IS NOT NULL THEN RETURN; END IF;
+    -- They may be an application's, and would be replaced below.
+    IF coalesce(to_regproc('@schema@.timeline'), to_regproc('@schema@.epoch'), to_regproc('@schema@.notify')) IS NOT NULL THEN
+        RAISE 'the schema @schema@ has a function named timeline, epoch or notify' USING ERRCODE = '42723';
+    END IF;
+
+    -- One row. The epoch is epoch_offset + timeline. After restoring a backup, raise epoch_offset.
+    CREATE TABLE @schema@.cluster (
+        singleton    boolean PRIMARY KEY DEFAULT true CHECK (singleton),
+        system_id    bigint NOT NULL,  -- system_id and timeline: as of the last session that was opened
+        timeline     bigint NOT NULL,
+        epoch_offset bigint NOT NULL,
+        open_epoch   bigint NOT NULL,  -- leaders are elected only while this is the current epoch
+        -- The longest TTL of any session, and so the wait before a new epoch is opened. It can be raised at any time.
+        -- Lower it only while no process is connected: a wait that is shorter than a session's TTL allows two leaders.
+        max_ttl_ms   bigint NOT NULL
+    );
+
+    -- A session is live if it has not ended and belongs to the current epoch.
+    CREATE TABLE @schema@.sessions (
+        id       bigint PRIMARY KEY,  -- random: a sequence could repeat after a failover
+        epoch    bigint NOT NULL,
+        ttl_ms   bigint NOT NULL,
+        renewals bigint NOT NULL DEFAULT 0,
+        ended    boolean NOT NULL DEFAULT false
+    ) WITH (fillfactor = 50);
+
+    -- The queues, in token order. A row without a token is a tombstone: see withdraw().
+    CREATE TABLE @schema@.candidates (
+        session  bigint NOT NULL REFERENCES @schema@.sessions ON DELETE CASCADE,
+        serial   bigint NOT NULL,
+        election text COLLATE "C",
+        token    bigint,
+        id       text,
+        value    bytea,
+        version  bigint NOT NULL DEFAULT 0,  -- of the value
+        ended    boolean NOT NULL DEFAULT false,
+        PRIMARY KEY (session, serial)
+    );
+    CREATE INDEX ON @schema@.candidates (election, token);
+
+    -- The low 44 bits of a token; the epoch is above them. With a cache, the numbers would not be in order.
+    CREATE SEQUENCE @schema@.numbers MAXVALUE 17592186044415 CACHE 1;
 END $$;
 
-CREATE FUNCTION @schema@.timeline() RETURNS bigint LANGUAGE sql AS $$
-    -- Not pg_control_checkpoint(), which still shows the old timeline after a promotion. Fails on a standby.
-    SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint
+-- Renewals queue behind a request for these locks, so it does not wait for a long fenced transaction.
+DO $$
+DECLARE
+    _lock_timeout text := current_setting('lock_timeout');
+BEGIN
+    FOR attempt IN 1..4 LOOP
+        BEGIN
+            PERFORM set_config('lock_timeout', '100ms', true);
+            LOCK @schema@.cluster, @schema@.sessions;
+            PERFORM set_config('lock_timeout', _lock_timeout, true);
+            RETURN;
+        EXCEPTION WHEN lock_not_available THEN
+            PERFORM pg_sleep(0.05);
+        END;
+    END LOOP;
+    RAISE 'open transactions hold the tables of the schema @schema@' USING ERRCODE = 'EL006';
+END $$;
+
+-- The columns of format 2. It has no new table, which would need new grants.
+ALTER TABLE @schema@.cluster
+    ADD IF NOT EXISTS sequence_file bigint,  -- of `numbers`, as of the last session that was opened
+    ADD IF NOT EXISTS started timestamptz,   -- started and address: the server that got the last request
+    ADD IF NOT EXISTS address text,
+    ADD IF NOT EXISTS timed_epoch bigint,    -- this epoch may be opened after left_ms: see save_timers()
+    ADD IF NOT EXISTS left_ms bigint;
+ALTER TABLE @schema@.sessions
+    ADD IF NOT EXISTS renewed timestamptz NOT NULL DEFAULT now(),  -- see is_overdue()
+    ADD IF NOT EXISTS timed_renewals bigint,  -- with this counter, the session expires after left_ms: see save_timers()
+    ADD IF NOT EXISTS left_ms bigint,
+    ADD IF NOT EXISTS listens boolean NOT NULL DEFAULT true,  -- listens and observes: see subscribe()
+    ADD IF NOT EXISTS observes text[];
+
+-- Returns 0 if a primary does not tell its timeline, as is reported of Amazon Aurora. Fails on a standby.
+CREATE OR REPLACE FUNCTION @schema@.timeline() RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+    -- Not pg_control_checkpoint(), which still shows the old timeline after a promotion.
+    RETURN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint;
+EXCEPTION WHEN object_not_in_prerequisite_state OR feature_not_supported THEN
+    IF pg_is_in_recovery() THEN RAISE; END IF;
+    RETURN 0;
+END $$;
+
+CREATE OR REPLACE FUNCTION @schema@.server_address() RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT format('%s port %s', inet_server_addr(), current_setting('port'))
 $$;
 
--- One row. The epoch is epoch_offset + the server's timeline. After restoring a backup, raise epoch_offset.
-CREATE TABLE @schema@.cluster (
-    singleton    boolean PRIMARY KEY DEFAULT true CHECK (singleton),
-    system_id    bigint NOT NULL,  -- system_id and timeline: as of the last session that was opened
-    timeline     bigint NOT NULL,
-    epoch_offset bigint NOT NULL,
-    open_epoch   bigint NOT NULL,  -- leaders are elected only while this is the current epoch
-    -- The longest TTL of any session, and so the wait before a new epoch is opened. Change it only while no process
-    -- is connected: a wait that is shorter than a running session's TTL allows two leaders.
-    max_ttl_ms   bigint NOT NULL
-);
-INSERT INTO @schema@.cluster
-SELECT true, system_identifier, @schema@.timeline(), 0, @schema@.timeline(), @max_ttl_ms@ FROM pg_control_system();
+-- If the row is missing although tokens were issued, the table was emptied, and a leader may still be valid.
+INSERT INTO @schema@.cluster (system_id, timeline, epoch_offset, open_epoch, max_ttl_ms)
+SELECT s.system_identifier, t, greatest(t, 1) - t, CASE WHEN n.is_called THEN 0 ELSE greatest(t, 1) END,
+       @max_ttl_ms@ FROM pg_control_system() s, @schema@.timeline() t, @schema@.numbers n
+ON CONFLICT DO NOTHING;
+UPDATE @schema@.cluster
+SET sequence_file = pg_relation_filenode('@schema@.numbers'), started = pg_postmaster_start_time(),
+    address = @schema@.server_address()
+WHERE sequence_file IS NULL;
 
--- A session is live if it has not ended and belongs to the current epoch.
-CREATE TABLE @schema@.sessions (
-    id       bigint PRIMARY KEY,  -- random: a sequence could repeat after a failover
-    epoch    bigint NOT NULL,
-    ttl_ms   bigint NOT NULL,
-    renewals bigint NOT NULL DEFAULT 0,
-    ended    boolean NOT NULL DEFAULT false
-) WITH (fillfactor = 50);
-
--- The queues, in token order. A row without a token is a tombstone: see withdraw().
-CREATE TABLE @schema@.candidates (
-    session  bigint NOT NULL REFERENCES @schema@.sessions ON DELETE CASCADE,
-    serial   bigint NOT NULL,
-    election text COLLATE "C",
-    token    bigint,
-    id       text,
-    value    bytea,
-    version  bigint NOT NULL DEFAULT 0,  -- of the value
-    ended    boolean NOT NULL DEFAULT false,
-    PRIMARY KEY (session, serial)
-);
-CREATE INDEX ON @schema@.candidates (election, token);
-
--- The low 44 bits of a token; the epoch is above them. With a cache, the numbers would not be in order.
-CREATE SEQUENCE @schema@.numbers MAXVALUE 17592186044415 CACHE 1;
-
-CREATE FUNCTION @schema@.notify() RETURNS trigger LANGUAGE plpgsql AS $$
+-- A notification only saves its receiver the wait for the next poll. But PostgreSQL commits the transactions that notify
+-- one at a time, and fails them if the queue is full, which all databases share. So few are sent.
+CREATE OR REPLACE FUNCTION @schema@.notify() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    _election text := coalesce(OLD.election, NEW.election);
+    _is_awaited boolean;
 BEGIN
-    IF coalesce(OLD.token, NEW.token) IS NOT NULL THEN
-        PERFORM pg_notify(TG_TABLE_SCHEMA, coalesce(OLD.election, NEW.election) || ' ' || coalesce(OLD.token, 0));
+    IF coalesce(OLD.token, NEW.token) IS NULL THEN
+        RETURN NULL;
+    ELSIF TG_OP = 'INSERT' OR current_setting('election.queue_is_locked', true) = 'on' THEN
+        -- The row's owner knows, and no join or subscription is under way.
+        _is_awaited := EXISTS (
+            SELECT FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
+            WHERE c.election = _election AND c.token > OLD.token AND s.listens
+        ) OR EXISTS (
+            SELECT FROM @schema@.sessions s WHERE s.listens AND coalesce(_election = ANY (s.observes), true));
+    ELSE
+        _is_awaited := EXISTS (SELECT FROM @schema@.sessions s WHERE s.listens);
+    END IF;
+    IF _is_awaited AND pg_notification_queue_usage() < 0.5 THEN
+        PERFORM pg_notify(TG_TABLE_SCHEMA, _election || ' ' || coalesce(OLD.token, 0));
     END IF;
     RETURN NULL;
 END $$;
-CREATE TRIGGER notify AFTER INSERT OR UPDATE OR DELETE ON @schema@.candidates
-    FOR EACH ROW EXECUTE FUNCTION @schema@.notify();
+DO $$ BEGIN
+    IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = '@schema@.candidates'::regclass AND tgname = 'notify') THEN
+        CREATE TRIGGER notify AFTER INSERT OR UPDATE OR DELETE ON @schema@.candidates
+            FOR EACH ROW EXECUTE FUNCTION @schema@.notify();
+    END IF;
+END $$;
 
-CREATE FUNCTION @schema@.epoch() RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+-- The recorded epoch, or a later one if the data may be from another time. open_session() then records that.
+CREATE OR REPLACE FUNCTION @schema@.epoch() RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 DECLARE
     _timeline bigint := @schema@.timeline();
     _epoch bigint;
 BEGIN
-    -- pg_upgrade and the restore of a dump start the timelines again: continue above the last recorded epoch.
-    SELECT c.epoch_offset + _timeline
-           + CASE WHEN c.system_id = s.system_identifier AND c.timeline <= _timeline THEN 0 ELSE c.timeline END
-    INTO STRICT _epoch FROM @schema@.cluster c, pg_control_system() s WHERE c.singleton;
+    SELECT c.epoch_offset + c.timeline + CASE
+        -- pg_upgrade and the restore of a dump into a new cluster start the timelines again.
+        WHEN c.system_id <> s.system_identifier OR c.timeline > _timeline THEN greatest(_timeline, 1)
+        -- A promotion skips the epochs that the old primary may have begun without the standby's knowledge.
+        ELSE 16 * (_timeline - c.timeline)
+            -- The sequence gets a new file when it is restarted, or restored from a dump.
+            + (c.sequence_file IS DISTINCT FROM pg_relation_filenode('@schema@.numbers')::bigint)::int
+    END INTO STRICT _epoch FROM @schema@.cluster c, pg_control_system() s WHERE c.singleton;
     RETURN _epoch;
 END $$;
 
 -- Whether this epoch may have leaders. Call it in the statement that reads the queue, whose snapshot it shares: once
 -- a later epoch has begun, the rows of this one are deleted without waiting for their TTL.
-CREATE FUNCTION @schema@.epoch_is_open(_epoch bigint) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION @schema@.epoch_is_open(_epoch bigint) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN @schema@.epoch() = _epoch
         AND EXISTS (SELECT FROM @schema@.cluster c WHERE c.singleton AND c.open_epoch = _epoch);
 END $$;
 
 -- Begins every request. Returns the current epoch, which must be at least the highest that the client knows.
-CREATE FUNCTION @schema@.prepare(_known_epoch bigint) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION @schema@.prepare(_known_epoch bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     _epoch bigint;
 BEGIN
@@ -95,6 +177,15 @@ BEGIN
             set_config('client_min_messages', 'warning', true),
             -- Plans are cached while the tables are nearly empty, and must still be good when they are not.
             set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true);
+    -- The first request after a start of the server. If it has another address, it may be a copy that lacks commits, such as
+    -- a standby that was started without standby.signal. Without a timeline, any start may be a failover.
+    IF EXISTS (SELECT FROM @schema@.cluster c WHERE c.singleton AND c.started IS DISTINCT FROM pg_postmaster_start_time()) THEN
+        UPDATE @schema@.cluster c
+        SET started = pg_postmaster_start_time(), address = @schema@.server_address(),
+            epoch_offset = c.epoch_offset + (c.epoch_offset + c.timeline = @schema@.epoch()
+                AND (c.timeline = 0 OR c.address IS DISTINCT FROM @schema@.server_address()))::int
+        WHERE c.singleton AND c.started IS DISTINCT FROM pg_postmaster_start_time();
+    END IF;
     _epoch := @schema@.epoch();
     IF _epoch < _known_epoch THEN
         RAISE 'this server is in epoch %, but epoch % has begun', _epoch, _known_epoch USING ERRCODE = 'EL002';
@@ -103,7 +194,7 @@ BEGIN
 END $$;
 
 -- Begins every request of a session, and fails unless the session is live.
-CREATE FUNCTION @schema@.enter(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION @schema@.enter(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     IF @schema@.prepare(_epoch) = _epoch THEN
         PERFORM FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended;
@@ -112,7 +203,7 @@ BEGIN
     RAISE 'the session has ended' USING ERRCODE = 'EL001';
 END $$;
 
-CREATE FUNCTION @schema@.open_session(_format int, _session bigint, _known_epoch bigint, _ttl_ms bigint,
+CREATE OR REPLACE FUNCTION @schema@.open_session(_format int, _session bigint, _known_epoch bigint, _ttl_ms bigint,
                                       _known_system bigint DEFAULT 0,
                                       OUT epoch bigint, OUT is_open boolean, OUT wait_ms bigint, OUT system bigint)
 LANGUAGE plpgsql AS $$
@@ -121,41 +212,86 @@ BEGIN
     -- With this lock only one attempt at a time waits for a missing synchronous standby. The others fail with
     -- lock_timeout, and so do not use up the server's connections.
     SELECT c.max_ttl_ms INTO STRICT wait_ms FROM @schema@.cluster c WHERE c.singleton FOR UPDATE;
-    IF _format <> 1 THEN
-        RAISE 'the schema has format 1, and the client needs format %', _format USING ERRCODE = 'EL004';
+    IF _format NOT IN (1, 2) THEN
+        RAISE 'the schema has format 2, and the client needs format %', _format USING ERRCODE = 'EL004';
     ELSIF _ttl_ms > wait_ms THEN
         RAISE 'ttl is % ms, above the schema''s max_ttl of % ms', _ttl_ms, wait_ms USING ERRCODE = 'EL004';
     END IF;
-    epoch := @schema@.epoch();
+    UPDATE @schema@.cluster c
+    SET system_id = s.system_identifier, timeline = t, sequence_file = f, epoch_offset = @schema@.epoch() - t
+    FROM pg_control_system() s, @schema@.timeline() t, CAST(pg_relation_filenode('@schema@.numbers') AS bigint) f
+    WHERE c.singleton AND (c.system_id, c.timeline, c.sequence_file) IS DISTINCT FROM (s.system_identifier, t, f);
+    SELECT c.epoch_offset + c.timeline INTO epoch FROM @schema@.cluster c WHERE c.singleton;
     system := (pg_control_system()).system_identifier;
     -- Only a later epoch may be on another system, as after pg_upgrade.
     IF epoch = _known_epoch AND system <> _known_system THEN
         RAISE 'epoch % belongs to another PostgreSQL cluster than this server''s', epoch USING ERRCODE = 'EL002';
     END IF;
-    UPDATE @schema@.cluster c SET system_id = s.system_identifier, timeline = t, epoch_offset = epoch - t
-    FROM pg_control_system() s, @schema@.timeline() t
-    WHERE c.singleton AND (c.system_id, c.timeline) <> (s.system_identifier, t);
-    INSERT INTO @schema@.sessions (id, epoch, ttl_ms) VALUES (_session, epoch, _ttl_ms);
-    SELECT c.open_epoch = epoch INTO is_open FROM @schema@.cluster c WHERE c.singleton;
+    -- A process of format 1 does not say what it observes.
+    INSERT INTO @schema@.sessions (id, epoch, ttl_ms, observes)
+    VALUES (_session, epoch, _ttl_ms, CASE WHEN _format > 1 THEN '{}'::text[] END);
+    -- It also counts the wait from its first session in this epoch, so it must get all of it.
+    SELECT c.open_epoch = epoch, CASE WHEN _format > 1 AND c.timed_epoch = epoch THEN c.left_ms ELSE wait_ms END
+    INTO is_open, wait_ms FROM @schema@.cluster c WHERE c.singleton;
 END $$;
 
--- The caller has known this epoch for max_ttl, so every session of an earlier one is past its deadline.
-CREATE FUNCTION @schema@.open_epoch(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+-- This epoch has been known for max_ttl, so every session of an earlier one is past its deadline.
+CREATE OR REPLACE FUNCTION @schema@.open_epoch(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     UPDATE @schema@.cluster c SET open_epoch = _epoch WHERE c.singleton AND c.open_epoch < _epoch;
 END $$;
 
-CREATE FUNCTION @schema@.renew(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION @schema@.renew(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
-    UPDATE @schema@.sessions s SET renewals = s.renewals + 1 WHERE s.id = _session AND NOT s.ended;
+    UPDATE @schema@.sessions s SET renewals = s.renewals + 1, renewed = now() WHERE s.id = _session AND NOT s.ended;
     IF NOT FOUND THEN RAISE 'the session has ended' USING ERRCODE = 'EL001'; END IF;
+END $$;
+
+-- Whether the database's clock says that a session should have expired. That clock can be stepped, so this is only a
+-- reason to time the session, never one to end it.
+CREATE OR REPLACE FUNCTION @schema@.is_overdue(_renewed timestamptz, _ttl_ms bigint) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT abs(extract(epoch FROM now() - _renewed)) * 1000 > _ttl_ms
+$$;
+
+-- Stores how much is left of the caller's timers, so that the next process continues them, and no process has to outlive
+-- a whole wait. What was left when the request was sent is still an upper bound at any later time. It writes nothing
+-- while all sessions are renewed, and waits for no lock.
+CREATE OR REPLACE PROCEDURE @schema@.save_timers(_epoch bigint, _epoch_left_ms bigint,
+                                      _sessions bigint[], _counters bigint[], _left_ms bigint[]) LANGUAGE plpgsql AS $$
+BEGIN
+    IF _epoch_left_ms IS NOT NULL THEN
+        UPDATE @schema@.cluster c SET timed_epoch = _epoch, left_ms = _epoch_left_ms WHERE c.singleton IN (
+            SELECT d.singleton FROM @schema@.cluster d
+            WHERE d.open_epoch < _epoch AND (d.timed_epoch IS DISTINCT FROM _epoch OR d.left_ms > _epoch_left_ms)
+            FOR NO KEY UPDATE SKIP LOCKED);
+    END IF;
+    UPDATE @schema@.sessions s SET timed_renewals = shorter.counter, left_ms = shorter.left_ms FROM (
+        SELECT t.* FROM unnest(_sessions, _counters, _left_ms) t (id, counter, left_ms) JOIN @schema@.sessions o USING (id)
+        WHERE o.renewals = t.counter AND @schema@.is_overdue(o.renewed, o.ttl_ms)
+          AND (o.timed_renewals IS DISTINCT FROM t.counter OR o.left_ms > t.left_ms)
+        FOR NO KEY UPDATE OF o SKIP LOCKED) shorter
+    WHERE s.id = shorter.id;
+END $$;
+
+-- Says whether the session's process listens for notifications, and adds to the elections that it observes. NULL means
+-- all of them, and takes the place of a long list.
+CREATE OR REPLACE FUNCTION @schema@.subscribe(_session bigint, _epoch bigint, _listens boolean, _elections text[]) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    -- Wait for the joins and withdrawals that have decided not to notify.
+    PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, k)
+    FROM (SELECT hashtext(e) FROM unnest(_elections) e ORDER BY 1) keys (k);
+    PERFORM @schema@.enter(_session, _epoch);
+    UPDATE @schema@.sessions s
+    SET listens = _listens, observes = CASE WHEN s.observes IS NOT NULL AND _elections IS NOT NULL THEN s.observes || _elections END
+    WHERE s.id = _session;
 END $$;
 
 -- Deletes what has ended of a session, and returns whether any candidate was deleted. It skips the rows that a
 -- fence has locked, and so never waits: `ended` is committed, no new fence succeeds, and a later call deletes them.
-CREATE FUNCTION @schema@.purge(_target bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION @schema@.purge(_target bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     _ended boolean := (SELECT s.ended FROM @schema@.sessions s WHERE s.id = _target);
     _deleted boolean;
@@ -173,8 +309,8 @@ BEGIN
 END $$;
 
 -- Ends another session if it belongs to an earlier epoch, or if its counter is still _renewals, which the caller
--- first saw at least that session's TTL ago.
-CREATE FUNCTION @schema@.expire(_session bigint, _epoch bigint, _target bigint, _renewals bigint) RETURNS boolean
+-- has timed for that session's TTL, or for what was left of it.
+CREATE OR REPLACE FUNCTION @schema@.expire(_session bigint, _epoch bigint, _target bigint, _renewals bigint) RETURNS boolean
 LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
@@ -183,7 +319,7 @@ BEGIN
     RETURN @schema@.purge(_target);
 END $$;
 
-CREATE FUNCTION @schema@.close_session(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION @schema@.close_session(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.prepare(_epoch);
     UPDATE @schema@.sessions s SET ended = true WHERE s.id = _session AND NOT s.ended;
@@ -191,7 +327,7 @@ BEGIN
 END $$;
 
 -- Appends a candidate to a queue. Returns no token if the candidate was withdrawn before.
-CREATE FUNCTION @schema@.join_queue(_session bigint, _epoch bigint, _serial bigint, _election text, _id text,
+CREATE OR REPLACE FUNCTION @schema@.join_queue(_session bigint, _epoch bigint, _serial bigint, _election text, _id text,
                                     _value bytea, OUT new_token bigint, OUT leads boolean) LANGUAGE plpgsql AS $$
 BEGIN
     -- Lock first, read later: each statement below takes its snapshot after the previous join has committed.
@@ -202,6 +338,13 @@ BEGIN
     INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value)
     VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value)
     ON CONFLICT DO NOTHING RETURNING c.token INTO new_token;
+    -- The sequence was set back, and this row would overtake a leader. Only a new epoch ends that one in time.
+    IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token >= new_token
+                                                   AND (c.session, c.serial) <> (_session, _serial)) THEN
+        UPDATE @schema@.cluster c SET epoch_offset = c.epoch_offset + 1
+        WHERE c.singleton AND c.epoch_offset + c.timeline = _epoch;
+        RAISE LOG 'the sequence @schema@.numbers was set back: epoch % ends', _epoch;
+    END IF;
     leads := new_token IS NOT NULL
         AND NOT EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token < new_token)
         AND @schema@.epoch_is_open(_epoch);
@@ -209,8 +352,10 @@ END $$;
 
 -- Removes a candidate. Returns 'removed', 'absent', or 'fenced' if a fence still holds the row. _join_pending says
 -- that the join may still be on its way. A tombstone then makes it fail, and stays until the session ends.
-CREATE FUNCTION @schema@.withdraw(_session bigint, _epoch bigint, _serial bigint, _join_pending boolean)
+CREATE OR REPLACE FUNCTION @schema@.withdraw(_session bigint, _epoch bigint, _serial bigint, _join_pending boolean)
 RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    _election text;
 BEGIN
     PERFORM FROM @schema@.sessions s WHERE s.id = _session AND _join_pending FOR KEY SHARE;
     PERFORM @schema@.enter(_session, _epoch);
@@ -218,9 +363,13 @@ BEGIN
         INSERT INTO @schema@.candidates (session, serial, ended) VALUES (_session, _serial, true)
         ON CONFLICT (session, serial) DO UPDATE SET ended = true;
     END IF;
-    PERFORM FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL
-    FOR UPDATE SKIP LOCKED;
+    SELECT c.election INTO _election FROM @schema@.candidates c
+    WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL FOR UPDATE SKIP LOCKED;
     IF FOUND THEN
+        -- For notify(). A join that has not committed yet sees this row, and is not seen.
+        IF pg_try_advisory_xact_lock_shared('@schema@.candidates'::regclass::oid::int, hashtext(_election)) THEN
+            PERFORM set_config('election.queue_is_locked', 'on', true);
+        END IF;
         DELETE FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial;
         RETURN 'removed';
     END IF;
@@ -230,7 +379,7 @@ BEGIN
 END $$;
 
 -- Returns whether the candidate still exists. The version keeps a delayed request from overwriting a later one.
-CREATE FUNCTION @schema@.set_value(_session bigint, _epoch bigint, _serial bigint, _version bigint, _value bytea)
+CREATE OR REPLACE FUNCTION @schema@.set_value(_session bigint, _epoch bigint, _serial bigint, _version bigint, _value bytea)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
@@ -241,7 +390,7 @@ BEGIN
 END $$;
 
 -- The live candidates among the first _limit rows of a queue, and a row of NULLs if the epoch is not open.
-CREATE FUNCTION @schema@.list(_session bigint, _epoch bigint, _election text, _limit bigint)
+CREATE OR REPLACE FUNCTION @schema@.list(_session bigint, _epoch bigint, _election text, _limit bigint)
 RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
@@ -255,10 +404,22 @@ BEGIN
     ORDER BY 1;
 END $$;
 
+-- The same, and for the leader whether its session is overdue.
+CREATE OR REPLACE FUNCTION @schema@.list_checked(_session bigint, _epoch bigint, _election text, _limit bigint)
+RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text, is_overdue boolean) LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.*, CASE WHEN l.leads THEN EXISTS (
+        SELECT FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
+        WHERE c.election = _election AND c.token = l.token AND @schema@.is_overdue(s.renewed, s.ttl_ms)) ELSE false END
+    FROM @schema@.list(_session, _epoch, _election, _limit) l;
+END $$;
+
 -- Reads everything that a process watches, in one snapshot. For the n-th election it returns whether the candidate
 -- with the n-th token is present, and its predecessor; if that token is NULL, the first row of the queue. Rows
 -- with n = 0 are the sessions that follow the caller's in id order, so that every session is watched by some other.
-CREATE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int)
+-- ttl_ms is what is left of a session's TTL, as far as is known.
+CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int)
 RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
                session bigint, renewals bigint, ttl_ms bigint, ended boolean) LANGUAGE plpgsql AS $$
 BEGIN
@@ -269,7 +430,8 @@ BEGIN
                      WHERE c.election = w.election AND c.token = w.token), false)
                AND (SELECT count(*) = 1 FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended),
            (SELECT @schema@.epoch_is_open(_epoch)),
-           a.token, a.version, s.id, s.renewals, s.ttl_ms, a.ended OR s.ended OR s.epoch < _epoch
+           a.token, a.version, s.id, s.renewals, CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END,
+           a.ended OR s.ended OR s.epoch < _epoch
     FROM unnest(_elections, _tokens) WITH ORDINALITY w (election, token, n)
     LEFT JOIN LATERAL (
         (SELECT c.token, c.version, c.session, c.ended FROM @schema@.candidates c
@@ -279,7 +441,8 @@ BEGIN
          WHERE c.election = w.election AND w.token IS NULL ORDER BY c.token LIMIT 1)) a ON true
     LEFT JOIN LATERAL (SELECT * FROM @schema@.sessions s WHERE s.id = a.session LIMIT 1) s ON true
     UNION ALL
-    (SELECT 0, false, false, NULL, NULL, s.id, s.renewals, s.ttl_ms, s.ended OR s.epoch < _epoch
+    (SELECT 0, false, false, NULL, NULL, s.id, s.renewals,
+            CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END, s.ended OR s.epoch < _epoch
      FROM ((SELECT * FROM @schema@.sessions s WHERE s.id > _session ORDER BY s.id LIMIT _neighbours)
            UNION ALL
            (SELECT * FROM @schema@.sessions s WHERE s.id < _session ORDER BY s.id LIMIT _neighbours)) s
@@ -288,7 +451,7 @@ END $$;
 
 -- Call this first in each transaction of a leader. It fails, which aborts the transaction, unless the candidate with
 -- this token leads. Otherwise it locks the candidate's row, and no successor is elected until the transaction ends.
-CREATE FUNCTION @schema@.fence(_election text, _token bigint) RETURNS void LANGUAGE plpgsql
+CREATE OR REPLACE FUNCTION @schema@.fence(_election text, _token bigint) RETURNS void LANGUAGE plpgsql
 SET enable_seqscan = off SET jit = off AS $$
 DECLARE
     _idle interval := current_setting('idle_in_transaction_session_timeout');

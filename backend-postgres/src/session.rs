@@ -17,6 +17,7 @@
 //! 2. B's `UPDATE` ends A only if the counter is still 7, and A's next renewal succeeds only if A has not ended. Both
 //!    lock the same row, so only one of them succeeds. Either A gets a new deadline and B starts again, or A keeps the
 //!    old one, which has passed.
+//! 3. B may store what is left of its wait, together with the 7. C, which receives that later, waits only for the rest.
 //!
 //! # Across a failover
 //! The new primary may lack A's row, while A still leads. So each promotion starts a new *epoch*, in which no leader is
@@ -24,8 +25,7 @@
 //! has passed, provided that the old primary acknowledged no renewal that was sent after the promotion.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use election_core::backend::{Mutex, SessionService, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant};
@@ -35,19 +35,29 @@ use rand::RngExt;
 use crate::backend::Postgres;
 use crate::config::millis;
 use crate::database::{Database, Row};
-use crate::error::{BACKEND, NO_SCHEMA, has_code};
+use crate::error::{BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, message_with_code};
 use crate::poller;
+use crate::timers::Timers;
 use crate::watches::Watches;
 
-/// The format of `schema.sql`.
-const FORMAT: u32 = 1;
+/// The formats of the schema that this version can use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    /// It lacks `save_timers`, `subscribe` and `list_checked`.
+    Previous = 1,
+    /// That of `schema.sql`.
+    Current = 2,
+}
 
 /// A session's row.
 pub struct Session {
     pub(crate) id: i64,
     epoch: i64,
-    /// When this process may open the epoch, unless it was already open.
-    pub(crate) opens_epoch_at: Option<Instant>,
+    pub(crate) format: Format,
+    /// Whether the process has had no other session.
+    pub(crate) is_first: bool,
+    pub(crate) timers: Mutex<Timers>,
+    pub(crate) known: Arc<Known>,
     pub(crate) state: Arc<SessionState>,
     pub(crate) database: Arc<Database>,
     pub(crate) watches: Arc<Watches>,
@@ -65,13 +75,50 @@ impl AsRef<Arc<SessionState>> for Session {
 impl Session {
     /// Calls a function whose first arguments are the session and its epoch. Ends the session if the server has.
     pub(crate) async fn call(&self, operation: Operation, function: &str, more: &str) -> Result<Vec<Row>> {
+        self.call_after(operation, None, function, more).await
+    }
+
+    /// The same, and leaves what remains of the session's timers to other processes.
+    pub(crate) async fn call_saving_timers(
+        &self,
+        operation: Operation,
+        function: &str,
+        more: &str,
+    ) -> Result<Vec<Row>> {
+        let save = self.timers.lock().save(self.epoch).filter(|_| self.format == Format::Current);
+        self.call_after(operation, save.as_deref(), function, more).await
+    }
+
+    async fn call_after(
+        &self,
+        operation: Operation,
+        procedure: Option<&str>,
+        function: &str,
+        more: &str,
+    ) -> Result<Vec<Row>> {
         let comma = if more.is_empty() { "" } else { ", " };
         let call = format!("{function}({}, {}{comma}{more})", self.id, self.epoch);
-        self.database.call(operation, &call).await.inspect_err(|error| {
+        self.database.call_after(operation, procedure, &call).await.inspect_err(|error| {
             if error.kind() == Kind::SessionLost {
                 self.state.end(Loss::SessionExpired);
             }
         })
+    }
+
+    /// Ends this session and its epoch, because `evidence` shows that the data is from another time. The next epoch waits
+    /// for all leaders of this one, and has higher tokens.
+    pub(crate) async fn end_epoch(&self, operation: Operation, evidence: &str) -> Error {
+        let Self { epoch, database, .. } = self;
+        tracing::error!(epoch, "{evidence}: the schema was restored or reset, so a new epoch begins");
+        let raise = format!(
+            "UPDATE {}.cluster SET epoch_offset = epoch_offset + 1 WHERE epoch_offset + timeline = {epoch}",
+            database.schema
+        );
+        if let Err(error) = database.run(operation, &raise).await {
+            tracing::warn!(%error, "cannot begin a new epoch");
+        }
+        self.state.end(Loss::SessionExpired);
+        Loss::SessionExpired.during(operation).with_message(evidence)
     }
 
     /// Returns a number that identifies a candidacy within this session.
@@ -80,54 +127,104 @@ impl Session {
     }
 }
 
-/// Returns how long to wait, on our clock, until another process's TTL has certainly passed.
-pub(crate) fn outlast(ttl_ms: u64, drift: f64) -> Duration {
-    Duration::from_millis(ttl_ms).mul_f64(1.0 + drift)
+/// What this process has seen, over all its sessions.
+#[derive(Debug, Default)]
+pub(crate) struct Known {
+    /// The newest epoch, and the system identifier of the server that showed it. The process opens no session in an
+    /// earlier epoch, or on another cluster.
+    epoch: Mutex<Option<(i64, i64)>>,
+    /// The highest token. A join that is sent later must get a higher one.
+    pub(crate) token: AtomicU64,
 }
 
-/// The newest epoch that this process has seen. It opens no session in an earlier one, or on another cluster.
-#[derive(Debug, Default)]
-pub(crate) struct KnownEpoch {
-    /// Its number, and when the first response that showed it was received.
-    number: Mutex<Option<(i64, Instant)>>,
-    /// The system identifier of the server that showed it.
-    system: AtomicI64,
+fn needs_migration(error: &Error) -> bool {
+    message_with_code(error, &[REJECTED_SETTING])
+        .is_some_and(|why| why.starts_with("the schema has format 1,"))
 }
 
 impl Postgres {
-    async fn try_open(&self) -> Result<Session> {
+    async fn try_open(&self, format: Format) -> Result<Session> {
         let config = &self.database.config;
         let id = rand::rng().random_range(1..i64::MAX);
-        let known = self.epoch.number.lock().map_or(0, |(epoch, _)| epoch);
+        let known = *self.known.epoch.lock();
+        let (known_epoch, system) = known.unwrap_or_default();
         let ttl = millis(config.session.ttl);
-        let system = self.epoch.system.load(Ordering::Relaxed);
-        let call = format!("open_session({FORMAT}, {id}, {known}, {ttl}, {system})");
+        let call = format!("open_session({}, {id}, {known_epoch}, {ttl}, {system})", format as u8);
         let sent = Instant::now();
         let row = Row::only(self.database.call(Operation::Connect, &call).await?)?;
         let epoch = row.get(0)?;
-        let is_open = row.flag(1)?;
-        let wait = outlast(row.get(2)?, config.session.drift);
-        let mut highest = self.epoch.number.lock();
-        highest.take_if(|(known, _)| *known != epoch);
-        let (_, since) = *highest.get_or_insert((epoch, Instant::now()));
-        self.epoch.system.store(row.get(3)?, Ordering::Relaxed);
-        if !is_open {
+        let closed_for_ms: Option<u64> = if row.flag(1)? { None } else { Some(row.get(2)?) };
+        *self.known.epoch.lock() = Some((epoch, row.get(3)?));
+        if let Some(wait_ms) = closed_for_ms {
             tracing::warn!(
                 epoch,
-                ?wait,
+                wait_ms,
                 "a failover or a restore: no leader is elected until max_ttl has passed"
             );
         }
         Ok(Session {
             id,
             epoch,
-            opens_epoch_at: (!is_open).then_some(since + wait),
+            format,
+            is_first: known.is_none(),
+            timers: Mutex::new(Timers::new(config.session.drift, closed_for_ms)),
+            known: self.known.clone(),
             state: SessionState::new(Arc::new(BootClock), config.timing(), sent),
             database: self.database.clone(),
             watches: Arc::default(),
             serials: 0.into(),
             polled: Instant::now().as_nanos().into(),
         })
+    }
+
+    /// Creates or migrates the schema, and opens a session.
+    async fn migrate_and_open(&self) -> Result<Session> {
+        let migrated = self.database.run(Operation::Connect, &self.database.config.migration()?).await;
+        // The migration also fails if another process was faster, so try the session in any case.
+        match (self.try_open(Format::Current).await, migrated) {
+            (Err(error), Err(cause)) if needs_migration(&error) => {
+                tracing::warn!(error = %cause, "cannot migrate the schema");
+                Err(error)
+            }
+            // After a retryable error the connection is closed, which is all that `error` may say.
+            (Err(error), Err(cause)) if has_code(&error, &NO_SCHEMA) || cause.is_retryable() => {
+                Err(match message_with_code(&cause, &NO_SCHEMA) {
+                    Some(why) => {
+                        let why =
+                            format!("{why}: this server lacks a feature of PostgreSQL, use another one");
+                        cause.with_message(why)
+                    }
+                    None => cause,
+                })
+            }
+            (opened, _) => opened,
+        }
+    }
+
+    /// Gives the remedy for a refused session, where it depends on this process.
+    fn advise(&self, error: Error) -> Error {
+        let Database { schema, config, .. } = &*self.database;
+        let known = self.known.epoch.lock().map(|(epoch, _)| epoch);
+        let message = if let Some(why) =
+            message_with_code(&error, &[REJECTED_SETTING]).filter(|why| why.starts_with("ttl is"))
+        {
+            format!(
+                "{why}: lower the ttl, or raise the limit, which is also the time without a leader after a failover, with \
+                 `UPDATE {schema}.cluster SET max_ttl_ms = {}`",
+                millis(config.session.ttl)
+            )
+        } else if let (Some(why), Some(epoch)) = (message_with_code(&error, &[EARLIER_EPOCH]), known) {
+            format!(
+                "{why}: it is a former primary or an unrelated server. If it was restored and replaces the primary, run \
+                 `UPDATE {schema}.cluster SET epoch_offset = {epoch} + 1`"
+            )
+        } else if known.is_some() && has_code(&error, &NO_SCHEMA) {
+            // Retryable: a restore may be under way.
+            return Error::new(Kind::Unavailable, Operation::Connect).with_message(error.reason());
+        } else {
+            return error;
+        };
+        error.with_message(message)
     }
 }
 
@@ -139,26 +236,30 @@ impl SessionService for Postgres {
     async fn open(&self) -> Result<Session> {
         // Only before the first session. Later, `open_session` rejects another cluster, and a schema that was dropped
         // would start its tokens again.
-        let is_first = self.epoch.number.lock().is_none();
+        let is_first = self.known.epoch.lock().is_none();
         if is_first {
             self.database.check_servers().await?;
         }
         let may_create = self.database.config.create && is_first;
-        let opened = self.try_open().await;
+        let mut opened = self.try_open(Format::Current).await;
         if is_first && opened.as_ref().is_err_and(|error| has_code(error, &NO_SCHEMA)) {
             self.database.check_schema_is_ours().await?;
         }
-        match opened {
-            Err(error) if may_create && has_code(&error, &NO_SCHEMA) => {
-                let created = self.database.run(Operation::Connect, &self.database.config.migration()?).await;
-                // The migration also fails if another process was faster, so try the session in any case.
-                match (self.try_open().await, created) {
-                    (Err(error), Err(cause)) if has_code(&error, &NO_SCHEMA) => Err(cause),
-                    (opened, _) => opened,
-                }
-            }
-            opened => opened,
+        if may_create
+            && opened.as_ref().is_err_and(|error| has_code(error, &NO_SCHEMA) || needs_migration(error))
+        {
+            opened = self.migrate_and_open().await;
         }
+        if opened.as_ref().is_err_and(needs_migration) {
+            if is_first {
+                tracing::warn!(
+                    "the schema has format 1, which notices fewer restores and needs long-lived processes: \
+                     as its owner, apply Config::migration, or start a process with create=yes in its URL"
+                );
+            }
+            opened = self.try_open(Format::Previous).await;
+        }
+        opened.map_err(|error| self.advise(error))
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
@@ -167,7 +268,7 @@ impl SessionService for Postgres {
         // A process that can only renew neither removes its rows nor learns that it leads, and would block its queues.
         if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + options.ttl + options.timeout
         {
-            let why = "the session is not renewed while its polls fail: check the server's connection limits";
+            let why = "the session is not renewed while its polls fail: the log says why they do";
             return Err(Error::new(Kind::Unavailable, Operation::Renew)
                 .with_backend(BACKEND)
                 .with_message(why));
@@ -186,7 +287,7 @@ impl SessionService for Postgres {
     }
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {
-        session.call(Operation::Close, "close_session", "").await.map(drop)
+        session.call_saving_timers(Operation::Close, "close_session", "").await.map(drop)
     }
 
     fn id(session: &Session) -> String {

@@ -101,16 +101,21 @@ impl Watches {
         due.into_iter().filter_map(|key| entries.get(&key).map(|entry| (key, entry.token))).collect()
     }
 
-    /// Publishes the result of a poll.
-    pub(crate) fn update(&self, key: &Key, status: Status, ahead: Option<u64>) {
+    /// Publishes the result of a poll. Returns whether it shows a leader as waiting, which the protocol rules out. That
+    /// leadership ends.
+    pub(crate) fn update(&self, key: &Key, status: Status, ahead: Option<u64>) -> bool {
         let mut state = self.state.lock();
-        let Some(entry) = state.entries.get_mut(key) else { return };
+        let Some(entry) = state.entries.get_mut(key) else { return false };
         entry.ahead = ahead;
+        let before = *entry.status.borrow();
+        let is_overtaken = before == Status::Leading && status == Status::Waiting;
+        let status = if is_overtaken || before == Status::Gone { Status::Gone } else { status };
         // An observer hears of every poll, because its own reads may have seen a state between two equal polls.
         entry.status.send_if_modified(|old| mem::replace(old, status) != status || entry.token.is_none());
         if let (Status::Gone, Some(leader)) = (status, &entry.leader) {
             depose(leader);
         }
+        is_overtaken
     }
 
     /// Tells the observers that a poll failed.

@@ -1,22 +1,18 @@
 //! Promotions of a standby, and restores from a backup.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use election_core::clock::Instant;
 use election_core::{Coordinator, FencingToken, LeaderEvent, Loss};
-use election_postgres::{PostgresCoordinator, RecordFence};
+use election_postgres::RecordFence;
 use futures::{StreamExt, TryStreamExt, future::ready};
 use testkit::postgres::PostgresOptions;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Campaign, HANG, client, connect, lead, renewed, shows, start, start_with, ttl};
-
-/// The first process sets the schema's `max_ttl` to twice the usual TTL, and uses all of it.
-async fn first_process(servers: &[String]) -> Result<Arc<PostgresCoordinator>> {
-    connect(servers, &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await
-}
+use crate::support::{
+    Campaign, HANG, client, connect, first_process, lead, make_fail, renewed, shows, start, start_with, ttl,
+};
 
 #[tokio::test]
 async fn with_a_synchronous_standby_the_old_leader_stops_before_the_new_one_starts() -> Result<()> {
@@ -165,4 +161,62 @@ async fn a_process_whose_two_connections_reach_different_primaries_recovers() ->
     ensure!(coordinator.elector("e")?.campaign(election_core::Candidate::new("a")?).await.is_err());
     drop(gate);
     lead(&coordinator, "other").await.map(drop)
+}
+
+#[tokio::test]
+async fn a_lagging_standby_that_is_started_as_a_primary_begins_an_epoch() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
+        return Ok(());
+    };
+    let servers = postgres.endpoints();
+    let first = first_process(&servers[..1]).await?;
+    shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
+    let data = postgres.sql(1, "SHOW data_directory").await?;
+    postgres.kill(1)?;
+    std::fs::remove_file(data + "/standby.signal")?;
+    postgres.restart(1).await?;
+    // It misses these tokens, and the leader's row.
+    for _ in 0..40 {
+        lead(&first, "e").await?.resign().await?;
+    }
+    let last = lead(&first, "e").await?;
+    renewed(&last).await?;
+    postgres.kill(0)?;
+    Campaign::start(&connect(&servers[1..], "").await?, "e").succeeds(&last).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_promotion_overtakes_the_epochs_that_the_standby_has_missed() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
+        return Ok(());
+    };
+    let servers = postgres.endpoints();
+    let first = first_process(&servers).await?;
+    shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
+    postgres.kill(1)?;
+    postgres.sql(0, "UPDATE election.cluster SET epoch_offset = epoch_offset + 3").await?;
+    let last = lead(&first, "e").await?;
+    postgres.kill(0)?;
+    postgres.restart(1).await?;
+    postgres.promote(1).await?;
+    Campaign::start(&first, "e").succeeds(&last).await.map(drop)
+}
+
+/// As reported of Amazon Aurora, in `jobinau/pg_gather#9` and `mackerelio/mackerel-agent-plugins#804`.
+#[tokio::test]
+async fn without_a_timeline_every_start_of_a_server_begins_an_epoch() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    make_fail(&postgres, "pg_current_wal_lsn() RETURNS pg_lsn", "55000", "wal_level must be set to logical")
+        .await?;
+    let servers = postgres.endpoints();
+    let leader = lead(&first_process(&servers[..1]).await?, "e").await?;
+    renewed(&leader).await?;
+    postgres.promote(1).await?;
+    let second = connect(&servers[1..], "").await?;
+    let promoted = Campaign::start(&second, "e").succeeds(&leader).await?;
+    postgres.restart(1).await?;
+    let restarted = Campaign::start(&second, "e").succeeds(&promoted).await?;
+    let epochs = [&leader, &promoted, &restarted].map(|leader| leader.token().get() >> 44);
+    ensure!(epochs == [1, 2, 3], "{epochs:?}");
+    Ok(())
 }

@@ -120,3 +120,33 @@ pub(crate) async fn shows(postgres: &Postgres, query: &str, expected: &str) -> R
         || async { Ok((postgres.sql(postgres.primary(), query).await? == expected).then_some(())) };
     until(format!("{query} to return {expected}"), HANG, is_shown).await
 }
+
+/// The first process sets the schema's `max_ttl` to twice the usual TTL, and uses all of it.
+pub(crate) async fn first_process(servers: &[String]) -> Result<Arc<PostgresCoordinator>> {
+    connect(servers, &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await
+}
+
+/// Creates the schema as the previous version did, with the `max_ttl` of [`first_process`].
+pub(crate) async fn create_format_1(postgres: &Postgres) -> Result<()> {
+    let sql = include_str!("schema_format_1.sql").replace("@schema@", "election");
+    postgres.sql(0, &sql.replace("@max_ttl_ms@", &(ttl().as_millis() * 2).to_string())).await.map(drop)
+}
+
+/// Makes a function of the server raise an error. `signature` is such as `pg_notify(text, text) RETURNS void`.
+pub(crate) async fn make_fail(postgres: &Postgres, signature: &str, code: &str, message: &str) -> Result<()> {
+    let body = format!("BEGIN RAISE '{message}' USING ERRCODE = '{code}'; END");
+    let name = &signature[..signature.find('(').context("a signature")?];
+    // A built-in function is called by its number, whatever its definition says.
+    let sql = format!(
+        "ALTER FUNCTION pg_catalog.{name} RENAME TO real_{name}; \
+         CREATE FUNCTION pg_catalog.{signature} LANGUAGE plpgsql AS $$ {body} $$"
+    );
+    postgres.sql(0, &sql).await.map(drop)
+}
+
+/// Runs the statement that an error's message advises.
+pub(crate) async fn follow_advice(postgres: &Postgres, error: &election_core::Error) -> Result<()> {
+    let text = error.to_string();
+    let statement = text.split('`').nth(1).with_context(|| format!("no statement in: {text}"))?;
+    postgres.sql(postgres.primary(), statement).await.map(drop)
+}

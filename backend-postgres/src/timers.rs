@@ -1,0 +1,87 @@
+//! [`Timers`]: how long a session still has to wait before it may end another one, or open its epoch.
+//!
+//! No clock is shared, so each wait is measured on the clock of the process that waits. It stores what is left in the
+//! database, and the next process starts from there. So processes that each live for less than a TTL still finish a wait.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use election_core::clock::Instant;
+
+use crate::config::millis;
+use crate::database::literal;
+
+pub(crate) struct Timers {
+    drift: f64,
+    /// When the epoch may be opened, unless it is open.
+    pub(crate) opens_epoch_at: Option<Instant>,
+    /// By the id of the other session.
+    sessions: HashMap<i64, Timer>,
+}
+
+#[derive(Clone, Copy)]
+struct Timer {
+    renewals: i64,
+    expires: Instant,
+}
+
+impl Timers {
+    /// `closed_for_ms` is from a response that has just been received.
+    pub(crate) fn new(drift: f64, closed_for_ms: Option<u64>) -> Self {
+        let opens_epoch_at = closed_for_ms.map(|left_ms| Instant::now() + outlast(left_ms, drift));
+        Self { drift, opens_epoch_at, sessions: HashMap::new() }
+    }
+
+    /// Notes a session's counter and what was left of its TTL in a response. Returns when it expires with that counter.
+    pub(crate) fn time(&mut self, session: i64, renewals: i64, left_ms: u64, received: Instant) -> Instant {
+        let running = self.sessions.get(&session).filter(|timer| timer.renewals == renewals);
+        let latest = received + outlast(left_ms, self.drift);
+        let expires = running.map_or(latest, |timer| timer.expires.min(latest));
+        self.sessions.insert(session, Timer { renewals, expires });
+        expires
+    }
+
+    pub(crate) fn retain(&mut self, is_watched: impl Fn(i64) -> bool) {
+        self.sessions.retain(|session, _| is_watched(*session));
+    }
+
+    /// Returns the call of `save_timers` for the timers that still run, if any does.
+    pub(crate) fn save(&self, epoch: i64) -> Option<String> {
+        let now = Instant::now();
+        // The reverse of `outlast`: the next process allows for the drift of its own clock.
+        let left_ms = |at: Instant| millis(at.saturating_duration_since(now).div_f64(1.0 + self.drift));
+        let running: Vec<_> = self.sessions.iter().filter(|(_, timer)| timer.expires > now).collect();
+        if running.is_empty() && self.opens_epoch_at.is_none() {
+            return None;
+        }
+        let sessions: Vec<_> = running.iter().map(|(session, _)| session).collect();
+        let counters: Vec<_> = running.iter().map(|(_, timer)| timer.renewals).collect();
+        let left: Vec<_> = running.iter().map(|(_, timer)| left_ms(timer.expires)).collect();
+        let epoch_left = literal(self.opens_epoch_at.map(left_ms));
+        Some(format!(
+            "save_timers({epoch}, {epoch_left}, \
+             ARRAY{sessions:?}::bigint[], ARRAY{counters:?}::bigint[], ARRAY{left:?}::bigint[])"
+        ))
+    }
+}
+
+/// Returns how long to wait, on our clock, until that much time has certainly passed.
+fn outlast(milliseconds: u64, drift: f64) -> Duration {
+    Duration::from_millis(milliseconds).mul_f64(1.0 + drift)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timer_is_only_shortened_until_the_counter_changes() {
+        let mut timers = Timers::new(0.0, None);
+        let at = |seconds: u64| Instant::from_nanos(seconds * 1_000_000_000);
+        assert_eq!(timers.time(7, 1, 5000, at(10)), at(15));
+        assert_eq!(timers.time(7, 1, 5000, at(11)), at(15));
+        assert_eq!(timers.time(7, 1, 1000, at(12)), at(13));
+        assert_eq!(timers.time(7, 2, 5000, at(12)), at(17));
+        assert_eq!(timers.time(8, 2, 5000, at(13)), at(18));
+    }
+}

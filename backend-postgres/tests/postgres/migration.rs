@@ -1,0 +1,89 @@
+//! A schema of the previous format, and what the errors about the schema advise.
+
+use anyhow::{Result, ensure};
+use election_core::{Coordinator, Kind};
+use election_postgres::{Config, RecordFence};
+
+use crate::support::{
+    Campaign, client, connect, connect_to, create_format_1, first_process, follow_advice, lead, make_fail,
+    renewed, shows, start, ttl,
+};
+
+const IS_MIGRATED: &str = "SELECT to_regproc('election.subscribe') IS NOT NULL";
+
+/// On a schema of format 1, this version sends the requests of the previous one.
+#[tokio::test]
+async fn the_schema_is_migrated_under_processes_of_the_previous_format() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    create_format_1(&postgres).await?;
+    postgres.sql(0, "CREATE ROLE app LOGIN").await?;
+    for grant in include_str!("../../src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! GRANT")) {
+        postgres.sql(0, &format!("GRANT {grant}")).await?;
+    }
+    let (servers, millis) = (postgres.endpoints(), ttl().as_millis() * 2);
+    // It may not migrate the schema, and uses it as it is.
+    let url = format!("postgres://app@{}/postgres?create=yes&ttl={millis}ms", servers[0]);
+    let (first, second) = (connect_to(&url).await?, connect_to(&url).await?);
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+
+    // So does its owner, while a fenced transaction is open.
+    let mut connection = client(&postgres.url()).await?;
+    let transaction = connection.transaction().await?;
+    RecordFence::new(&leader)?.lock(&transaction).await?;
+    lead(&first_process(&servers).await?, "other").await?.resign().await?;
+    transaction.commit().await?;
+    shows(&postgres, IS_MIGRATED, "f").await?;
+
+    let third = first_process(&servers).await?;
+    shows(&postgres, IS_MIGRATED, "t").await?;
+    let last = Campaign::queued(&third, "e").await?;
+    // A second time changes nothing.
+    postgres.sql(0, &Config::default().migration()?).await?;
+    renewed(&leader).await?;
+    first.close().await?;
+    let successor = waiting.succeeds(&leader).await?;
+    second.close().await?;
+    ensure!(last.succeeds(&successor).await?.token().get() >> 44 == 1, "the migration has begun an epoch");
+    postgres.sql(0, "SELECT election.open_session(1, 7, 0, 100)").await?;
+    lead(&connect_to(&url).await?, "e").await.map(drop)
+}
+
+#[tokio::test]
+async fn the_advice_for_a_ttl_above_the_limit_helps_while_a_leader_runs() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let leader = lead(&first_process(&postgres.endpoints()).await?, "e").await?;
+    let url = format!("{}?create=yes&ttl=50s", postgres.url());
+    follow_advice(&postgres, &connect_to(&url).await.unwrap_err()).await?;
+    lead(&connect_to(&url).await?, "other").await?.resign().await?;
+    renewed(&leader).await
+}
+
+#[tokio::test]
+async fn an_applications_table_or_function_of_the_same_name_is_left_alone() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    for object in ["TABLE election.sessions (id int)", "FUNCTION election.epoch() RETURNS bigint RETURN 7"] {
+        postgres.sql(0, &format!("CREATE SCHEMA election; CREATE {object}")).await?;
+        let error = connect_to(&format!("{}?create=yes", postgres.url())).await.unwrap_err();
+        ensure!(
+            error.kind() == Kind::InvalidConfig && error.to_string().contains("choose another"),
+            "{error}"
+        );
+        postgres.sql(0, "DROP SCHEMA election CASCADE").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_server_that_refuses_the_schema_is_quoted() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let signature = "pg_control_system(OUT system_identifier bigint, OUT other int)";
+    make_fail(&postgres, signature, "55000", "not on this service").await?;
+    let error = connect(&postgres.endpoints(), "timeout=500ms").await?.candidates("e").await.unwrap_err();
+    ensure!(error.to_string().contains("not on this service"), "{error}");
+
+    postgres.sql(0, "DROP FUNCTION pg_catalog.pg_control_system").await?;
+    let error = connect_to(&format!("{}?create=yes", postgres.url())).await.unwrap_err().to_string();
+    ensure!(error.contains("pg_control_system") && !error.contains("create=yes"), "{error}");
+    Ok(())
+}

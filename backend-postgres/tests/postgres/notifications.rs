@@ -1,0 +1,122 @@
+//! Which changes send a notification, and a server that can send none.
+
+use std::future::poll_fn;
+
+use anyhow::{Context, Result, ensure};
+use election_core::{Coordinator, LeaderEvent};
+use futures::TryStreamExt;
+use testkit::postgres::Postgres;
+use testkit::within;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio_postgres::{AsyncMessage, Client, NoTls};
+
+use crate::support::{Campaign, HANG, LONG, client, connect, lead, make_fail, shows, start};
+
+/// No renewal and no periodic poll falls into a test.
+const UNPOLLED: &str = "ttl=10m&max_ttl=10m&poll=10m&timeout=20s";
+
+/// A stranger that listens on the schema's channel.
+struct Listener {
+    client: Client,
+    payloads: UnboundedReceiver<String>,
+}
+
+impl Listener {
+    async fn start(postgres: &Postgres) -> Result<Self> {
+        let (client, mut connection) = tokio_postgres::connect(&postgres.url(), NoTls).await?;
+        let (sender, payloads) = unbounded_channel();
+        tokio::spawn(async move {
+            while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
+                if let AsyncMessage::Notification(notification) = message {
+                    sender.send(notification.payload().to_owned()).ok();
+                }
+            }
+        });
+        client.batch_execute("LISTEN election").await?;
+        Ok(Self { client, payloads })
+    }
+
+    /// Returns the payloads since the last call.
+    async fn heard(&mut self) -> Result<Vec<String>> {
+        self.client.batch_execute("NOTIFY election, 'end'").await?;
+        let mut heard = Vec::new();
+        loop {
+            match self.payloads.recv().await.context("the connection has ended")? {
+                payload if payload == "end" => return Ok(heard),
+                payload => heard.push(payload),
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_a_row_that_a_process_listens_for_is_announced() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let servers = postgres.endpoints();
+    let (first, second) = (connect(&servers, UNPOLLED).await?, connect(&servers, UNPOLLED).await?);
+    let deaf = connect(&servers, &format!("{LONG}&listen=no")).await?;
+    let mut events = second.elector("observed")?.observe();
+    ensure!(events.try_next().await? == Some(LeaderEvent::Vacant));
+    shows(
+        &postgres,
+        "SELECT count(*) FROM election.sessions WHERE observes = '{observed}' OR NOT listens",
+        "2",
+    )
+    .await?;
+    let mut listener = Listener::start(&postgres).await?;
+
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&deaf, "e").await?;
+    leader.resign().await?;
+    let leader = waiting.wins().await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    let heard = listener.heard().await?;
+    ensure!(heard.is_empty(), "{heard:?}");
+
+    let token = leader.token();
+    leader.resign().await?;
+    let _successor = waiting.wins().await?;
+    let _observed = lead(&first, "observed").await?;
+    let event = within("the leader", HANG, events.try_next()).await??;
+    ensure!(matches!(event, Some(LeaderEvent::Elected(_))), "{event:?}");
+    let heard = listener.heard().await?;
+    ensure!(heard == [format!("e {token}"), "observed 0".to_owned()], "{heard:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_resignation_is_announced_to_a_join_that_has_not_committed_yet() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let leader = lead(&connect(&postgres.endpoints(), UNPOLLED).await?, "e").await?;
+    postgres.sql(0, "SELECT election.open_session(2, 7, 0, 60000)").await?;
+    let mut listener = Listener::start(&postgres).await?;
+    let rival = client(&postgres.url()).await?;
+    rival.batch_execute("BEGIN; SELECT election.join_queue(7, 1, 0, 'e', 'rival', '')").await?;
+    let token = leader.token();
+    leader.resign().await?;
+    let heard = listener.heard().await?;
+    ensure!(heard == [format!("e {token}")], "{heard:?}");
+    Ok(())
+}
+
+/// As in mozilla/tls-observatory#109 and que-rb/que#229. The real queue holds 8 GB, so it is imitated.
+#[tokio::test]
+async fn elections_go_on_while_the_queue_of_notifications_is_full() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    make_fail(
+        &postgres,
+        "pg_notify(text, text) RETURNS void",
+        "54000",
+        "too many notifications in the NOTIFY queue",
+    )
+    .await?;
+    let usage = "pg_catalog.pg_notification_queue_usage()";
+    let full = format!("CREATE FUNCTION {usage} RETURNS float8 LANGUAGE sql AS 'SELECT 1.0'");
+    postgres.sql(0, &format!("ALTER FUNCTION {usage} RENAME TO real_usage; {full}")).await?;
+    let servers = postgres.endpoints();
+    let (first, second) = (connect(&servers, LONG).await?, connect(&servers, LONG).await?);
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    first.close().await?;
+    waiting.succeeds(&leader).await.map(drop)
+}

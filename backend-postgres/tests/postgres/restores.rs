@@ -1,0 +1,116 @@
+//! A schema that is reset, restored or emptied while processes use it.
+
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use election_core::{Candidate, Coordinator, Leadership, Loss};
+use election_postgres::PostgresCoordinator;
+use testkit::postgres::Postgres;
+use testkit::proxy::Proxy;
+use testkit::{until, within};
+
+use crate::support::{
+    Campaign, HANG, connect, create_format_1, first_process, follow_advice, lead, renewed, start, ttl,
+};
+
+/// Leads with a token that is not the sequence's first.
+async fn lead_later(coordinator: &Arc<PostgresCoordinator>) -> Result<Leadership> {
+    for _ in 0..3 {
+        lead(coordinator, "e").await?.resign().await?;
+    }
+    lead(coordinator, "e").await
+}
+
+/// Runs `reset` under a leader that is cut off, and so cannot stop early. A new process must wait, and get a higher token.
+async fn a_new_process_succeeds(postgres: &Postgres, reset: &str) -> Result<()> {
+    let link = Proxy::to(&postgres.endpoints()[0]).await?;
+    let leader = lead_later(&first_process(&[link.endpoint()]).await?).await?;
+    renewed(&leader).await?;
+    link.sever();
+    postgres.sql(0, reset).await?;
+    let second = first_process(&postgres.endpoints()).await?;
+    Campaign::start(&second, "e").succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_restarted_sequence_begins_an_epoch() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    // Without the row, nothing in the queue shows the higher token.
+    a_new_process_succeeds(
+        &postgres,
+        "ALTER SEQUENCE election.numbers RESTART; DELETE FROM election.candidates",
+    )
+    .await
+}
+
+#[tokio::test]
+async fn a_join_that_would_overtake_the_leader_begins_an_epoch() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    // The next token is the leader's own.
+    a_new_process_succeeds(&postgres, "SELECT setval('election.numbers', 3)").await
+}
+
+/// As with `pg_restore --clean`.
+#[tokio::test]
+async fn a_dump_that_is_restored_over_the_schema_begins_an_epoch() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    first_process(&postgres.endpoints()).await?.close().await?;
+    let dump = postgres.dump("election").await?;
+    a_new_process_succeeds(&postgres, &format!("DROP SCHEMA election CASCADE; {dump}")).await
+}
+
+#[tokio::test]
+async fn create_repairs_emptied_tables_and_waits_for_their_leader() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    a_new_process_succeeds(&postgres, "TRUNCATE election.cluster, election.sessions, election.candidates")
+        .await
+}
+
+#[tokio::test]
+async fn a_process_that_gets_a_lower_token_than_before_begins_an_epoch() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let coordinator = first_process(&postgres.endpoints()).await?;
+    let leader = lead_later(&coordinator).await?;
+    let token = leader.token();
+    leader.resign().await?;
+    postgres.sql(0, "SELECT setval('election.numbers', 1)").await?;
+    ensure!(lead(&coordinator, "e").await?.token() > token, "SAFETY BROKEN: the tokens have fallen");
+    Ok(())
+}
+
+/// A schema of format 1 does not notice the restart itself.
+#[tokio::test]
+async fn a_leader_that_sees_a_row_ahead_of_its_own_stops_and_begins_an_epoch() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    create_format_1(&postgres).await?;
+    let leader = lead_later(&connect(&postgres.endpoints(), "create=no").await?).await?;
+    postgres.sql(0, "ALTER SEQUENCE election.numbers RESTART").await?;
+    let second = connect(&postgres.endpoints(), "create=no").await?;
+    let overtaking = lead(&second, "e").await?;
+    ensure!(within("the loss", HANG, leader.lost()).await? == Loss::Deposed);
+    within("the end of the epoch", HANG, overtaking.lost()).await?;
+    Campaign::start(&second, "e").succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_process_outlasts_a_restore_from_an_earlier_epoch_and_its_advice_helps() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    first_process(&postgres.endpoints()).await?.close().await?;
+    let dump = postgres.dump("election").await?;
+    postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 100, open_epoch = 101").await?;
+    let timeout = ttl().as_millis() / 3;
+    let coordinator = connect(&postgres.endpoints(), &format!("timeout={timeout}ms")).await?;
+    let leader = lead(&coordinator, "e").await?;
+    postgres.sql(0, "DROP SCHEMA election CASCADE").await?;
+    ensure!(within("the loss", HANG, leader.lost()).await? == Loss::SessionExpired);
+    let elector = coordinator.elector("e")?;
+    let refusal = async || anyhow::Ok(elector.campaign(Candidate::new("a")?).await.unwrap_err());
+    let missing = refusal().await?;
+    ensure!(missing.is_retryable(), "{missing}");
+    postgres.sql(0, &dump).await?;
+    let earlier = until("the refusal of the earlier epoch", HANG, || async {
+        Ok(Some(refusal().await?).filter(|error| error.to_string().contains("epoch 101 has begun")))
+    });
+    follow_advice(&postgres, &earlier.await?).await?;
+    Campaign::start(&coordinator, "e").succeeds(&leader).await.map(drop)
+}

@@ -1,0 +1,119 @@
+//! Processes that each live for less than the wait that an election needs.
+
+use anyhow::{Result, bail, ensure};
+use election_core::clock::Instant;
+use election_core::{Candidate, Coordinator, Leadership};
+use testkit::postgres::{Postgres, PostgresOptions};
+use testkit::proxy::Proxy;
+use tokio::time::timeout;
+
+use crate::support::{Campaign, HANG, connect, first_process, lead, renewed, shows, start, start_with, ttl};
+
+/// Starts one process after the other, each of which campaigns for a fifth of `former`'s TTL, until one succeeds it.
+async fn relay(server: &str, former: &Leadership, is_killed: bool) -> Result<()> {
+    let life = former.timing().ttl / 5;
+    // A process that is closed never polls a second time.
+    let parameters = if is_killed { "" } else { "poll=1s" };
+    let gives_up_at = Instant::now() + HANG;
+    while Instant::now() < gives_up_at {
+        let link = Proxy::to(server).await?;
+        let process = connect(&[link.endpoint()], parameters).await?;
+        if let Ok(won) = timeout(life, Campaign::start(&process, "e").succeeds(former)).await {
+            return won.map(drop);
+        }
+        if is_killed {
+            link.cut().await?;
+        } else {
+            process.close().await?;
+        }
+    }
+    bail!("no process has led")
+}
+
+/// A leader that has just renewed, and never does again.
+async fn cut_off_leader(postgres: &Postgres) -> Result<Leadership> {
+    let link = Proxy::to(&postgres.endpoints()[0]).await?;
+    let leader = lead(&first_process(&[link.endpoint()]).await?, "e").await?;
+    renewed(&leader).await?;
+    link.cut().await?;
+    Ok(leader)
+}
+
+#[tokio::test]
+async fn short_campaigns_together_outlast_a_dead_leader() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    relay(&postgres.endpoints()[0], &cut_off_leader(&postgres).await?, false).await
+}
+
+/// With the hint of the database's clock against the leader, only the stored timers protect it.
+#[tokio::test]
+async fn short_campaigns_never_outlast_a_leader_that_renews() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let leader = lead(&first_process(&postgres.endpoints()).await?, "e").await?;
+    let always = "RETURNS boolean LANGUAGE sql AS 'SELECT true'";
+    postgres
+        .sql(0, &format!("CREATE OR REPLACE FUNCTION election.is_overdue(_renewed timestamptz, _ttl_ms bigint) {always}"))
+        .await?;
+    let ended = timeout(leader.timing().ttl * 3 / 2, relay(&postgres.endpoints()[0], &leader, false)).await;
+    ensure!(ended.is_err() && leader.check().is_ok(), "SAFETY BROKEN: {ended:?}, {leader:?}");
+    shows(&postgres, "SELECT count(*) > 0 FROM election.sessions WHERE left_ms < ttl_ms", "t").await
+}
+
+#[tokio::test]
+async fn short_campaigns_together_open_the_epoch_of_a_promotion() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let servers = postgres.endpoints();
+    let leader = lead(&first_process(&servers[..1]).await?, "e").await?;
+    postgres.promote(1).await?;
+    relay(&servers[1], &leader, false).await
+}
+
+#[tokio::test]
+async fn processes_that_are_killed_leave_their_timers_behind() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let leader = cut_off_leader(&postgres).await?;
+    let server = &postgres.endpoints()[0];
+    // Their own rows stay too, so only the leader's is certain to go.
+    let is_left = format!("SELECT count(*) FROM election.candidates WHERE token = {}", leader.token());
+    tokio::select! {
+        won = relay(server, &leader, true) => won,
+        gone = shows(&postgres, &is_left, "0") => gone,
+    }?;
+    ensure!(leader.check().is_err(), "SAFETY BROKEN: {leader:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_only_try_of_a_process_wins_behind_a_leader_that_is_long_dead() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let leader = cut_off_leader(&postgres).await?;
+    // Also what a step of the database's clock does: the leader is still valid.
+    postgres.sql(0, "UPDATE election.sessions SET renewed = now() - interval '1 day'").await?;
+    let elector = connect(&postgres.endpoints(), "").await?.elector("e")?;
+    let won = timeout(HANG, elector.try_campaign(Candidate::new("b")?)).await??;
+    ensure!(won.is_some(), "the dead leader was taken for a living one");
+    ensure!(leader.check().is_err(), "SAFETY BROKEN: {leader:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn single_tries_together_open_an_epoch() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    first_process(&postgres.endpoints()).await?.close().await?;
+    postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
+    let begun = Instant::now();
+    let wait = ttl() * 2;
+    // Each waits for its timeout, which is half of max_ttl.
+    for attempt in 1..=4 {
+        let process = connect(&postgres.endpoints(), "").await?;
+        if let Ok(Some(_)) = process.elector("e")?.try_campaign(Candidate::new("a")?).await {
+            ensure!(Instant::now() >= begun + wait, "SAFETY BROKEN: the epoch was opened early");
+            return Ok(());
+        }
+        process.close().await?;
+        let previous_format = format!("SELECT wait_ms FROM election.open_session(1, {attempt}, 0, 100)");
+        let told = postgres.sql(0, &previous_format).await?;
+        ensure!(told == wait.as_millis().to_string(), "SAFETY BROKEN: format 1 would wait for {told} ms");
+    }
+    bail!("no process has led")
+}
