@@ -7,7 +7,7 @@
 //! | action | code |
 //! | --- | --- |
 //! | `Replicate`, `Promote` | the standby catches up; it becomes the primary |
-//! | `RaiseOffset` | an operator raises the offset on the running primary, and that is replicated |
+//! | `RaiseOffset` | an operator, or a sign of a restore, raises the offset on the running primary, and that is replicated |
 //! | `Enter`, `Lead` | `join_queue` or `poll` of a new session passes `enter`; its next statement finds no row ahead |
 //! | `Renew`, `Resign` | `renew`; the leadership ends locally |
 //! | `Delete` | the leader's row is deleted: it has resigned, or its session has expired or belongs to an earlier epoch |

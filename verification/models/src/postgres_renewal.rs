@@ -1,5 +1,5 @@
 //! Model of the PostgreSQL backend's proof of renewal (`backend-postgres/src/session.rs`), and of the rule by which one
-//! client ends another's session (`poller.rs`).
+//! client ends another's session (`poller.rs`, `timers.rs`).
 //!
 //! The database expires nothing by itself. The *holder* renews its session by incrementing a counter. The *waiter* reads
 //! that counter, and ends the session once the counter has not changed for the session's TTL on the waiter's own clock.
@@ -11,6 +11,7 @@
 //! | `GiveUp`, `RenewLate` | the attempt times out; the statement may still commit |
 //! | `Poll`, `Read`, `Receive` | the waiter sends `poll`, it takes its snapshot, the response arrives |
 //! | `SendEnd`, `End` | the waiter sends `expire` with the counter that it timed; the statement commits |
+//! | `Save`, `Exit` | `save_timers` stores the waiter's timer; another process takes the waiter's place, and continues it |
 //! | `StepClock` | the wall clock of the database's host is set forward |
 
 use stateright::{Model, Property};
@@ -30,6 +31,8 @@ enum Rule {
     WaiterUsesOwnTtl,
     /// The waiter keeps its timer when the session ahead changes but the counter is the same.
     TimerIgnoresSession,
+    /// A stored timer is continued although the counter has changed.
+    SavedTimerIgnoresCounter,
     /// The session is ended without comparing the counter.
     EndsUnconditionally,
     /// The holder counts its deadline from the response.
@@ -52,6 +55,8 @@ struct Poll {
     age: u8,
     /// The counter in the read's snapshot, once it has one.
     counter: Option<u8>,
+    /// The age of the stored timer in that snapshot.
+    saved_age: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -75,6 +80,8 @@ struct State {
     late: bool,
     poll: Option<Poll>,
     timer: Option<Timer>,
+    /// The timer in the session's row. It does not age.
+    saved: Option<Timer>,
     /// The counter in a request to end the session that is in flight.
     ending: Option<u8>,
 }
@@ -91,6 +98,8 @@ enum Action {
     Poll,
     Read,
     Receive,
+    Save,
+    Exit,
     SendEnd,
     End,
 }
@@ -149,19 +158,28 @@ impl PostgresRenewal {
 
     fn waiter_action(&self, state: &mut State, action: Action) -> Option<()> {
         match (action, state.poll) {
-            (Action::Poll, None) => state.poll = Some(Poll { age: 0, counter: None }),
-            (Action::Read, Some(Poll { age, counter: None })) => {
-                state.poll = Some(Poll { age, counter: Some(state.counter) });
+            (Action::Poll, None) => state.poll = Some(Poll { age: 0, counter: None, saved_age: 0 }),
+            (Action::Read, Some(Poll { age, counter: None, .. })) => {
+                let applies = |saved: &Timer| {
+                    saved.counter == state.counter || self.0 == Rule::SavedTimerIgnoresCounter
+                };
+                let saved_age = state.saved.filter(applies).map_or(0, |saved| saved.age);
+                state.poll = Some(Poll { age, counter: Some(state.counter), saved_age });
             }
-            (Action::Receive, Some(Poll { age, counter: Some(counter) })) => {
+            (Action::Receive, Some(Poll { age, counter: Some(counter), saved_age })) => {
                 let same = |timer: &Timer| {
                     timer.counter == counter && (timer.of_holder || self.0 == Rule::TimerIgnoresSession)
                 };
                 let start = if self.0 == Rule::WaiterCountsFromSending { age } else { 0 };
-                let age = state.timer.filter(same).map_or(start, |timer| timer.age);
+                let age = state.timer.filter(same).map_or(start, |timer| timer.age).max(saved_age);
                 state.timer = Some(Timer { of_holder: true, counter, age });
                 state.poll = None;
             }
+            (Action::Save, _) => {
+                state.saved =
+                    Some(state.timer.filter(|timer| timer.of_holder && timer.counter == state.counter)?);
+            }
+            (Action::Exit, None) => state.timer = None,
             (Action::SendEnd, _) => {
                 let ttl = if self.0 == Rule::WaiterUsesOwnTtl { WAITERS_TTL } else { TTL };
                 state.ending = Some(state.timer.filter(|timer| timer.of_holder && timer.age >= ttl)?.counter);
@@ -189,7 +207,7 @@ impl Model for PostgresRenewal {
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
         use Action::*;
         actions.extend([Tick, StepClock, Begin, Renew, Prove, GiveUp, RenewLate]);
-        actions.extend([Poll, Read, Receive, SendEnd, End]);
+        actions.extend([Poll, Read, Receive, Save, Exit, SendEnd, End]);
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
@@ -232,6 +250,7 @@ fn naive_rules_are_caught() {
     naive("PostgreSQL, the waiter counts from sending", Rule::WaiterCountsFromSending);
     naive("PostgreSQL, the waiter uses its own TTL", Rule::WaiterUsesOwnTtl);
     naive("PostgreSQL, one timer for successive sessions", Rule::TimerIgnoresSession);
+    naive("PostgreSQL, a stored timer outlives a renewal", Rule::SavedTimerIgnoresCounter);
     naive("PostgreSQL, ending without comparing the counter", Rule::EndsUnconditionally);
     naive("PostgreSQL, the holder counts from the response", Rule::HolderCountsFromResponse);
     naive("PostgreSQL, expiry by the database's clock", Rule::DatabaseClock);
