@@ -6,6 +6,7 @@ mod examples;
 mod machine;
 mod observe;
 mod page;
+mod postgres;
 mod psql;
 mod revoke;
 mod run;
