@@ -54,6 +54,8 @@ pub(crate) struct Connection {
     servers: ServerList<Address>,
     /// If set, the connection listens and sends the payloads of notifications here.
     notifications: Option<broadcast::Sender<String>>,
+    /// Whether the last connection got no `LISTEN`, because it leads to a pooler.
+    is_pooled: AtomicBool,
     current: Mutex<Option<Arc<Open>>>,
 }
 
@@ -75,7 +77,12 @@ impl Drop for Open {
 impl Connection {
     pub(crate) fn new(connector: Arc<Connector>, notifications: Option<broadcast::Sender<String>>) -> Self {
         let servers = ServerList::new(connector.addresses.clone());
-        Self { connector, servers, notifications, current: Mutex::default() }
+        Self { connector, servers, notifications, is_pooled: false.into(), current: Mutex::default() }
+    }
+
+    /// Whether notifications may arrive.
+    pub(crate) fn listens(&self) -> bool {
+        self.notifications.is_some() && !self.is_pooled.load(Ordering::Relaxed)
     }
 
     pub(crate) async fn run(&self, sql: &str, limit: TimeLimit) -> Result<Rows> {
@@ -191,10 +198,12 @@ impl Connection {
     ) -> Result<Open, ClientError> {
         // The limit is per address, so a name whose first address is silent leaves time for the next.
         let open = self.drive(server, self.connector.connect(server, role, limit.timeout / 3).await?);
-        if let (Some(_), Ok(channel)) = (&self.notifications, quoted(&self.connector.config.schema))
-            && self.connector.may_listen(&open.client).await
-        {
-            open.client.batch_execute(&format!("LISTEN {channel}")).await?;
+        if let (Some(_), Ok(channel)) = (&self.notifications, quoted(&self.connector.config.schema)) {
+            let may_listen = self.connector.may_listen(&open.client).await;
+            self.is_pooled.store(!may_listen && !open.client.is_closed(), Ordering::Relaxed);
+            if may_listen {
+                open.client.batch_execute(&format!("LISTEN {channel}")).await?;
+            }
         }
         Ok(open)
     }

@@ -110,7 +110,7 @@ impl Database {
 
     /// Whether notifications may arrive.
     pub(crate) fn listens(&self) -> bool {
-        self.config.listen && matches!(self.transport, Transport::Own { .. })
+        matches!(&self.transport, Transport::Own { requests, .. } if requests.listens())
     }
 
     /// If there are several servers, checks that they are one cluster and accept our credentials.

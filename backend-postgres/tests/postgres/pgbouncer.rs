@@ -2,14 +2,14 @@
 //! and a restart.
 
 use anyhow::{Result, ensure};
-use election_core::Kind;
 use election_core::conformance::{self, run};
+use election_core::{Coordinator, Kind};
 use election_postgres::{Pool, RecordFence};
 use testkit::conformance::postgres::pooled;
 use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
 
-use crate::support::{Campaign, LONG, client, connect, connect_to, lead, renewed, start, ttl};
+use crate::support::{Campaign, LONG, client, connect, connect_to, lead, renewed, shows, start, ttl};
 
 macro_rules! laws {
     ($($topic:ident::$law:ident)*) => {$(
@@ -82,6 +82,8 @@ async fn a_pooler_gets_no_listen_unless_the_url_insists() -> Result<()> {
         let found = other.run("SELECT count(*) FROM pg_listening_channels()").await;
         let found = found.map_err(anyhow::Error::from_boxed)?.concat();
         ensure!(found == [Some(channels.to_owned())], "{parameter}: {found:?}");
+        shows(&postgres, "SELECT count(*) FROM election.sessions WHERE listens", channels).await?;
+        coordinator.close().await?;
     }
     Ok(())
 }
