@@ -80,7 +80,7 @@ spec:
               valueFrom:
                 fieldRef: { fieldPath: metadata.namespace }
             - name: ELECTION_URL
-              value: "paxos://billing-1.billing:7001,billing-2.billing:7001,billing-3.billing:7001?node=$(NODE)&cluster=billing-$(NAMESPACE)&listen=0.0.0.0:7001&ttl=2s&plaintext=yes"
+              value: "paxos://billing-1.billing:7001,billing-2.billing:7001,billing-3.billing:7001?node=$(NODE)&cluster=billing-$(NAMESPACE)&listen=0.0.0.0:7001&plaintext=yes"
           ports:
             - { name: paxos, containerPort: 7001 }
             - { name: http, containerPort: 8080 }

@@ -38,8 +38,9 @@ pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 /// | `node=1` | [`NodeConfig::id`] | none: a client |
 /// | `listen=0.0.0.0:7001` | [`NodeConfig::listen`] | its address in the list |
 /// | `epoch=1` | [`NodeConfig::epoch`] | `0` |
-/// | `heartbeat=30ms` | [`heartbeat`](Self::heartbeat) | 30 ms |
-/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 600 ms, a timeout of 10 s |
+/// | `profile=fast` | [`with_profile`](Self::with_profile) | `default` |
+/// | `heartbeat=30ms` | [`heartbeat`](Self::heartbeat) | the profile's |
+/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 10 s |
 ///
 /// ```
 /// let config: election_paxos::Config = "paxos://127.0.0.1:7001,127.0.0.1:7002?node=1&ttl=1s".parse()?;
@@ -95,16 +96,48 @@ impl NodeConfig {
     }
 }
 
-/// A client without servers.
+/// A named set of timings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[non_exhaustive]
+pub enum Profile {
+    /// On hosts with processor time to spare: heartbeat 30 ms, session TTL 600 ms. A crashed election leader is
+    /// replaced within a second.
+    Fast,
+    /// Also on busy hosts and under a CPU limit: heartbeat 200 ms, session TTL 5 s.
+    #[default]
+    Default,
+}
+
+impl Profile {
+    /// The time between two heartbeats of the proposer.
+    #[must_use]
+    pub fn heartbeat(self) -> Duration {
+        match self {
+            Self::Fast => Duration::from_millis(30),
+            Self::Default => Duration::from_millis(200),
+        }
+    }
+
+    /// The TTL of a session.
+    #[must_use]
+    pub fn ttl(self) -> Duration {
+        match self {
+            Self::Fast => Duration::from_millis(600),
+            Self::Default => MAX_TTL,
+        }
+    }
+}
+
+/// A client without servers, with the timings of the default profile.
 impl Default for Config {
     fn default() -> Self {
         Self {
             servers: Vec::new(),
             cluster: "election".into(),
             node: None,
-            heartbeat: Duration::from_millis(30),
+            heartbeat: Profile::Default.heartbeat(),
             // The timeout is longer than a founding, so that the first campaign in a new group does not fail.
-            session: SessionOptions::new(Duration::from_millis(600), MAX_TTL * 2),
+            session: SessionOptions::new(Profile::Default.ttl(), MAX_TTL * 2),
             tls: None,
             plaintext: false,
         }
@@ -132,12 +165,26 @@ impl Config {
         let listen = node_parameter(url, id, "listen")?;
         let epoch = node_parameter(url, id, "epoch")?.unwrap_or_default();
         let node = id.map(|id| NodeConfig { id, listen, epoch });
-        let mut config = Self { servers: url.servers(), node, tls: url.tls()?, ..Self::default() };
+        let config = Self { servers: url.servers(), node, tls: url.tls()?, ..Self::default() };
+        // Before `ttl` and `heartbeat`, which override the profile's.
+        let mut config = config.with_profile(match url.take::<String>("profile")?.as_deref() {
+            Some("fast") => Profile::Fast,
+            Some("default") | None => Profile::Default,
+            Some(other) => return invalid(format!("profile is {other:?}: give fast or default")),
+        });
         url.read_session(&mut config.session)?;
         url.read("cluster", &mut config.cluster)?;
         url.read("plaintext", &mut config.plaintext)?;
         url.read("heartbeat", &mut config.heartbeat)?;
         Ok(config)
+    }
+
+    /// Sets the heartbeat and the TTL to those of `profile`.
+    #[must_use]
+    pub fn with_profile(mut self, profile: Profile) -> Self {
+        self.heartbeat = profile.heartbeat();
+        self.session.ttl = profile.ttl();
+        self
     }
 
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.

@@ -50,7 +50,7 @@ mod takeover;
 mod tests;
 
 pub use backend::{Paxos, PaxosCoordinator};
-pub use config::{Config, MAX_TTL, NodeConfig};
+pub use config::{Config, MAX_TTL, NodeConfig, Profile};
 pub use election_embedded::{
     Admin, CandidateRecord, ElectionStatus, Embedded, GroupStatus, MemberStatus, Progress, Role,
 };

@@ -154,7 +154,7 @@ fn an_accepted_batch_belongs_to_its_instance_and_ballot() {
 
 /// The only member of a group, with its seat.
 fn alone() -> Arc<Context> {
-    let config = "paxos://127.0.0.1:1".parse::<Config>().unwrap();
+    let config = "paxos://127.0.0.1:1?profile=fast".parse::<Config>().unwrap();
     let ctx = Context::new(config.clone(), &NodeConfig::new(1), &Security::Plaintext);
     seat(&mut ctx.acceptor(), Instant::now());
     Arc::new(ctx)

@@ -27,7 +27,7 @@ data:
   ids: "1 2 3"
   # The cluster's name, which is also the suffix of the names in its certificates.
   cluster: "election"
-  # Use "wan" on busy nodes, and then in the URLs of your clients too.
+  # Use "wan" between regions, and then in the URLs of your clients too.
   profile: "default"
   # `raft.sh run` starts this pod's member, `raft.sh ready` is its readiness probe, and `raft.sh admin
   # COMMAND …` does what `raft-node COMMAND URL …` does: kubectl exec raft-0 -- sh /etc/raft/raft.sh admin status

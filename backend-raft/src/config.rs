@@ -39,7 +39,7 @@ const MAX_ELECTION: Duration = Duration::from_secs(3600);
 /// | `data=/var/lib/billing` | [`NodeConfig::data`] | required with `node` |
 /// | `join=yes`, `join=yes&replaces=2`, `join=wait` | [`NodeConfig::join`] | `no` |
 /// | `snapshot_every`, `keep_entries` | [`NodeConfig::snapshot_every`], [`NodeConfig::keep_entries`] | 10000, 1000 |
-/// | `profile=lan`, `profile=wan` | [`with_profile`](Self::with_profile) | `default` |
+/// | `profile=fast`, `profile=lan`, `profile=wan` | [`with_profile`](Self::with_profile) | `default` |
 /// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 5 s |
 ///
 /// ```
@@ -146,8 +146,12 @@ pub enum Profile {
     /// One rack or one availability zone: heartbeat 10 ms, election timeout 20–40 ms, session TTL 100 ms. A crash of
     /// the Raft leader ends every leadership.
     Lan,
-    /// One region: heartbeat 30 ms, election timeout 60–120 ms, session TTL 600 ms. A crashed election leader is
-    /// replaced within a second, even if the Raft leader crashed with it. Leaderships in other processes survive that.
+    /// One region, on hosts with processor time to spare: heartbeat 30 ms, election timeout 60–120 ms, session TTL
+    /// 600 ms. A crashed election leader is replaced within a second, even if the Raft leader crashed with it.
+    /// Leaderships in other processes survive that.
+    Fast,
+    /// One region, also on busy hosts and under a CPU limit: heartbeat 200 ms, election timeout 500–1000 ms, session
+    /// TTL 5 s. Leaderships survive a crash of the Raft leader.
     #[default]
     Default,
     /// Between regions: heartbeat 300 ms, election timeout 750–1500 ms, session TTL 5 s. Leaderships survive a crash of
@@ -166,7 +170,8 @@ impl Profile {
         };
         match self {
             Self::Lan => timing(10, 20, 40),
-            Self::Default => timing(30, 60, 120),
+            Self::Fast => timing(30, 60, 120),
+            Self::Default => timing(200, 500, 1000),
             Self::Wan => timing(300, 750, 1500),
         }
     }
@@ -176,8 +181,8 @@ impl Profile {
     pub fn ttl(self) -> Duration {
         Duration::from_millis(match self {
             Self::Lan => 100,
-            Self::Default => 600,
-            Self::Wan => 5000,
+            Self::Fast => 600,
+            Self::Default | Self::Wan => 5000,
         })
     }
 }
@@ -219,9 +224,10 @@ impl Config {
         // Before `ttl`, which overrides the profile's.
         let mut config = config.with_profile(match url.take::<String>("profile")?.as_deref() {
             Some("lan") => Profile::Lan,
+            Some("fast") => Profile::Fast,
             Some("default") | None => Profile::Default,
             Some("wan") => Profile::Wan,
-            Some(other) => return invalid(format!("profile is {other:?}: give lan, default or wan")),
+            Some(other) => return invalid(format!("profile is {other:?}: give lan, fast, default or wan")),
         });
         url.read_session(&mut config.session)?;
         url.read("cluster", &mut config.cluster)?;

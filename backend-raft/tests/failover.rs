@@ -3,7 +3,7 @@
 //! By default the tests run a few trials. For figures:
 //!
 //! ```text
-//! PROFILE=default TRIALS=100 cargo test --release -p election-raft --test failover -- --nocapture raft_leader_ends
+//! PROFILE=fast TRIALS=100 cargo test --release -p election-raft --test failover -- --nocapture raft_leader_ends
 //! cargo test --release -p election-raft --test failover -- --ignored --nocapture idle
 //! ```
 
@@ -54,7 +54,7 @@ async fn crash_with_the_raft_leader(profile: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_crashes_with_the_raft_leader_is_replaced() {
-    crash_with_the_raft_leader("default").await;
+    crash_with_the_raft_leader("fast").await;
     crash_with_the_raft_leader("lan").await;
 }
 
@@ -203,7 +203,7 @@ fn idle_on_busy_cores() {
     // Set the priority before starting any process. testkit starts all processes from one thread, which inherits the
     // priority only when it is created, for the first process.
     schedule("--rr", "1");
-    let groups = ["profile=default", "profile=lan"].map(|profile| {
+    let groups = ["profile=fast", "profile=lan"].map(|profile| {
         let cluster = Cluster::start(profile);
         (profile, leading_clients(&cluster, profile), cluster)
     });

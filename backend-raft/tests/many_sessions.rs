@@ -3,7 +3,7 @@
 //! Each session leads its own election and must always have a quarter of its TTL left. The default is 200 sessions,
 //! because a debug build on two cores cannot do a thousand handshakes within one TTL. For more, run
 //! `ELECTION_SESSIONS=1000 cargo test --release -p election-raft --test many_sessions -- --nocapture`.
-//! `ELECTION_PROFILE=default` uses that profile's timings.
+//! `ELECTION_PROFILE=fast` uses that profile's timings.
 
 mod common;
 

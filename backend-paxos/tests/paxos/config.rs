@@ -26,12 +26,24 @@ fn a_full_url_is_read() {
 }
 
 #[test]
+fn a_profile_sets_the_timings_that_the_url_does_not_give() {
+    let timings = |query: &str| {
+        let config = format!("paxos://[::1]:1?{query}").parse::<Config>().unwrap();
+        (config.heartbeat.as_millis(), config.session.ttl.as_millis())
+    };
+    assert_eq!(timings("cluster=c"), (200, 5000));
+    assert_eq!(timings("profile=fast"), (30, 600));
+    assert_eq!(timings("ttl=1s&profile=fast"), (30, 1000));
+}
+
+#[test]
 fn a_bad_url_is_refused_with_a_remedy() {
     for (url, says) in [
         ("paxos://[::1]:1?ttl=5001ms", "ttl is 5.001s: give at most 5s"),
         ("paxos://[::1]:1?heartbeat=1ms", "heartbeat is 1ms: give 2ms to 500ms"),
         ("paxos://[::1]:1?heartbeat=1s", "heartbeat is 1s: give 2ms to 500ms"),
         ("paxos://[::1]:1?node=1&epoch=300000", "epoch is 300000: give at most 262143"),
+        ("paxos://[::1]:1?profile=wan", "profile is \"wan\": give fast or default"),
         ("paxos://[::1]:1?epoch=1", "epoch is given without node"),
         ("paxos://[::1]:1?node=2", "node is 2, which is not in the list"),
         ("paxos://[::1]:1?node=1&data=/var/lib/x", "unknown parameter \"data\": known are node, "),

@@ -189,7 +189,7 @@ fn errors_name_the_invalid_parameter() {
         ("raft://h1:1?node=one", "give a whole number"),
         ("raft://h1:1?ttl=5", "ttl is \"5\""),
         ("raft://h1:1?ttl=1ms", "ttl is 1ms"),
-        ("raft://h1:1?profile=fast", "give lan, default or wan"),
+        ("raft://h1:1?profile=slow", "give lan, fast, default or wan"),
         ("raft://h1:1?colour=red", "known are node"),
         ("raft://h1:1?cluster=", "cluster has 0 bytes"),
         ("raft://h1:1?node=1&data=x&snapshot_every=0", "snapshot_every is 0"),
@@ -201,15 +201,15 @@ fn errors_name_the_invalid_parameter() {
 
 #[test]
 fn every_profile_is_valid() {
-    for profile in [Profile::Lan, Profile::Default, Profile::Wan] {
+    for profile in [Profile::Lan, Profile::Fast, Profile::Default, Profile::Wan] {
         Config::new(["[::1]:1"]).with_profile(profile).validate().unwrap();
     }
 }
 
 #[test]
-fn default_and_wan_sessions_survive_a_failover_and_lan_sessions_do_not() {
+fn sessions_survive_a_failover_with_every_profile_but_lan() {
     let config = |profile| Config::new(["[::1]:1"]).with_profile(profile);
-    for profile in [Profile::Default, Profile::Wan] {
+    for profile in [Profile::Fast, Profile::Default, Profile::Wan] {
         assert!(config(profile).survives_failover(), "{}", config(profile).failover_summary());
     }
     let lan = config(Profile::Lan);
@@ -222,10 +222,10 @@ fn default_and_wan_sessions_survive_a_failover_and_lan_sessions_do_not() {
     assert!(lan.with_ttl(Duration::from_millis(200)).survives_failover());
 }
 
-/// With the default profile a crashed leader is replaced within a second, even if the Raft leader crashed with it.
+/// With the profile `fast` a crashed leader is replaced within a second, even if the Raft leader crashed with it.
 #[test]
 fn a_failover_of_raft_and_a_session_fit_into_a_second() {
-    assert!(Profile::Default.raft().failover() + Profile::Default.ttl() < Duration::from_secs(1));
+    assert!(Profile::Fast.raft().failover() + Profile::Fast.ttl() < Duration::from_secs(1));
 }
 
 #[test]

@@ -37,7 +37,7 @@ async fn single_node() -> (tempfile::TempDir, Node) {
 
 /// A group of one on `store`, ready to serve.
 async fn start_serving(store: Store, dir: &std::path::Path) -> Node {
-    let node = start_on(store, dir, Profile::Default).await;
+    let node = start_on(store, dir, Profile::Fast).await;
     let serves = async {
         while !node.service.is_serving() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -53,7 +53,7 @@ async fn start_on(store: Store, dir: &std::path::Path, profile: Profile) -> Node
     let address = listener.local_addr().unwrap().to_string();
     let own = NodeConfig::new(1, dir);
     let mut config = Config::new([address]).with_profile(profile);
-    // Writes time out after 4 × `election_max`. By default that is half a second, which a busy disk can exceed.
+    // Writes time out after 4 × `election_max`. With `fast` that is half a second, which a busy disk can exceed.
     config.raft.election_max = config.raft.election_max.max(Duration::from_secs(1));
     config.cluster = "test".into();
     Node::run(&config, &own, &Security::Plaintext, listener.into(), store).await.unwrap()

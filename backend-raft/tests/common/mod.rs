@@ -122,9 +122,9 @@ pub(crate) fn secured(mut config: Config, files: &Files) -> Config {
     config
 }
 
-/// The default settings for a client of `servers`.
+/// The settings for a client of `servers`, with the profile `fast`.
 pub(crate) fn config_of(servers: impl IntoIterator<Item = impl Into<String>>) -> Config {
-    let mut config = Config::default();
+    let mut config = Config::default().with_profile(Profile::Fast);
     config.servers = servers.into_iter().map(Into::into).collect();
     config
 }

@@ -160,7 +160,7 @@ fn two_lists_that_share_a_member_form_no_group_and_say_so() {
 /// member's vote. In each round both are paused at a different moment while the Raft leader dies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_process_on_a_copy_of_a_data_directory_is_refused() {
-    let mut cluster = Cluster::start("profile=default");
+    let mut cluster = Cluster::start("profile=fast");
     let client = cluster.client(TTL).await;
     for round in 0..8 {
         let leader = cluster.raft_leader();

@@ -252,7 +252,7 @@ async fn a_process_whose_member_was_removed_continues_as_a_client() {
 /// All disks are lost, and the members form the group again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
-    let mut cluster = Cluster::start("profile=default");
+    let mut cluster = Cluster::start("profile=fast");
     // The first client's session is older than most of the log. The second one's is not.
     let first = cluster.client(TTL).await;
     let elector = first.elector("billing").unwrap();
@@ -310,7 +310,7 @@ async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
 /// paused for a while.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_lost_their_disks_form_no_second_group() {
-    let mut cluster = Cluster::start("profile=default");
+    let mut cluster = Cluster::start("profile=fast");
     for id in [1, 2] {
         cluster.kill(id);
         std::fs::remove_dir_all(cluster.data(id)).unwrap();

@@ -69,7 +69,7 @@ async fn a_member_is_scraped_and_a_takeover_is_read_from_its_log() {
     })
     .await;
 
-    let url = format!("raft://{}?ttl=2s", cluster.members.join(","));
+    let url = format!("raft://{}?profile=fast&ttl=2s", cluster.members.join(","));
     let first = Worker::start(&url, "e", cluster.dir.path().join("first.log"));
     first.wins();
     let waiting = cluster.client(Duration::from_secs(60)).await;

@@ -15,7 +15,7 @@ use testkit::proxy::Direction;
 /// Replicating these campaigns takes a second, and a single batch takes longer than an election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_values_pass_slow_links_between_the_members() {
-    let mut cluster = Cluster::prepare("profile=default");
+    let mut cluster = Cluster::prepare("profile=fast");
     let (members, _links) = cluster.throttle(1024 * 1024).await;
     cluster.form();
     let config = config_of(members).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
@@ -146,7 +146,7 @@ async fn cycles(client: &RaftCoordinator, count: usize) {
 
 #[test]
 fn a_group_is_formed_once_all_its_members_are_up_in_any_order_and_by_repeated_starts() {
-    let mut cluster = Cluster::prepare("profile=default");
+    let mut cluster = Cluster::prepare("profile=fast");
     cluster.start_node(3);
     std::thread::sleep(Duration::from_millis(200));
     cluster.kill(3);
@@ -215,7 +215,7 @@ async fn a_short_stall_of_the_group_writes_nothing() {
 /// An isolated Raft leader still reaches its clients, but must not confirm their renewals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_without_a_quorum_renews_nobody() {
-    let mut cluster = Cluster::start("profile=default");
+    let mut cluster = Cluster::start("profile=fast");
     let ttl = Duration::from_secs(2);
     let client = cluster.client(ttl).await;
     let leadership = win(&client, "alone").await;

@@ -16,8 +16,8 @@ use crate::clock;
 /// Generous, because members start one after another and servers may still be starting.
 const CONNECT_WITHIN: Duration = Duration::from_secs(60);
 
-/// The TTL of the default profile of `election_raft`.
-const DEFAULT_PROFILE_TTL: Duration = Duration::from_millis(600);
+/// The TTL of the profile `fast` of `election_raft`.
+const FAST_PROFILE_TTL: Duration = Duration::from_millis(600);
 
 /// Connects, retrying transient errors.
 pub(super) async fn connect(args: &Args) -> Result<Arc<dyn Coordinator>> {
@@ -86,14 +86,16 @@ fn group_url(args: &Args) -> Result<String> {
         None => format!("{}://{endpoints}?{member}plaintext=yes", args.backend),
     };
     if let Some(ttl) = args.ttl() {
-        // A shorter session would not survive a failover of the group with the default timeouts.
-        let tuning = if ttl < DEFAULT_PROFILE_TTL { Tuning::Fast } else { Tuning::Usual };
+        // A shorter session would not survive a failover of the group with that profile's timeouts.
+        let tuning = if ttl < FAST_PROFILE_TTL { Tuning::Fast } else { Tuning::Usual };
         let (key, timing) = if is_paxos {
             ("heartbeat", tuning.paxos_heartbeat())
         } else {
             ("profile", tuning.raft_profile())
         };
         url += &format!("&{key}={timing}&ttl={}ms", ttl.as_millis());
+    } else {
+        url += "&profile=fast";
     }
     Ok(url)
 }
@@ -119,7 +121,7 @@ mod tests {
             ("zk cycle --endpoints a:1,b:2 --ttl-ms 200", "zk://a:1,b:2?ttl=200ms"),
             (
                 "raft candidate --endpoints a:1,b:2 --id 1 --data-dir /x%y",
-                "raft://a:1,b:2?node=2&data=/x%25y&plaintext=yes",
+                "raft://a:1,b:2?node=2&data=/x%25y&plaintext=yes&profile=fast",
             ),
             (
                 "raft candidate --endpoints a:1 --id 0 --data-dir x --ttl-ms 100",
@@ -128,16 +130,16 @@ mod tests {
             (
                 "raft candidate --endpoints a:1,b:2 --id 1 --data-dir x --tls-dir t/l",
                 "rafts://a:1,b:2?node=2&data=x\
-                 &ca=t/l/ca.pem&cert=t/l/node-2.pem&key=t/l/node-2.key",
+                 &ca=t/l/ca.pem&cert=t/l/node-2.pem&key=t/l/node-2.key&profile=fast",
             ),
             (
                 "paxos candidate --endpoints a:1,b:2 --id 1 --member --ttl-ms 100",
                 "paxos://a:1,b:2?node=2&plaintext=yes&heartbeat=10ms&ttl=100ms",
             ),
-            ("raft candidate --endpoints a:1,b:2 --id x", "raft://a:1,b:2?plaintext=yes"),
+            ("raft candidate --endpoints a:1,b:2 --id x", "raft://a:1,b:2?plaintext=yes&profile=fast"),
             (
                 "raft candidate --endpoints a:1 --id x --tls-dir t",
-                "rafts://a:1?ca=t/ca.pem&cert=t/client.pem&key=t/client.key",
+                "rafts://a:1?ca=t/ca.pem&cert=t/client.pem&key=t/client.key&profile=fast",
             ),
         ] {
             let line = format!("driver {line} --election e");

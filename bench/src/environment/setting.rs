@@ -92,7 +92,7 @@ impl Setting {
             (Backend::Zk, true) => "tickTime=100 initLimit=100 syncLimit=2 -Xmx1000m",
             (Backend::Postgres, _) => "shared_buffers=32MB max_connections=500, all standbys synchronous",
             (Backend::Kubernetes, _) => "RBAC, TLS, one etcd member with default flags for each API server",
-            (Backend::Raft, false) => "profile=default",
+            (Backend::Raft, false) => "profile=fast",
             (Backend::Raft, true) => "profile=lan",
             (Backend::Paxos, false) => "heartbeat=30ms",
             (Backend::Paxos, true) => "heartbeat=10ms",

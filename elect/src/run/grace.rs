@@ -17,7 +17,7 @@ use crate::supervise::watchdog::Stop;
 /// on ZooKeeper, the deadline is at times less than a third of the TTL away.
 const TTL_PER_GRACE: u32 = 5;
 
-/// The lowest TTL that is chosen for a grace time. It is the backend's default, except for embedded groups.
+/// The lowest TTL that is chosen for a grace time. It is the backend's default.
 pub(super) fn lowest_ttl(url: &str) -> Duration {
     Duration::from_secs(match url.split(':').next() {
         Some("kubernetes") => 15,

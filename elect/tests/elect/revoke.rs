@@ -217,7 +217,7 @@ async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_servic
 /// With a TTL that the test would not outlast.
 #[tokio::test]
 async fn the_session_of_a_dead_raft_member_is_ended_through_the_others() -> Result<()> {
-    revoke_a_member(|members, node| format!("rafts://{members}?ttl=5m&data=data-{node}")).await
+    revoke_a_member(|members, node| format!("rafts://{members}?profile=fast&ttl=5m&data=data-{node}")).await
 }
 
 #[tokio::test]

@@ -65,7 +65,7 @@ impl Program {
 fn single_node(data: &std::path::Path) -> (String, String) {
     let port = testkit::ports::Port::lease().unwrap();
     // Long enough for a busy disk.
-    let members = format!("raft://{}?ttl=3s&timeout=30s", port.address());
+    let members = format!("raft://{}?profile=fast&ttl=3s&timeout=30s", port.address());
     let node = format!("{members}&node=1&data={}", data.display());
     (members, node)
 }

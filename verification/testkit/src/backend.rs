@@ -38,7 +38,7 @@ pub enum Tuning {
     /// pings meanwhile: the worst possible configuration.
     #[default]
     Harsh,
-    /// Default settings: sessions of 2 s (etcd, postgres, kubernetes), 4 s (zk) and 600 ms (raft)
+    /// Default servers: sessions of 2 s (etcd, postgres, kubernetes) and 4 s (zk); 600 ms with the profile `fast` (raft)
     Usual,
     /// For fast failovers: sessions of 1 s (etcd), 500 ms (kubernetes), 200 ms (zk, postgres) and 100 ms (raft). On a busy
     /// machine leaders lose them without any fault
@@ -122,7 +122,7 @@ impl Backend {
             (Self::Zk, _) => ZK_TICK * ZK_SYNC_LIMIT,
             // A new epoch elects no leader for `max_ttl`, which the tests set to the TTL.
             (Self::Postgres, _) => self.ttl(tuning),
-            // Two elections of the default profile. On Paxos, a fault that forces a founding lasts until that is over.
+            // Two elections of the profile `fast`. On Paxos, a fault that forces a founding lasts until that is over.
             (Self::Raft | Self::Paxos | Self::Memory, _) => Duration::from_millis(500),
         }
     }
@@ -164,6 +164,6 @@ impl Tuning {
     /// The timing of an embedded Raft group.
     #[must_use]
     pub fn raft_profile(self) -> &'static str {
-        if self == Self::Fast { "lan" } else { "default" }
+        if self == Self::Fast { "lan" } else { "fast" }
     }
 }

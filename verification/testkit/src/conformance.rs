@@ -494,7 +494,8 @@ pub mod raft {
             let (list, ttl) = (list.join(","), slowed(TTL).min(MAX_TTL).as_millis());
             let is_paxos = backend == Backend::Paxos;
             let scheme = if is_paxos { "paxos+tls" } else { "rafts" };
-            let url = |who: &str| format!("{scheme}://{list}?ttl={ttl}ms&{}", certificates.query(who));
+            let url =
+                |who: &str| format!("{scheme}://{list}?profile=fast&ttl={ttl}ms&{}", certificates.query(who));
             let member = |id| {
                 let data =
                     if is_paxos { String::new() } else { format!("&data={}/{id}", folder.path().display()) };

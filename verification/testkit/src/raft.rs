@@ -37,11 +37,11 @@ pub struct RaftOptions {
 }
 
 impl RaftOptions {
-    /// Three members with the `default` profile. `program` is the binary `raft-node`: in the integration tests of this
+    /// Three members with the profile `fast`. `program` is the binary `raft-node`: in the integration tests of this
     /// package `env!("CARGO_BIN_EXE_testkit-raft-node")`, which is built from the same source and never stale.
     #[must_use]
     pub fn new(program: impl Into<PathBuf>) -> Self {
-        let (hosts, profile) = (vec![Host::loopback(); 3], "default".to_owned());
+        let (hosts, profile) = (vec![Host::loopback(); 3], "fast".to_owned());
         let (disk, extra, secure, arguments) = (None, String::new(), false, None);
         Self {
             backend: Backend::Raft,
@@ -55,7 +55,7 @@ impl RaftOptions {
         }
     }
 
-    /// Three members of a Paxos group, which has no profile and no data. `program` is `testkit-paxos-node`.
+    /// Three members of a Paxos group, which has no data. `program` is `testkit-paxos-node`.
     #[must_use]
     pub fn paxos(program: impl Into<PathBuf>) -> Self {
         Self { backend: Backend::Paxos, ..Self::new(program) }
@@ -96,7 +96,7 @@ impl RaftOptions {
         Self { program: program.to_owned(), arguments: Some(Arc::new(arguments)), ..self }
     }
 
-    /// The timing: `lan`, `default` or `wan`.
+    /// The timing: `fast` or `default`; on Raft also `lan` or `wan`.
     #[must_use]
     pub fn profile(self, profile: impl Into<String>) -> Self {
         Self { profile: profile.into(), ..self }
@@ -155,10 +155,12 @@ impl RaftCluster {
         let (options, id) = (&self.options, i + 1);
         let (members, data, query) = (self.authority(), self.data(i), self.query(&format!("node-{id}")));
         let of_raft = match options.backend {
-            Backend::Raft => format!("&data={}&profile={}", data.display(), options.profile),
+            Backend::Raft => format!("&data={}", data.display()),
             _ => String::new(),
         };
-        let url = format!("{}://{members}?node={id}{of_raft}&{query}{}", self.scheme(), options.extra);
+        let RaftOptions { profile, extra, .. } = options;
+        let url =
+            format!("{}://{members}?node={id}{of_raft}&profile={profile}&{query}{extra}", self.scheme());
         Launch {
             name: format!("{}-node-{id}", options.backend),
             program: options.program.clone(),

@@ -374,7 +374,7 @@ impl Service for ZkService {
 /// The takeover bound on Raft if the Raft leader changes at the worst time and gives every session a full TTL.
 #[cfg(feature = "raft")]
 pub(crate) fn raft_takeover(ttl: Duration) -> Duration {
-    ttl * 2 + Profile::Default.raft().failover()
+    ttl * 2 + Profile::Fast.raft().failover()
 }
 
 /// The administrator of the Raft or Paxos group that a URL names.
@@ -421,7 +421,7 @@ impl Service for RaftService {
     fn url(&self, authority: &str, _root: &str) -> String {
         let (ttl, timeout) = (self.ttl.as_millis(), slowed(Duration::from_secs(2)).as_millis());
         let (scheme, who) = (self.members.scheme(), self.members.query("client"));
-        format!("{scheme}://{authority}?ttl={ttl}ms&timeout={timeout}ms&{who}")
+        format!("{scheme}://{authority}?profile=fast&ttl={ttl}ms&timeout={timeout}ms&{who}")
     }
 
     fn node(&self, i: usize) -> &Arc<Node> {

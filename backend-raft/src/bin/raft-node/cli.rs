@@ -30,9 +30,9 @@ pub(crate) enum Command {
     /// Prints `ready node=1 leader=2` once the group has a Raft leader and a quorum. On SIGTERM or SIGINT it transfers
     /// the Raft leadership and stops.
     ///
-    /// Parameters of the URL: node, data, listen, join (yes, wait), replaces, epoch, cluster, profile (lan, default, wan),
-    /// snapshot_every, keep_entries, ca, cert, key; and plaintext=yes, which allows raft:// (no TLS) beyond loopback
-    /// addresses. RUST_LOG sets what is logged to standard error (info,openraft=error by default).
+    /// Parameters of the URL: node, data, listen, join (yes, wait), replaces, epoch, cluster, profile (lan, fast, default,
+    /// wan), snapshot_every, keep_entries, ca, cert, key; and plaintext=yes, which allows raft:// (no TLS) beyond
+    /// loopback addresses. RUST_LOG sets what is logged to standard error (info,openraft=error by default).
     Run {
         /// rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/raft&ca=ca.pem&cert=node-1.pem&key=node-1.key
         url: String,

@@ -124,7 +124,7 @@ async fn a_node_is_restarted_after_a_full_disk() {
         async move {
             match first {
                 Some(store) => Ok(start_serving(store, &path).await),
-                None => Ok(start_on(reopen(&path).await, &path, Profile::Default).await),
+                None => Ok(start_on(reopen(&path).await, &path, Profile::Fast).await),
             }
         }
         .boxed()
