@@ -1,5 +1,8 @@
 //! The Raft metrics of a member, in addition to [`election_embedded::metrics`]. A test checks that the README lists both.
 
+#[cfg(feature = "prometheus")]
+mod endpoint;
+
 use std::time::Duration;
 
 use election_core::{Error, Result};
@@ -37,8 +40,8 @@ election_embedded::declare_metrics! {
 /// a tokio runtime: it installs the global metrics recorder.
 ///
 /// # Errors
-/// `InvalidConfig` if the address cannot be bound, if a recorder is already installed, or if this crate was built
-/// without the feature `prometheus`.
+/// `InvalidConfig` if the address cannot be bound, if a recorder is already installed, if there is no runtime, or if
+/// this crate was built without the feature `prometheus`.
 pub fn serve_metrics(address: &str) -> Result<()> {
     let invalid = |error: &dyn std::fmt::Display| {
         Error::invalid_config(format!("metrics is {address:?}: {error}")).with_backend(crate::config::BACKEND)
@@ -46,8 +49,10 @@ pub fn serve_metrics(address: &str) -> Result<()> {
     #[cfg(feature = "prometheus")]
     {
         let address: std::net::SocketAddr = address.parse().map_err(|error| invalid(&error))?;
-        let exporter = PrometheusBuilder::new().with_http_listener(address);
-        with_buckets(exporter).and_then(PrometheusBuilder::install).map_err(|error| invalid(&error))
+        let listener = endpoint::bind(address).map_err(|error| invalid(&error))?;
+        let recorder = with_buckets(PrometheusBuilder::new()).and_then(PrometheusBuilder::install_recorder);
+        election_embedded::spawn(endpoint::serve(listener, recorder.map_err(|error| invalid(&error))?));
+        Ok(())
     }
     #[cfg(not(feature = "prometheus"))]
     Err(invalid(&"this crate was built without its feature `prometheus`"))

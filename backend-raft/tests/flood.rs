@@ -222,6 +222,45 @@ async fn a_flood_of_handshakes_leaves_the_elections_of_the_others_alone() {
     steady.assert_held(&cluster).await;
 }
 
+/// Sends a recorded `ClientHello` on 100 connections at a time, up to a thousand times a second. That takes no
+/// computation. Counts those that were answered.
+async fn replays(to: String, answered: Arc<AtomicUsize>) {
+    let hello = raw_client::client_hello();
+    let mut bursts = tokio::time::interval(Duration::from_millis(100));
+    loop {
+        bursts.tick().await;
+        let replay = async || {
+            let mut stream = raw_client::connect_from(FLOOD_ADDRESS, &to).await?;
+            stream.write_all(&hello).await?;
+            stream.read_u8().await
+        };
+        let answers = futures::future::join_all((0..100).map(|_| replay())).await;
+        answered.fetch_add(answers.iter().flatten().count(), Ordering::Relaxed);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replayed_tls_hellos_take_no_threads_and_end_no_leadership() {
+    let _serial = SERIAL.lock().await;
+    let mut cluster = Cluster::start_secure("profile=default");
+    let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
+    let leader = cluster.raft_leader();
+    let pid = cluster.node(leader).pid();
+    let threads = || proc_field(pid, "status", "Threads:");
+    let before = threads();
+    let answered = Arc::new(AtomicUsize::new(0));
+    let flood = tokio::spawn(replays(cluster.members[leader as usize - 1].clone(), answered.clone()));
+    // A new client gets in meanwhile.
+    Neighbour::of(&cluster).await.assert_progress(TTL / 2).await;
+    let during = threads();
+    flood.abort();
+    eprintln!("{answered:?} hellos were answered; {before} threads before, {during} during the flood");
+    assert!(answered.load(Ordering::Relaxed) >= 100, "not exercised");
+    // Reading the certificates may start one.
+    assert!(during <= before + 2, "{before} threads have become {during}");
+    steady.assert_held(&cluster).await;
+}
+
 /// The flood consists of valid requests from an authorised client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_campaigns_leaves_the_elections_of_the_others_alone() {

@@ -14,6 +14,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::JoinHandle;
 
 use crate::data_dir::{Directory, RealDirectory};
 
@@ -37,7 +38,7 @@ pub trait Host: Send + Sync {
         Ok(self.runtime())
     }
 
-    /// Starts a runtime for one member.
+    /// Starts a runtime for one member, or for its TLS handshakes.
     fn member_runtime(&self, name: &str) -> io::Result<MemberRuntime>;
 
     /// Runs `work` on a thread that may block. Fails if it panics.
@@ -108,7 +109,15 @@ impl MemberRuntime {
     where
         T: Send + 'static,
     {
-        self.handle.spawn(work).await.map_err(io::Error::other)
+        self.spawn(work).await.map_err(io::Error::other)
+    }
+
+    /// Starts `work` on this runtime.
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.handle.spawn(work)
     }
 }
 

@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use crate::common::admin::wait_until_serving;
-use crate::common::{Cluster, WithTtl, eventually, soon};
+use crate::common::{Cluster, WithTtl, eventually, raw_client, soon};
 use election_raft::{Config, RaftCoordinator};
 
 use election_core::{Candidate, Coordinator};
@@ -15,13 +15,15 @@ use testkit::net::{Net, NetworkFault, Packets, Rule};
 use testkit::ports::Port;
 use testkit::process::Process;
 use testkit::raft::{RaftCluster, RaftOptions};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 fn run(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_raft-node")).args(arguments).output().unwrap()
 }
 
 /// Runs a command that must exit with `code`, and returns its output.
-fn says(code: i32, arguments: &[&str]) -> String {
+pub(crate) fn says(code: i32, arguments: &[&str]) -> String {
     let output = run(arguments);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let all = text(&output.stdout) + &text(&output.stderr);
@@ -138,6 +140,29 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     group.resume(2).unwrap();
     assert!(cut.end().unwrap() > 0);
     wait_until_ready("1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stranger_cannot_write_into_the_log() {
+    let cluster = Cluster::prepare_secure("profile=wan");
+    cluster.authority().node(1, "election");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-node"));
+    command.arg(cluster.url(1, &cluster.data(1))).env_remove("RUST_LOG");
+    let log = File::create(cluster.log_path(1)).unwrap();
+    let _member = Process::start(&command, |command| {
+        command.stderr(log);
+    })
+    .unwrap();
+    wait_until_serving(&cluster.members[0]).await;
+    // No host has such a name.
+    let mut hello = raw_client::client_hello();
+    let name = hello.windows(8).position(|bytes| bytes == b"stranger").unwrap();
+    hello[name..name + 8].copy_from_slice(b"graffit!");
+    let mut stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
+    stream.write_all(&hello).await.unwrap();
+    soon("the refusal", stream.read_to_end(&mut Vec::new())).await.ok();
+    let log = std::fs::read_to_string(cluster.log_path(1)).unwrap();
+    assert!(!log.contains("graffit"), "{log}");
 }
 
 /// The member's standard error is `/dev/full`, as if it were a file on a full disk.

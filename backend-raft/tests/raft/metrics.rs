@@ -232,3 +232,18 @@ async fn a_change_costs_its_observers_no_request() {
     // The count includes the session's renewals.
     assert!(asked <= f64::from(2 * TERMS), "TIMING: {asked} requests for {} changes", 2 * TERMS);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_connections_to_the_metrics_take_few_files_and_keep_no_scrape_out() {
+    let (_cluster, addresses, nodes) = start("profile=wan");
+    let files = || std::fs::read_dir(format!("/proc/{}/fd", nodes[0].pid())).unwrap().count();
+    let before = files();
+    let mut idle = Vec::new();
+    for _ in 0..300 {
+        idle.push(TcpStream::connect(&addresses[0]).await.unwrap());
+    }
+    // Connections are accepted in order, so all of those have been when this one is answered.
+    until(&addresses[..1], "election_raft_voters", |voters| voters == 3.0).await;
+    let during = files();
+    assert!(during < before + 100, "{before} open files have become {during}");
+}

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use postcard::ser_flavors::Size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LengthDelimitedCodecError};
@@ -23,6 +23,8 @@ const HEADER: usize = size_of::<u32>();
 pub(crate) const SEND_QUEUE: usize = 1024;
 /// Small frames are batched into writes of up to this many bytes.
 const BATCH_BYTES: usize = 16 * 1024;
+/// More than an honest peer sends before it reads its rejection. A stranger must not keep a member reading.
+const DRAIN_BYTES: u64 = 16 * 1024;
 /// An idle connection sends a keepalive this often.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -91,9 +93,9 @@ impl FrameReader {
         self.next_frame(within).await?.as_deref().map(decode).transpose()
     }
 
-    /// Discards all input until the peer closes the connection.
+    /// Discards input until the peer closes the connection, or has sent [`DRAIN_BYTES`].
     pub(crate) async fn drain(&mut self) {
-        tokio::io::copy(self.0.get_mut(), &mut tokio::io::sink()).await.ok();
+        tokio::io::copy(&mut self.0.get_mut().take(DRAIN_BYTES), &mut tokio::io::sink()).await.ok();
     }
 }
 

@@ -15,7 +15,6 @@ use super::protocol::{
     BootInfo, ClientMessage, HandshakeError, HandshakeResult, Hello, MAGIC, VERSION, Welcome,
 };
 use super::tls::{PeerCertificates, PeerRole, Security, Verdict};
-use crate::blocking;
 use crate::host::Socket;
 
 /// The first byte of a TLS handshake. A plaintext connection starts with zero, the high byte of `Hello`'s length.
@@ -118,7 +117,7 @@ pub(crate) async fn accept(
         (Security::Plaintext, false) => (plaintext(socket), Ok(Principal::address(from))),
         (Security::Tls(credentials), true) => {
             let config = credentials.current().await.map_err(|error| io::Error::other(error.reason()))?;
-            let stream = blocking::in_place(config.acceptor().accept(socket)).await?;
+            let stream = credentials.accept(&config, Box::new(socket), from).await?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             let identity = chain.first().map_or_else(|| Err("no name".into()), |leaf| config.identify(leaf));
             let certificates = PeerCertificates::new(credentials.clone(), config, chain, PeerRole::Client);

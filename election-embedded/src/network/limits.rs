@@ -51,7 +51,8 @@ pub(crate) const QUOTA_MEMORY: usize = 128 * MIB;
 pub(crate) const QUOTA_MEMORY_RESERVE: usize = 16 * MIB;
 /// The memory of the task that serves a request, in bytes.
 pub(crate) const REQUEST_OVERHEAD: usize = KIB;
-/// List queries in progress per principal. A list may have several MiB, and its size is unknown until it is built.
+/// List queries and readiness checks in progress per principal. A list may have several MiB, and its size is
+/// unknown until it is built.
 pub(crate) const QUOTA_LISTS: usize = 16;
 /// Bytes of large responses queued per principal.
 pub(crate) const QUOTA_QUEUED_BYTES: usize = 64 * MIB;

@@ -5,9 +5,12 @@
 //! TLS 1.3 is used. A client reconnects *before* a certificate expires.
 
 mod config;
+mod handshake_thread;
 #[cfg(test)]
 mod tests;
 
+use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,9 +19,12 @@ use election_core::backend::{Credentials, Mutex, Secrets, log_due};
 use election_core::clock::Instant;
 use election_core::{Error, Kind, Operation, Result, TlsOptions};
 use tokio_rustls::rustls::pki_types::UnixTime;
+use tokio_rustls::server::TlsStream;
 
 use self::config::{Chain, TlsConfig};
+use self::handshake_thread::HandshakeThread;
 use super::principal::Identity;
+use crate::host::Socket;
 use crate::metrics;
 use crate::state_machine::NodeId;
 
@@ -53,6 +59,8 @@ pub struct Certificates {
     node: Option<NodeId>,
     /// `None` until the first connection needs them.
     loaded: Mutex<Option<Loaded>>,
+    /// `None` in a client.
+    handshakes: Option<HandshakeThread>,
 }
 
 #[derive(Debug)]
@@ -85,7 +93,22 @@ impl Certificates {
         };
         let credentials = Credentials::new(None, Some(options), build);
         credentials.check().await?;
-        Ok(Self { credentials, node, loaded: Mutex::default() })
+        let handshakes = node.map(|_| HandshakeThread::start()).transpose().map_err(|error| {
+            let why = format!("cannot start the thread for TLS handshakes: {error}");
+            Error::new(Kind::Unavailable, Operation::Connect).with_message(why)
+        })?;
+        Ok(Self { credentials, node, loaded: Mutex::default(), handshakes })
+    }
+
+    /// A member's side of the TLS handshake with a peer at the address `from`.
+    pub(crate) async fn accept(
+        &self,
+        config: &TlsConfig,
+        socket: Socket,
+        from: IpAddr,
+    ) -> io::Result<TlsStream<Socket>> {
+        let thread = self.handshakes.as_ref().ok_or_else(|| io::Error::other("only a member accepts"))?;
+        thread.run(from, config.acceptor().accept(socket)).await
     }
 
     /// The identity that a member's certificate must have. `None` in a client.

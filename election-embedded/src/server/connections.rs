@@ -342,6 +342,8 @@ async fn respond(
         | Request::Elections { .. }
         | Request::WatchSession { .. }
         | Request::Status => caller.quota.lists.acquire().await.ok(),
+        // A follower passes this one on, over the connection that also carries its votes.
+        Request::Confirm if caller.sender == Sender::Client => caller.quota.lists.acquire().await.ok(),
         _ => None,
     };
     let mut items = match handler.handle(caller.clone(), request).await {

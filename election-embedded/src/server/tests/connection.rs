@@ -21,6 +21,13 @@ async fn a_slow_request_does_not_delay_others_on_its_connection() {
     assert!(order.is_sorted(), "the fast ones must finish first: {order:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_rejected_peer_cannot_keep_the_server_reading() {
+    let (mut pipe, _served) = Server::new().pipe(1);
+    write(&mut pipe, &Hello::new("wrong", Sender::Client, 1)).await.unwrap();
+    pipe.write_all(&vec![0; 1024 * 1024]).await.unwrap_err();
+}
+
 #[tokio::test]
 async fn a_failed_request_leaves_the_connection_open() {
     let connection = Server::new().connect(1).await;

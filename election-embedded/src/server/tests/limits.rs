@@ -70,6 +70,16 @@ async fn list_queries_are_limited_per_principal_and_delay_no_other_request() {
     assert_eq!(server.handler.peak.load(Ordering::SeqCst), QUOTA_LISTS + 2);
 }
 
+#[tokio::test(start_paused = true)]
+async fn readiness_checks_share_the_limit_of_list_queries() {
+    let server = Server::new();
+    let own = connections(&server, 1).await;
+    // These never end.
+    let _calls = flood(&own, QUOTA_LISTS, &Request::Status).await;
+    tokio::time::timeout(EVENTUALLY, own[0].send(Request::Confirm)).await.err().expect("it must wait");
+    server.connect(2).await.send(Request::Confirm).await.err().expect("the fake has no leader");
+}
+
 #[tokio::test]
 async fn an_excess_stream_is_refused_until_others_end() {
     let connection = Server::new().connect(1).await;
