@@ -153,7 +153,7 @@ async fn run(
     let context = Arc::new(ServerContext { handler: service.clone(), security, limiter: limiter.clone() });
     tokio::join!(
         serve(listener, context, CancellationToken::new()),
-        takeover::run(ctx.clone(), engine, service.addresses.watch_rivals()),
+        takeover::run(ctx.clone(), engine, service.addresses.watch_rivals(), &limiter),
         service.addresses.run(),
         founding::watch_clock(&ctx),
         report_gauges(&service, &limiter)

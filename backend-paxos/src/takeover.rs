@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::clock::Instant;
+use election_embedded::server::{ConnectionLimiter, unreachable_by_majority};
 use rand::RngExt;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::address_check::Rivals;
 use crate::config::MAX_TTL;
@@ -24,7 +25,12 @@ enum Plan {
 }
 
 /// The life of a member: it follows a proposer, and when there is none it tries to become one. Never returns.
-pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>, mut rivals: watch::Receiver<Rivals>) {
+pub(crate) async fn run(
+    ctx: Arc<Context>,
+    engine: Arc<PaxosEngine>,
+    mut rivals: watch::Receiver<Rivals>,
+    limiter: &ConnectionLimiter,
+) {
     let mut leader = ctx.acceptor().watch_leader();
     loop {
         let followed = *leader.borrow_and_update();
@@ -49,11 +55,15 @@ pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>, mut rivals:
             Plan::TakeOver(ballot) => Some(ballot),
             Plan::Found => founding::found(&ctx).await,
         };
+        let mut is_unreachable = false;
         if let Some(ballot) = ballot {
+            // Each follower keeps a connection to its proposer, for `Message::Follow`.
+            let others = || ctx.peers.clone().into_iter().collect();
             tokio::select! {
                 biased;
                 _ = rivals.wait_for(|rivals| !rivals.is_empty()) => {}
                 _ = proposer::run(&ctx, ballot, |proposer| engine.set_role(Role::Proposer(proposer))) => {}
+                () = unreachable_by_majority(limiter, others) => is_unreachable = true,
             }
         }
         if ctx.replica.serving().is_some() {
@@ -68,6 +78,10 @@ pub(crate) async fn run(ctx: Arc<Context>, engine: Arc<PaxosEngine>, mut rivals:
             // At random, so that two members do not fail against each other again.
             let pause = rand::rng().random_range(Duration::ZERO..ctx.config.heartbeat);
             sleep(pause).await;
+        }
+        if is_unreachable {
+            // The others would support this member again, so let them take over first.
+            timeout(ctx.config.quorum_timeout(), leader.wait_for(Option::is_some)).await.ok();
         }
     }
 }

@@ -10,6 +10,7 @@
 //! | [`bootstrap`] | forms a new group or joins an existing one |
 //! | [`membership`] | adds, replaces and removes members |
 //! | [`status`] | status reports, the readiness check, gauges |
+//! | [`reachability`] | replaces a Raft leader whose port cannot be reached |
 //! | [`leader`] | duties of the Raft leader: the barrier, session expiry, leadership transfer |
 //! | [`context`] | the state that all of these share |
 //! | [`engine`] | proposals and quorum confirmation, on openraft |
@@ -21,6 +22,7 @@ mod health;
 mod leader;
 mod membership;
 mod raft_service;
+mod reachability;
 mod status;
 pub(crate) mod supervisor;
 #[cfg(test)]
@@ -136,6 +138,9 @@ impl Node {
         let service = Arc::new(RaftService::new(ctx.clone(), changer.clone(), security));
         let limiter = ConnectionLimiter::new(ConnectionLimits::fitting());
         spawn(status::report_gauges(ctx.clone(), snapshot, limiter.clone(), stop.clone()));
+        spawn(
+            stop.clone().run_until_cancelled_owned(reachability::run(ctx.clone(), limiter.clone())).map(drop),
+        );
         let context =
             Arc::new(ServerContext { handler: service.clone(), security: security.clone(), limiter });
         let server = spawn(serve(listener, context, stop.clone()));

@@ -8,6 +8,7 @@
 //! | `client_service` | authorises and serves the clients' requests |
 //! | `session_auth` | decides who owns a session |
 //! | `read_index` | proves renewals and reads, with one quorum round per batch |
+//! | `reachability` | notices that the others cannot reach the group leader's port |
 //! | `expiry` | ends the sessions that were not renewed |
 
 mod client_service;
@@ -16,6 +17,7 @@ mod connections;
 mod copy_detector;
 mod expiry;
 mod quota;
+mod reachability;
 mod read_index;
 mod session_auth;
 #[cfg(test)]
@@ -26,4 +28,5 @@ pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
 pub use connections::{ConnectionInfo, Handler, ServerContext, authenticate, serve};
 pub use copy_detector::CopyDetector;
 pub use expiry::expire_sessions;
+pub use reachability::unreachable_by_majority;
 pub use read_index::ReadIndex;

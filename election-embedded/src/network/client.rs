@@ -116,6 +116,16 @@ impl NodeClient {
         timeout(within, send).await.unwrap_or(Err(CallError::Timeout(within)))
     }
 
+    /// Connects, unless there is a connection. A failure is not reported.
+    pub async fn ensure_connected(&self) {
+        self.connection().await.ok();
+    }
+
+    /// Whether there is a connection. A silent one is closed within seconds.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.open_connection().is_some()
+    }
+
     fn open_connection(&self) -> Option<Arc<Connection>> {
         match &*self.0.state.borrow() {
             State::Ready(connection) if !connection.is_closed() => Some(connection.clone()),

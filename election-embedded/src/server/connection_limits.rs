@@ -116,6 +116,11 @@ impl ConnectionLimiter {
         self.state.lock().open.get(&Class::Clients).copied().unwrap_or(0)
     }
 
+    /// Whether member `id` has a connection to this one. A silent connection is closed within seconds.
+    pub(super) fn has_member(&self, id: NodeId) -> bool {
+        self.state.lock().open.contains_key(&Class::Member(id))
+    }
+
     /// Admits a new connection to the handshake. On `None` it must be closed without a response.
     pub(super) fn begin_handshake(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
         let own = Class::HandshakesOf(Principal::address(from));

@@ -36,6 +36,8 @@ pub enum Tool {
     Ipv6,
     /// The right to create a cgroup with a memory limit.
     MemoryCgroup,
+    /// The right to create a cgroup with a CPU limit.
+    CpuCgroup,
     /// Python 3.
     Python,
     /// systemd, and the right to boot it in namespaces, in a cgroup of its own.
@@ -73,6 +75,7 @@ impl Tool {
             Self::Namespaces => "network namespaces (requires root)",
             Self::Ipv6 => "IPv6 in network namespaces (requires root and kernel support)",
             Self::MemoryCgroup => "memory cgroup (requires root)",
+            Self::CpuCgroup => "CPU cgroup (requires root)",
             Self::Python => "Python 3",
             Self::Systemd => "systemd in namespaces (requires root)",
             Self::Cron => "cron in namespaces (requires root)",
@@ -110,6 +113,7 @@ impl Tool {
                     && Path::new("/proc/sys/net/ipv6").exists()
             }
             Self::MemoryCgroup => Self::Namespaces.is_present() && memory_cgroup().is_some(),
+            Self::CpuCgroup => Self::Namespaces.is_present() && cgroup("cpu").is_some(),
             Self::Python => on_path("python3").is_some(),
             Self::Systemd => Self::Namespaces.is_present() && Path::new("/lib/systemd/systemd").exists(),
             Self::Cron => Self::Namespaces.is_present() && on_path("cron").and(faketime()).is_some(),
@@ -145,6 +149,7 @@ pub fn has(tool: Tool) -> bool {
             "run the tests as root"
         }
         Tool::MemoryCgroup => "run the tests as root, with the memory controller enabled",
+        Tool::CpuCgroup => "run the tests as root, with the cpu controller enabled",
         _ => "cargo xtask setup installs it",
     };
     assert!(!is_ci(), "this test needs {name}, and under CI it may not be skipped: {remedy}");
@@ -176,18 +181,26 @@ pub fn faketime() -> Option<PathBuf> {
     folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|library| library.is_file())
 }
 
-/// The cgroup whose new children can have a memory limit. In version 1 that is this process's own. Version 2 allows it
-/// only in the root and in cgroups without processes, so there it is the nearest such ancestor.
+/// The [`cgroup`] whose new children can have a memory limit.
 #[must_use]
 pub fn memory_cgroup() -> Option<PathBuf> {
+    cgroup("memory")
+}
+
+/// The cgroup whose new children can have a limit of `controller`. In version 1 that is this process's own. Version 2
+/// allows it only in the root and in cgroups without processes, so there it is the nearest such ancestor.
+#[must_use]
+pub fn cgroup(controller: &str) -> Option<PathBuf> {
     let own = fs::read_to_string("/proc/self/cgroup").ok()?;
-    if let Some((_, path)) = own.lines().find_map(|line| line.split_once(":memory:/")) {
-        return Some(Path::new("/sys/fs/cgroup/memory").join(path)).filter(|folder| folder.is_dir());
+    let is_listed = |list: &str| list.split([',', ' ', '\n']).any(|name| name == controller);
+    let mut hierarchies = own.lines().filter_map(|line| line.split_once(':')?.1.split_once(":/"));
+    if let Some((_, path)) = hierarchies.find(|(controllers, _)| is_listed(controllers)) {
+        return Some(Path::new("/sys/fs/cgroup").join(controller).join(path))
+            .filter(|folder| folder.is_dir());
     }
     let own = Path::new("/sys/fs/cgroup").join(own.lines().find_map(|line| line.strip_prefix("0::/"))?);
     let limits_children = |folder: &&Path| {
-        fs::read_to_string(folder.join("cgroup.subtree_control"))
-            .is_ok_and(|enabled| enabled.contains("memory"))
+        fs::read_to_string(folder.join("cgroup.subtree_control")).is_ok_and(|enabled| is_listed(&enabled))
     };
     own.ancestors().find(limits_children).map(Path::to_owned)
 }

@@ -1,4 +1,5 @@
 //! The conformance laws on three servers, on an embedded member of Raft or Paxos, on a Raft group of five, and on Kubernetes.
+//! Also both embedded groups behind a firewall and under a CPU limit.
 #![forbid(unsafe_code)]
 #![cfg(all(
     feature = "etcd",
@@ -8,6 +9,7 @@
     feature = "kubernetes"
 ))]
 
+mod embedded_surroundings;
 mod etcd;
 mod kubernetes;
 mod library_comparison;
