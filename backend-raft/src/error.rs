@@ -27,6 +27,9 @@ pub(crate) enum NodeError {
     /// This node was removed. `by` is the member that reported it, or this node if it read that from its own disk.
     #[error("this node was removed from the group, as node {by} says: {refused}")]
     Removed { by: NodeId, refused: HandshakeError },
+    /// A Raft leader's log contradicts what this node has committed.
+    #[error("the group has lost committed entries: {seen}. {}", store::DIVERGED_ADVICE)]
+    Diverged { seen: String },
     /// The configured member list conflicts with the group's.
     #[error("{why}")]
     List { why: String },
@@ -65,7 +68,7 @@ impl NodeError {
     /// Whether restarting the member would always fail in the same way.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
-            Self::Removed { .. } | Self::NotAdmitted { .. } => true,
+            Self::Removed { .. } | Self::NotAdmitted { .. } | Self::Diverged { .. } => true,
             // A refusal is permanent only if it concerns this member's id or data directory. A mismatch of version or
             // member list may be fixed by restarting the other member.
             Self::Refused { refused, .. } => {
@@ -109,10 +112,12 @@ impl NodeError {
                 StoreError::Io { error, .. } if error.kind() == io::ErrorKind::PermissionDenied => {
                     Kind::PermissionDenied
                 }
-                StoreError::Damaged { .. } | StoreError::Lost { .. } | StoreError::Io { .. } => {
-                    Kind::Unexpected
-                }
+                StoreError::Damaged { .. }
+                | StoreError::Lost { .. }
+                | StoreError::Diverged { .. }
+                | StoreError::Io { .. } => Kind::Unexpected,
             },
+            Self::Diverged { .. } => Kind::Unexpected,
             Self::DiskFull { .. } | Self::Disk { .. } | Self::Stopped { .. } => Kind::Unavailable,
         }
     }

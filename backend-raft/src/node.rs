@@ -12,11 +12,13 @@
 //! | [`status`] | status reports, the readiness check, gauges |
 //! | [`reachability`] | replaces a Raft leader whose port cannot be reached |
 //! | [`leader`] | duties of the Raft leader: the barrier, session expiry, leadership transfer |
+//! | [`divergence`] | detects a Raft leader with another history |
 //! | [`context`] | the state that all of these share |
 //! | [`engine`] | proposals and quorum confirmation, on openraft |
 
 mod bootstrap;
 mod context;
+mod divergence;
 mod engine;
 mod health;
 mod leader;
@@ -46,7 +48,7 @@ use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use openraft::async_runtime::WatchReceiver;
 use rand::RngExt;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -275,6 +277,7 @@ async fn start_raft(
         replica,
         log,
         last_leader_contact: Mutex::default(),
+        diverged: SetOnce::new(),
     })
 }
 

@@ -53,6 +53,9 @@ pub(crate) enum RaftResponse {
     /// Answers every other chunk.
     Done,
     Transfer(TransferLeaderResponse<TypeConfig>),
+    /// Answers every request once the responder has seen a leader whose log contradicts its committed entries. To a
+    /// version that does not know it, it is a failed request.
+    Diverged,
 }
 
 impl RaftRequest {

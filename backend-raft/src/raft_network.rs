@@ -3,7 +3,7 @@
 mod append_coalescing;
 pub(crate) mod snapshot_receiver;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +45,8 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Peers {
     config: Arc<PeersConfig>,
     clients: Arc<Mutex<BTreeMap<NodeId, [NodeClient; 3]>>>,
+    /// The members that have answered [`RaftResponse::Diverged`].
+    diverged: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 pub(crate) struct PeersConfig {
@@ -71,7 +73,7 @@ enum Traffic {
 impl Peers {
     /// Starts with the listed members. Others are added when they are first called.
     pub(crate) fn new(config: PeersConfig) -> Self {
-        let peers = Self { config: Arc::new(config), clients: Arc::default() };
+        let peers = Self { config: Arc::new(config), clients: Arc::default(), diverged: Arc::default() };
         for (id, address) in peers.listed_others() {
             peers.client(*id, address);
         }
@@ -103,6 +105,11 @@ impl Peers {
 
     pub(crate) fn boots(&self) -> &Arc<CopyDetector> {
         &self.config.boots
+    }
+
+    /// The members that have told this one that they have another history.
+    pub(crate) fn diverged(&self) -> BTreeSet<NodeId> {
+        self.diverged.lock().clone()
     }
 
     /// The member list that this process was given.
@@ -143,7 +150,14 @@ impl Peers {
         let client = self.client_for(traffic, target, &node.addr);
         let retry_interval =
             if let Traffic::Snapshot = traffic { SNAPSHOT_RETRY_INTERVAL } else { RETRY_INTERVAL };
-        Peer { own: self.config.id, target, client, retry_interval, boots: self.boots().clone() }
+        Peer {
+            own: self.config.id,
+            target,
+            client,
+            retry_interval,
+            boots: self.boots().clone(),
+            diverged: self.diverged.clone(),
+        }
     }
 }
 
@@ -183,6 +197,7 @@ pub(crate) struct Peer {
     client: NodeClient,
     retry_interval: Duration,
     boots: Arc<CopyDetector>,
+    diverged: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 impl Peer {
@@ -194,7 +209,18 @@ impl Peer {
                 other => Err(CallError::Connection(format!("an unexpected answer {other:?}"))),
             }
         };
-        answered.await.map_err(|error| self.rpc_error(action, error))
+        match answered.await {
+            Ok(RaftResponse::Diverged) => {
+                if self.diverged.lock().insert(self.target) {
+                    tracing::error!(
+                        node = self.target,
+                        "a member has another history, and stops: see its log"
+                    );
+                }
+                Err(self.rpc_error(action, CallError::Connection("it has another history".into())))
+            }
+            answered => answered.map_err(|error| self.rpc_error(action, error)),
+        }
     }
 
     fn rpc_error(&self, action: RPCTypes, error: CallError) -> RPCError<TypeConfig> {

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use election_embedded::data_dir::Directory;
 use election_embedded::host::host;
 
-pub(crate) use error::{Failure, StoreError};
+pub(crate) use error::{DIVERGED_ADVICE, Failure, StoreError};
 pub(crate) use log::LogStore;
 pub(crate) use snapshot::SnapshotFile;
 pub(crate) use wal::Identity;
@@ -77,9 +77,12 @@ impl Store {
             let path = directory.path().join(snapshot::SNAPSHOT);
             return Err(StoreError::Damaged { path, why: "it is missing, or older than the log".into() });
         }
-        // In an earlier run, another member found that this directory is an older copy. That member may be down now.
-        if let Some(commits) = contents.lost {
-            return Err(StoreError::Lost { path: directory.path().into(), commits });
+        // In an earlier run, another member showed that this directory is an older copy, or has another history. That
+        // member may be down now.
+        match contents.lost {
+            Some(0) => return Err(StoreError::Diverged { path: directory.path().into() }),
+            Some(commits) => return Err(StoreError::Lost { path: directory.path().into(), commits }),
+            None => {}
         }
         let identity = wal.identity().clone();
         let pristine = contents.is_pristine();

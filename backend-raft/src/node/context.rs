@@ -10,6 +10,7 @@ use election_embedded::network::BootInfo;
 use election_embedded::server::ReadIndex;
 use election_embedded::state_machine::{Incarnation, Member, MemberState, Replica};
 use openraft::async_runtime::WatchReceiver;
+use tokio::sync::SetOnce;
 
 use super::engine::RaftEngine;
 use crate::config::RaftTiming;
@@ -38,6 +39,8 @@ pub(super) struct NodeContext {
     pub(super) reads: ReadIndex,
     /// When this node last accepted an `AppendEntries` request.
     pub(super) last_leader_contact: Mutex<Option<Instant>>,
+    /// Set when a Raft leader's log contradicts what this node has committed: what it has seen.
+    pub(super) diverged: SetOnce<String>,
 }
 
 impl NodeContext {

@@ -24,6 +24,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A write that takes longer means that the disk hangs. A disk that is merely slow or shared finishes sooner.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node with another history goes on refusing the Raft leader's messages, so that the leader learns of it.
+const DIVERGENCE_LINGER: Duration = Duration::from_secs(1);
 /// A snapshot is taken after this many bytes of log entries, however few they are.
 const SNAPSHOT_AFTER_BYTES: u64 = 64 * 1024 * 1024;
 
@@ -45,6 +47,7 @@ pub(super) async fn monitor(
         // Without this task the node would remain Raft leader, but neither serve clients nor expire sessions.
         _ = leader_task => NodeError::stopped("a task of the Raft leader panicked"),
         error = rejection(&ctx) => error,
+        error = divergence(&ctx) => error,
         () = probe_members(&ctx) => return,
         () = step_down_while_disk_hangs(&ctx) => return,
         () = limit_log_size(&ctx) => return,
@@ -64,6 +67,19 @@ async fn raft_failure(ctx: &NodeContext) -> NodeError {
         Err(fatal) => NodeError::from_fatal(fatal, ctx.log.failure()),
         Ok(()) => NodeError::stopped("Raft has ended"),
     }
+}
+
+/// Waits until this node has seen a Raft leader with another history.
+async fn divergence(ctx: &NodeContext) -> NodeError {
+    let seen = ctx.diverged.wait().await.clone();
+    // Without heartbeats it would soon ask for votes.
+    ctx.raft.runtime_config().elect(false);
+    // At the next start the leader may be gone, and this node could be elected with its history.
+    if let Err(error) = ctx.log.note_divergence().await {
+        tracing::error!(%error, "cannot record that this data directory has another history");
+    }
+    sleep(DIVERGENCE_LINGER).await;
+    NodeError::Diverged { seen }
 }
 
 /// Waits until one member reports that this node was removed or has lost data, or until a majority of the other

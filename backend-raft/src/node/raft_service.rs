@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::context::{NodeContext, owns_directory};
 use super::engine::fatal;
 use super::membership::MembershipChanger;
-use super::status;
+use super::{divergence, status};
 use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
 use crate::raft_network::fetch_status;
 use crate::raft_network::snapshot_receiver::SnapshotReceiver;
@@ -109,7 +109,13 @@ impl RaftService {
             tracing::error!(why, "refused a Raft message");
             return Err(Failure::Forbidden { why });
         }
-        let NodeContext { raft, log, timing, last_leader_contact, .. } = &*self.ctx;
+        let NodeContext { raft, log, timing, last_leader_contact, diverged, .. } = &*self.ctx;
+        if let Some(seen) = divergence::find(&self.ctx, &request).await {
+            diverged.set(seen).ok();
+        }
+        if diverged.initialized() {
+            return Ok(RaftResponse::Diverged);
+        }
         match request {
             RaftRequest::Append(rpc) => {
                 let response = raft.append_entries(rpc).await.map_err(fatal)?;
@@ -246,7 +252,15 @@ impl Handler for RaftService {
     async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer {
         match caller.sender {
             Sender::Member { id, boot } => Answer::Once(self.serve_member(id, boot, request).await),
-            Sender::Client => self.serve_client(&caller, request).await,
+            Sender::Client => {
+                // Not for in-process requests: the application beside this node is still served, so it stays ready.
+                if matches!(request, Request::Confirm)
+                    && let Err(failure) = status::check_no_member_diverged(&self.ctx)
+                {
+                    return Answer::Once(Err(failure));
+                }
+                self.serve_client(&caller, request).await
+            }
         }
     }
 }

@@ -54,6 +54,9 @@ pub(super) fn local(ctx: &NodeContext) -> Status {
 /// The readiness check, on any member: a linearizable read. A quorum confirms the Raft leader after the request has
 /// arrived, and this node applies everything committed by then. Returns the applied index.
 pub(super) async fn confirm(ctx: &NodeContext) -> Result<u64, Failure> {
+    if let Some(seen) = ctx.diverged.get() {
+        return Err(Failure::Unconfirmed { why: seen.clone() });
+    }
     let mut why = String::new();
     let confirmed = async {
         let read_index = loop {
@@ -75,6 +78,17 @@ pub(super) async fn confirm(ctx: &NodeContext) -> Result<u64, Failure> {
     };
     let confirmed = timeout(ctx.quorum_timeout, confirmed).await;
     confirmed.unwrap_or(Err(Failure::Unconfirmed { why }))
+}
+
+/// Fails if a member has told this node that it has another history. That member has stopped, and would otherwise look
+/// like one that is merely down. Removing it ends the alarm.
+pub(super) fn check_no_member_diverged(ctx: &NodeContext) -> Result<(), Failure> {
+    let Some(id) = ctx.peers.diverged().into_iter().find(|id| !ctx.was_removed(*id)) else { return Ok(()) };
+    let why = format!(
+        "node {id} has stopped, because it has committed entries that this Raft leader lacks: tokens may have gone \
+         back, and its log says what to do"
+    );
+    Err(Failure::Unconfirmed { why })
 }
 
 /// Gets a read index from the Raft leader, which may be this node.

@@ -2,6 +2,7 @@
 
 mod authorization;
 mod bootstrap;
+mod divergence;
 mod membership;
 mod supervisor;
 

@@ -6,6 +6,10 @@ use std::path::{Path, PathBuf};
 /// The first write error of the log or the snapshot file. After it nothing more is written.
 pub(crate) type Failure = (io::ErrorKind, String);
 
+/// What to do when members have different histories.
+pub(crate) const DIVERGED_ADVICE: &str = "A member was probably restored from an older copy, so fencing tokens may have \
+    gone back. Stop all members, wait for the longest TTL, and start them with empty data directories and a higher epoch";
+
 /// Why a data directory cannot be used. Each message says which directory, what was found and what to do.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
@@ -42,6 +46,11 @@ pub(crate) enum StoreError {
          not start the node on this directory again; let it join with an empty one, under a new id"
     )]
     Lost { path: PathBuf, commits: u64 },
+    /// In an earlier run, a Raft leader's log contradicted the entries that are committed here.
+    #[error(
+        "the group has lost entries that are committed in the data directory {path:?}. {DIVERGED_ADVICE}"
+    )]
+    Diverged { path: PathBuf },
     /// The log disappeared while this process was running.
     #[error(
         "the data in {path:?} has disappeared: mount its volume again. If it is lost, restart the process with an \

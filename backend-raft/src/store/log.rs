@@ -119,6 +119,19 @@ impl LogStore {
         self.write(Change::Lost(commits)).await
     }
 
+    /// Durably records that the group has another history than this log. From then on, opening the directory fails,
+    /// also for earlier versions.
+    pub(crate) async fn note_divergence(&self) -> io::Result<()> {
+        self.write(Change::Lost(0)).await
+    }
+
+    /// Whether the log has an entry with the same id as `entry`, but with another content.
+    pub(crate) fn has_other_entry_with_id_of(&self, entry: &Entry) -> bool {
+        let contents = &self.lock().contents;
+        let own = contents.entries.get(contents.position(entry.log_id.index));
+        own.is_some_and(|own| own.log_id == entry.log_id && own != entry)
+    }
+
     /// Whether `incarnation` matches the first one seen for `peer`. The first one is recorded durably.
     pub(crate) async fn check_incarnation(&self, peer: NodeId, incarnation: Incarnation) -> io::Result<bool> {
         let (done, checked) = oneshot::channel();

@@ -79,7 +79,8 @@ pub(crate) enum Change {
     Peer(NodeId, Incarnation),
     /// This member was removed from the group. The value is an unused member id, to suggest for rejoining.
     Removed(NodeId),
-    /// Another member found that this many acknowledged commits are missing here.
+    /// Another member found that this many acknowledged commits are missing here. With 0, none is missing here, but the
+    /// group has lost entries that are committed here.
     Lost(u64),
 }
 

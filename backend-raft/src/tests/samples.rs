@@ -88,6 +88,7 @@ pub(crate) fn raft_responses() -> Vec<RaftResponse> {
     ];
     responses.extend(append_responses().into_iter().map(|response| RaftResponse::Append(response, 300)));
     responses.extend(transfer_errors().into_iter().map(|error| RaftResponse::Transfer(Err(error))));
+    responses.push(RaftResponse::Diverged);
     responses
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::cli::says;
 use crate::common::admin::{admin, fails, wait_for_role, wait_until_serving};
 use crate::common::{Cluster, PATIENCE, TTL, candidate, copy_data, elapsed, soon, win};
 
@@ -217,6 +218,49 @@ async fn an_older_copy_of_a_data_directory_is_refused_permanently() {
     cluster.start_node(restored);
     let (success, log) = cluster.ended(restored);
     assert!(!success && log.contains("acknowledged commits are missing in the data directory"), "{log}");
+}
+
+/// No member has run throughout, so none refuses the restored one. It elects a leader with the member that lagged. The
+/// new history is first shorter than the old one, then longer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_stops_under_a_leader_with_another_history() {
+    for new_campaigns in [0, 20] {
+        let mut cluster = Cluster::start("profile=default");
+        let campaign = async |cluster: &Cluster, times| {
+            let client = cluster.client(TTL).await;
+            for _ in 0..times {
+                win(&client, "e").await.resign().await.unwrap();
+            }
+            client.close().await.unwrap();
+        };
+        let ahead = cluster.raft_leader();
+        let [restored, lagging] = [ahead % 3 + 1, (ahead + 1) % 3 + 1];
+        let older = cluster.dir.path().join("older");
+        cluster.terminate(restored);
+        copy_data(&cluster.data(restored), &older);
+        cluster.restart(restored);
+        cluster.kill(lagging);
+        campaign(&cluster, 6).await;
+        cluster.kill(restored);
+        cluster.kill(ahead);
+        std::fs::remove_dir_all(cluster.data(restored)).unwrap();
+        copy_data(&older, &cluster.data(restored));
+        cluster.start_node(lagging);
+        cluster.restart(restored);
+        campaign(&cluster, new_campaigns).await;
+        let url = format!("raft://{}", cluster.members.join(","));
+        says(0, &["status", &url]);
+
+        cluster.start_node(ahead);
+        let (success, log) = cluster.ended(ahead);
+        assert!(!success && log.contains("the group has lost committed entries"), "{log}");
+        let status = says(3, &["status", &url]);
+        assert!(status.contains(&format!("node {ahead} has stopped, because it has committed")), "{status}");
+
+        // It remembers that, also when no leader is there to contradict it.
+        cluster.running().into_iter().for_each(|id| cluster.kill(id));
+        fails(&cluster, &cluster.url(ahead, &cluster.data(ahead)), "and a higher epoch");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -30,9 +30,10 @@ pub(crate) enum Command {
     /// Prints `ready node=1 leader=2` once the group has a Raft leader and a quorum. On SIGTERM or SIGINT it transfers
     /// the Raft leadership and stops.
     ///
-    /// Parameters of the URL: node, data, listen, join (yes, wait), replaces, epoch, cluster, profile (lan, fast, default,
-    /// wan), snapshot_every, keep_entries, ca, cert, key; and plaintext=yes, which allows raft:// (no TLS) beyond
-    /// loopback addresses. RUST_LOG sets what is logged to standard error (info,openraft=error by default).
+    /// Parameters of the URL: node, data, listen, join (yes, wait), replaces, epoch, cluster, profile (lan, fast,
+    /// default, wan), snapshot_every, keep_entries, ca, cert, key; and plaintext=yes, which allows raft:// (no TLS)
+    /// beyond loopback addresses. RUST_LOG sets what is logged to standard error (info,openraft=error,rustls=error by
+    /// default).
     Run {
         /// rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/raft&ca=ca.pem&cert=node-1.pem&key=node-1.key
         url: String,
@@ -43,15 +44,16 @@ pub(crate) enum Command {
     },
     /// Shows each member's role, term and lag, and whether a quorum confirms the Raft leader.
     ///
-    /// The exit code is 0 only if a quorum confirms the Raft leader at this moment.
+    /// The exit code is 0 only if a quorum confirms the Raft leader at this moment, that leader answers, and it knows of
+    /// no member with another history.
     Status {
         /// A client's URL: rafts://h1:7001,h2:7001,h3:7001?ca=ca.pem&cert=ops.pem&key=ops.key
         url: String,
         /// Prints one JSON object.
         #[arg(long)]
         json: bool,
-        /// Also exits with 3 unless this member votes, reaches a quorum and has applied everything committed. Use it as
-        /// a readiness probe, and between the steps of a rolling upgrade.
+        /// Asks about this member instead: exits with 3 unless it votes, reaches a quorum and has applied
+        /// everything committed. Use it as a readiness probe, and between the steps of a rolling upgrade.
         #[arg(long, value_name = "ID")]
         member: Option<u64>,
     },

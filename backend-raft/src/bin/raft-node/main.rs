@@ -50,7 +50,7 @@ async fn administer(command: Command) -> Exit {
         Command::Status { url, json, member } => {
             let status = admin(&url).await?.status().await;
             show::status(&status, json)?;
-            let ready = member.is_none_or(|id| status.is_ready(id));
+            let ready = member.map_or_else(|| show::is_sound(&status), |id| status.is_ready(id));
             return Ok(if status.is_healthy() && ready { SUCCESS } else { RETRY });
         }
         Command::Elections { url, json } => {

@@ -15,6 +15,11 @@ fn role(role: Role) -> &'static str {
     }
 }
 
+/// Whether a quorum confirms the Raft leader, and that leader answers this client and reports nothing wrong.
+pub(crate) fn is_sound(group: &GroupStatus) -> bool {
+    group.leader.is_some_and(|leader| group.is_ready(leader))
+}
+
 pub(crate) fn status(group: &GroupStatus, as_json: bool) -> io::Result<()> {
     if as_json {
         return print(&status_json(group));
@@ -40,8 +45,11 @@ pub(crate) fn status(group: &GroupStatus, as_json: bool) -> io::Result<()> {
     let leader = group.leader.map_or("no Raft leader".to_owned(), |leader| format!("Raft leader {leader}"));
     let sessions = group.sessions;
     let elections = group.elections;
-    let health =
-        if group.is_healthy() { "" } else { "; the group does not work: no quorum confirms a Raft leader" };
+    let health = match (group.is_healthy(), is_sound(group)) {
+        (false, _) => "; the group does not work: no quorum confirms a Raft leader",
+        (true, false) => "; the group needs attention: see the row of the Raft leader",
+        (true, true) => "",
+    };
     writeln!(io::stdout(), "{leader}, {sessions} sessions, {elections} elections{health}")
 }
 
@@ -63,7 +71,7 @@ fn status_json(group: &GroupStatus) -> Value {
         })
     };
     json!({
-        "healthy": group.is_healthy(),
+        "healthy": is_sound(group),
         "leader": group.leader,
         "term": group.term,
         "committed": group.committed,
