@@ -11,18 +11,27 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use tokio::sync::Mutex;
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::host::{MemberRuntime, host};
+use crate::network::limits::HANDSHAKE_TIMEOUT;
 use crate::network::principal::Principal;
 
 /// Addresses are hashed to this many queues, so that nothing is stored for an address.
 const QUEUES: u64 = 256;
 
+/// The handshakes of one address that wait for the thread. Tokio's mutex is fair, so each is a queue.
+#[derive(Default)]
+struct Queue {
+    new: Mutex<()>,
+    /// Apart from the new ones, so that under overload the work on a handshake is not lost to its timeout.
+    begun: Mutex<()>,
+}
+
 pub(super) struct HandshakeThread {
     runtime: MemberRuntime,
-    /// Tokio's mutex is fair, so each is a queue.
-    queues: Vec<Arc<Mutex<()>>>,
+    queues: Vec<Arc<Queue>>,
     hasher: RandomState,
 }
 
@@ -51,11 +60,13 @@ impl fmt::Debug for HandshakeThread {
     }
 }
 
-/// Awaits `work`, and passes through `queue` before each poll. While it waits for its peer, it holds up no other.
-async fn in_turns<F: Future>(queue: &Mutex<()>, work: F) -> F::Output {
+/// Awaits `work`, and passes through `queue` before each poll. While it waits for its peer, it holds up no other. It is
+/// not begun if too little time would be left to finish it.
+async fn in_turns<T>(queue: &Queue, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let mut work = pin!(work);
+    let overloaded = |_| io::Error::new(io::ErrorKind::TimedOut, "too many TLS handshakes from this address");
+    let mut turn = timeout(HANDSHAKE_TIMEOUT / 2, queue.new.lock()).await.map_err(overloaded)?;
     loop {
-        let turn = queue.lock().await;
         // Lets the heads of the other queues run.
         tokio::task::yield_now().await;
         if let std::task::Poll::Ready(output) = futures::poll!(&mut work) {
@@ -64,6 +75,7 @@ async fn in_turns<F: Future>(queue: &Mutex<()>, work: F) -> F::Output {
         drop(turn);
         // The poll has registered this task's waker.
         futures::pending!();
+        turn = queue.begun.lock().await;
     }
 }
 
@@ -71,24 +83,42 @@ async fn in_turns<F: Future>(queue: &Mutex<()>, work: F) -> F::Output {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use tokio::sync::oneshot;
+
     use super::*;
 
-    #[tokio::test]
-    async fn a_long_queue_and_a_silent_peer_delay_no_other() {
-        let [flooded, other] = [(); 2].map(|()| Arc::new(Mutex::new(())));
-        let steps = Arc::new(AtomicUsize::new(0));
-        let enqueue = |queue: &Arc<Mutex<()>>| {
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_delays_neither_another_address_nor_a_handshake_that_has_begun() {
+        let [flooded, other] = [(); 2].map(|()| Arc::<Queue>::default());
+        let finished = Arc::new(AtomicUsize::new(0));
+        // Returns the handshake's peer, and its place among those that have finished.
+        let begin = |queue: &Arc<Queue>| {
             let queue = queue.clone();
-            let steps = steps.clone();
-            tokio::spawn(
-                async move { in_turns(&queue, async { steps.fetch_add(1, Ordering::SeqCst) }).await },
-            )
+            let finished = finished.clone();
+            let (peer, answer) = oneshot::channel::<()>();
+            let handshake = async move {
+                answer.await.ok();
+                Ok(finished.fetch_add(1, Ordering::SeqCst))
+            };
+            (peer, tokio::spawn(async move { in_turns(&queue, handshake).await.unwrap() }))
         };
-        let silent = other.clone();
-        tokio::spawn(async move { in_turns(&silent, std::future::pending::<()>()).await });
-        let flood: Vec<_> = (0..200).map(|_| enqueue(&flooded)).collect();
-        let ahead = enqueue(&other).await.unwrap();
-        assert!(ahead < 10, "{ahead} steps of the flood came first");
+        let (slow_peer, begun) = begin(&flooded);
+        tokio::time::sleep(HANDSHAKE_TIMEOUT / 10).await;
+        let flood: Vec<_> = (0..200).map(|_| begin(&flooded).1).collect();
+        drop(slow_peer);
+        let elsewhere = begin(&other).1;
+        for handshake in [elsewhere, begun] {
+            let ahead = handshake.await.unwrap();
+            assert!(ahead < 10, "{ahead} of the flood came first");
+        }
         futures::future::try_join_all(flood).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handshake_that_has_waited_too_long_is_not_begun() {
+        let queue = Queue::default();
+        let _busy = queue.new.lock().await;
+        let error = in_turns(&queue, async { Ok(()) }).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 }
