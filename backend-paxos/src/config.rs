@@ -38,7 +38,7 @@ pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 /// | `node=1` | [`NodeConfig::id`] | none: a client |
 /// | `listen=0.0.0.0:7001` | [`NodeConfig::listen`] | its address in the list |
 /// | `epoch=1` | [`NodeConfig::epoch`] | `0` |
-/// | `profile=fast` | [`with_profile`](Self::with_profile) | `default` |
+/// | `profile=fast` | [`with_profile`](Self::with_profile) | `default`; `fast` with a `ttl` below 4 s |
 /// | `heartbeat=30ms` | [`heartbeat`](Self::heartbeat) | the profile's |
 /// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 10 s |
 ///
@@ -95,6 +95,10 @@ impl NodeConfig {
         self.epoch << INDEX_BITS
     }
 }
+
+/// A URL with a shorter TTL and no profile asks for speed: its sessions might not outlast a failover at the default
+/// timings.
+const SHORT_TTL: Duration = Duration::from_secs(4);
 
 /// A named set of timings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -167,12 +171,16 @@ impl Config {
         let node = id.map(|id| NodeConfig { id, listen, epoch });
         let config = Self { servers: url.servers(), node, tls: url.tls()?, ..Self::default() };
         // Before `ttl` and `heartbeat`, which override the profile's.
-        let mut config = config.with_profile(match url.take::<String>("profile")?.as_deref() {
+        let profile = url.take::<String>("profile")?;
+        let mut config = config.with_profile(match profile.as_deref() {
             Some("fast") => Profile::Fast,
             Some("default") | None => Profile::Default,
             Some(other) => return invalid(format!("profile is {other:?}: give fast or default")),
         });
         url.read_session(&mut config.session)?;
+        if profile.is_none() && config.session.ttl < SHORT_TTL {
+            config.heartbeat = Profile::Fast.heartbeat();
+        }
         url.read("cluster", &mut config.cluster)?;
         url.read("plaintext", &mut config.plaintext)?;
         url.read("heartbeat", &mut config.heartbeat)?;

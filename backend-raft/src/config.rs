@@ -39,7 +39,7 @@ const MAX_ELECTION: Duration = Duration::from_secs(3600);
 /// | `data=/var/lib/billing` | [`NodeConfig::data`] | required with `node` |
 /// | `join=yes`, `join=yes&replaces=2`, `join=wait` | [`NodeConfig::join`] | `no` |
 /// | `snapshot_every`, `keep_entries` | [`NodeConfig::snapshot_every`], [`NodeConfig::keep_entries`] | 10000, 1000 |
-/// | `profile=fast`, `profile=lan`, `profile=wan` | [`with_profile`](Self::with_profile) | `default` |
+/// | `profile=fast`, `profile=lan`, `profile=wan` | [`with_profile`](Self::with_profile) | `default`; `fast` with a `ttl` below 4 s |
 /// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 5 s |
 ///
 /// ```
@@ -139,6 +139,10 @@ pub struct RaftTiming {
     pub election_max: Duration,
 }
 
+/// A URL with a shorter TTL and no profile asks for speed: its sessions might not outlast a failover at the default
+/// timings.
+const SHORT_TTL: Duration = Duration::from_secs(4);
+
 /// A named set of timings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
@@ -222,7 +226,8 @@ impl Config {
         let config =
             Self { servers: url.servers(), node: read_node(url)?, tls: url.tls()?, ..Self::default() };
         // Before `ttl`, which overrides the profile's.
-        let mut config = config.with_profile(match url.take::<String>("profile")?.as_deref() {
+        let profile = url.take::<String>("profile")?;
+        let mut config = config.with_profile(match profile.as_deref() {
             Some("lan") => Profile::Lan,
             Some("fast") => Profile::Fast,
             Some("default") | None => Profile::Default,
@@ -230,6 +235,9 @@ impl Config {
             Some(other) => return invalid(format!("profile is {other:?}: give lan, fast, default or wan")),
         });
         url.read_session(&mut config.session)?;
+        if profile.is_none() && config.session.ttl < SHORT_TTL {
+            config.raft = Profile::Fast.raft();
+        }
         url.read("cluster", &mut config.cluster)?;
         url.read("plaintext", &mut config.plaintext)?;
         Ok(config)

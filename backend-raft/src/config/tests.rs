@@ -200,6 +200,14 @@ fn errors_name_the_invalid_parameter() {
 }
 
 #[test]
+fn a_short_ttl_without_a_profile_still_survives_a_failover() {
+    for ttl in ["600ms", "1s", "3s", "4s", "10s"] {
+        let config: Config = format!("raft://[::1]:1?ttl={ttl}").parse().unwrap();
+        assert!(config.survives_failover(), "{}", config.failover_summary());
+    }
+}
+
+#[test]
 fn every_profile_is_valid() {
     for profile in [Profile::Lan, Profile::Fast, Profile::Default, Profile::Wan] {
         Config::new(["[::1]:1"]).with_profile(profile).validate().unwrap();
