@@ -16,7 +16,7 @@ use election::{Candidate, Coordinator, ElectionName, LeaderEvent, Leadership, cl
 use election_core::Backoff;
 use election_core::backend::{log_due, url};
 use futures::StreamExt;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use tokio::time::{sleep, timeout};
 
 use self::grace::Grace;
@@ -328,7 +328,13 @@ impl Run {
         let code = watchdog.filter(|status| status.exited()).map(exit_code);
         let was_late = Instant::now() >= grace.before(deadline).terminate_at();
         if code.is_none() {
-            children.signal_all(Signal::KILL);
+            let why = if was_late { "the grace time is over" } else { "there is no grace time" };
+            let mut pids = children.signal_all(Signal::KILL);
+            // The watchdog is among them, and so may not get to log this.
+            pids.retain(|pid| Pid::from_raw(pid.cast_signed()) != children.main());
+            if !pids.is_empty() {
+                tracing::warn!(event = "killed", ?pids, "{why}: sent SIGKILL");
+            }
         }
         // Make `elect check` fail first: a process that we may not kill has no other way to learn of the loss.
         folder.end();

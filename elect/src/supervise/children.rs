@@ -162,11 +162,15 @@ impl Children {
             }
         };
         // Those that we know come first: the search takes long on a machine with many processes.
-        self.main().map(number).into_iter().chain(self.roots().unwrap_or_default()).for_each(&mut send);
         // The pid of a process that is not our child may have been reused, so look again.
         for process in self.known.iter().filter(|process| identify(process.pid) == Some(**process)) {
             send(process.pid);
         }
+        // Not for SIGTERM: the search would then find, and signal, what a process starts in order to shut down.
+        if signal == Signal::KILL {
+            self.walk(HashMap::new(), |pid, _| send(pid));
+        }
+        self.main().map(number).into_iter().chain(self.roots().unwrap_or_default()).for_each(&mut send);
         let found = self.descendants();
         for (pid, _) in found.iter().filter(|(pid, process)| identify(*pid) == *process) {
             send(*pid);
@@ -184,13 +188,24 @@ impl Children {
         for (process, parent) in numbered("/proc").filter_map(|pid| ProcessId::with_parent(pid).ok()) {
             by_parent.entry(parent).or_default().push(process);
         }
+        let mut found = Vec::new();
+        self.walk(by_parent, |pid, process| found.push((pid, process)));
+        found
+    }
+
+    /// Visits the descendants that are in the kernel's lists of children or in `by_parent`, parents first. A process's
+    /// lists are read before its visit, which may end it.
+    fn walk(
+        &self,
+        mut by_parent: HashMap<u32, Vec<ProcessId>>,
+        mut visit: impl FnMut(u32, Option<ProcessId>),
+    ) {
         let mut scanned = |parent| {
             let children = by_parent.remove(&parent).unwrap_or_default();
             children.into_iter().map(|child| (child.pid, Some(child))).collect::<Vec<_>>()
         };
         let listed = |pid| (pid, identify(pid));
         let mut seen = HashSet::new();
-        let mut found = Vec::new();
         // Twice, for processes that were orphaned during the first pass.
         for _ in 0..2 {
             let mut queue: VecDeque<_> = match self.roots() {
@@ -199,14 +214,15 @@ impl Children {
             };
             while let Some((pid, process)) = queue.pop_front() {
                 if identify(pid) == process && seen.insert(pid) {
-                    found.push((pid, process));
                     queue.extend(scanned(pid));
                     let threads = numbered(&format!("/proc/{pid}/task"));
                     queue.extend(threads.filter_map(|thread| children_of(pid, thread)).flatten().map(listed));
+                    if identify(pid) == process {
+                        visit(pid, process);
+                    }
                 }
             }
         }
-        found
     }
 
     /// The children that belong to the command. `None` if the kernel does not list them.

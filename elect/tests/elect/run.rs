@@ -188,6 +188,7 @@ async fn a_deposed_command_gets_no_grace_time() -> Result<()> {
     site.service.delete(&election.parse()?, &site.candidates(&election, 1).await?[0]).await?;
     let ended = run.ended().await?;
     assert!(ended.code == Some(75) && ended.stderr.contains("record was deleted"), "{ended:?}");
+    assert!(ended.stderr.contains("sent SIGKILL"), "{ended:?}");
     assert!(lines(&site, "terminated").is_empty());
     ensure_dead(&leader.pids)
 }
