@@ -230,6 +230,26 @@ impl<'a> Url<'a> {
         std::mem::take(&mut self.given)
     }
 
+    /// Returns the names that were asked for, for the message about an unknown one.
+    #[must_use]
+    pub fn known(&self) -> String {
+        self.asked.join(", ")
+    }
+
+    /// Call it before quoting an unknown name, which may be the end of a password with an `&`.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig), without the name, if it directly follows a password.
+    pub fn check_quotable(&self, name: &str) -> Result<()> {
+        let mut following = self.text.split("password=").skip(1).filter_map(|after| after.split('&').nth(1));
+        if following.any(|pair| pair.split('=').next() == Some(name)) {
+            return Err(Error::invalid_config(
+                "an unknown parameter follows the password: remove it, or write %26 for an '&' in the password",
+            ));
+        }
+        Ok(())
+    }
+
     fn finish(self) -> Result<()> {
         let path = self.path.trim_end_matches('/');
         if !path.is_empty() {
@@ -238,12 +258,8 @@ impl<'a> Url<'a> {
             return Err(Error::invalid_config(format!("the URL has the path /{path}: {remedy}")));
         }
         let Some((name, _)) = self.given.first() else { return Ok(()) };
-        if self.text.split_once("password=").is_some_and(|(_, after)| after.split('&').nth(1) == Some(name)) {
-            return Err(Error::invalid_config(
-                "a word without a value follows the password: write %26 for an '&' in it",
-            ));
-        }
-        Err(Error::invalid_config(format!("unknown parameter {name:?}: known are {}", self.asked.join(", "))))
+        self.check_quotable(name)?;
+        Err(Error::invalid_config(format!("unknown parameter {name:?}: known are {}", self.known())))
     }
 }
 
