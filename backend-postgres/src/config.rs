@@ -38,23 +38,31 @@ use crate::tls::Tls;
 ///
 /// A URL means [what it means to libpq](https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-PARAMKEYWORDS).
 /// Parsing fills in what it leaves out from a service file and from the `PG*` variables, and looks for `~/.pgpass` and
-/// the files in `~/.postgresql`. [`Config::default`] does none of that. Give all candidates the same variables:
-/// `PGHOST`, `PGPORT` and `PGDATABASE` decide where the election is.
+/// the files in `~/.postgresql`. [`Config::default`] does none of that.
+///
+/// **Give all candidates the same settings**, because these decide where the election is. A warning names those that do:
+///
+/// - `PGHOST`, `PGPORT` and `PGDATABASE`, if the URL leaves that part out;
+/// - `PGHOSTADDR`, even if the URL names a host. An empty `hostaddr=` in the URL turns it off;
+/// - `PGUSER`, if the URL has no user and no database is named: the database then has the user's name;
+/// - the same settings in the service that `service` or `PGSERVICE` names.
 ///
 /// A warning is logged once if the server is not verified, unless `sslmode` is `disable`, or the server is on this
 /// machine and TLS is optional. These are the differences from libpq:
 ///
 /// - The primary is used, wherever it is in the list. `target_session_attrs=read-only` and `standby` are refused.
 /// - With `sslrootcert` in the URL, `sslmode` is `verify-full` unless it is given. A certificate's file that is named must
-///   exist. The permissions of a key are not checked.
+///   exist, unless `PGSSLCERT` names it. The permissions of a key are not checked.
 /// - Without a host, the socket is in `/var/run/postgresql` on Linux, and in `/tmp` elsewhere.
-/// - `connect_timeout` limits only the TCP connection. `timeout` limits the rest.
+/// - `connect_timeout` limits only the TCP connection, which never gets more than a third of `timeout`. `timeout` limits
+///   the rest.
 /// - Refused, because they are not supported: GSSAPI, OAuth, revocation lists, encrypted keys, `require_auth`,
 ///   `requirepeer`, `sslcertmode=require`, abstract sockets, a server's certificate of version 1 from an intermediate
-///   authority, and strings of the form `host=db user=app`.
+///   authority, keys on the curve P-521, and strings of the form `host=db user=app`.
 ///
 /// The parameters of other tools are refused too. Prisma's `schema` has the name of ours, so a schema without elections
-/// is refused if it is `public` or has other tables.
+/// is refused if it is `public` or has other tables. If it is still missing or empty, `create=yes` takes it and logs a
+/// warning. That process would elect a leader apart from those without the parameter, so remove Prisma's `schema`.
 ///
 /// # A password from a callback
 ///
@@ -88,7 +96,8 @@ pub struct Config {
     pub tls: Option<TlsOptions>,
     /// The TTL of the session, and the other settings that all backends have.
     pub session: SessionOptions,
-    /// The database and other connection settings. It must name no host or port.
+    /// The database and other connection settings. It must name no host or port. Its `ssl_mode` can require TLS, but not
+    /// turn it off.
     pub connection: tokio_postgres::Config,
     /// The schema of the tables and functions: up to 63 of `a-z`, `0-9` and `_`. Give them a schema of their own.
     pub schema: String,
@@ -114,6 +123,8 @@ pub(crate) struct Libpq {
     pub(crate) passfile: Option<Credential>,
     /// Empty, or one for each server.
     pub(crate) hostaddrs: Vec<Option<IpAddr>>,
+    /// For the log.
+    pub(crate) location_outside_url: Vec<String>,
 }
 
 impl Default for Config {
@@ -182,6 +193,7 @@ impl Config {
             tls: Tls::read(&parameters, files)?,
             passfile: self.password.is_none().then(|| passfile::find(&parameters)).flatten(),
             hostaddrs: parameters.addresses()?,
+            location_outside_url: parameters.location_outside_url(),
         };
         self.tls = has_ca.then(|| self.libpq.tls.files.clone());
         Ok(())

@@ -54,11 +54,21 @@ impl Connector {
         if settings.get_application_name().is_none() {
             settings.application_name("election");
         }
-        let tls = match &config.tls {
+        if !config.libpq.location_outside_url.is_empty() {
+            tracing::warn!(
+                "the URL alone does not say where the election is, because {}: give all candidates the same \
+                 settings, best in the URL",
+                config.libpq.location_outside_url.join(" and ")
+            );
+        }
+        let mut tls = match &config.tls {
             _ if addresses.iter().all(is_socket) => Tls::default(),
             Some(files) => config.libpq.tls.clone().verified_by(files.clone()),
             None => config.libpq.tls.clone(),
         };
+        if settings.get_ssl_mode() == SslMode::Require {
+            tls.mode = tls.mode.max(Mode::Require);
+        }
         let has_password = config.password.is_some() || settings.get_password().is_some();
         let database = settings.get_dbname().unwrap_or(&user).to_owned();
         let credentials = Credentials::new(
@@ -84,7 +94,7 @@ impl Connector {
         Ok(Arc::new(Self { config, addresses, settings, tls, credentials, has_warned: false.into() }))
     }
 
-    /// Tries the addresses of one server, until one accepts or rejects us. Each has `patience` to be reached.
+    /// Tries the addresses of one server, until one accepts or rejects us. Each has at most `patience` to be reached.
     pub(crate) async fn connect(
         &self,
         server: usize,
@@ -98,9 +108,9 @@ impl Connector {
         if let Some(password) = &login.passwords[server] {
             settings.password(password);
         }
-        if settings.get_connect_timeout().is_none() {
-            settings.connect_timeout(patience);
-        }
+        settings.connect_timeout(
+            self.settings.get_connect_timeout().map_or(patience, |given| patience.min(*given)),
+        );
         // Not left to tokio-postgres, which would hide a rejection behind the error of the last address.
         let ips = match self.config.libpq.hostaddrs.get(server) {
             _ if is_socket(address) => {

@@ -136,11 +136,17 @@ impl Database {
              AND NOT EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = 'open_session')"
         );
         if self.run(Operation::Connect, &sql).await?.is_empty() {
+            if self.config.create {
+                tracing::warn!(
+                    "setting up elections in schema {name:?}: remove `schema` from the URL if it is Prisma's"
+                );
+            }
             return Ok(());
         }
         Err(invalid(format!(
             "schema is {name:?}, which has no elections and is shared with other tables: remove the parameter if it is \
-             meant for another tool, such as Prisma. To keep elections there, apply Config::migration"
+             meant for another tool, such as Prisma, or name a new schema. A Rust program can keep elections there \
+             with Config::migration"
         )))
     }
 

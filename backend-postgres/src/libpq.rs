@@ -149,12 +149,14 @@ impl Parameters {
                 ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require".into()),
                 _ => (name, text),
             };
-            let name = known(name).ok_or_else(|| {
-                invalid(format!(
-                    "unknown option `{name}` in the URL: see election::postgres::Config for the valid ones. Remove \
-                     what is meant for another tool, such as Prisma, JDBC or sqlx, and also Prisma's `schema`"
-                ))
-            })?;
+            let Some(name) = known(name) else {
+                url.check_quotable(name)?;
+                return Err(invalid(format!(
+                    "unknown option `{name}` in the URL: known are those of psql, and {}. Remove what is meant for \
+                     another tool, such as Prisma, JDBC or sqlx, and also Prisma's `schema`",
+                    url.known()
+                )));
+            };
             self.0.insert(name, Value { text, source: Source::Url });
         }
         Ok(())
@@ -207,6 +209,18 @@ impl Parameters {
         self.get(name).is_some() && matches!(self.0[name].source, Source::Url)
     }
 
+    pub(crate) fn is_from_variable(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|value| matches!(value.source, Source::Variable(_)))
+    }
+
+    /// Describes the settings that decide where the election is, and are not in the URL.
+    pub(crate) fn location_outside_url(&self) -> Vec<String> {
+        let database = if self.get("dbname").is_some() { "dbname" } else { "user" };
+        let names = ["host", "hostaddr", "port", database].into_iter();
+        let outside = names.filter(|name| self.get(name).is_some() && !self.is_in_url(name));
+        outside.map(|name| self.describe(name)).collect()
+    }
+
     /// Returns what the value of `name` stands for among `choices`. An empty value is refused.
     pub(crate) fn choose<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>> {
         let Some(Value { text, .. }) = self.0.get(name) else { return Ok(None) };
@@ -219,12 +233,16 @@ impl Parameters {
 
     /// Returns the error for a parameter that is not a secret. It says where the value comes from.
     pub(crate) fn refuse(&self, name: &str, why: &str) -> Error {
+        invalid(format!("{}: {why}", self.describe(name)))
+    }
+
+    fn describe(&self, name: &str) -> String {
         let origin = match self.0.get(name).map(|value| &value.source) {
             Some(Source::Variable(variable)) => (*variable).to_owned(),
             Some(Source::Service(file)) => format!("{name} in {file:?}"),
             Some(Source::Url) | None => name.to_owned(),
         };
-        invalid(format!("{origin} is {:?}: {why}", self.get(name).unwrap_or_default()))
+        format!("{origin} is {:?}", self.get(name).unwrap_or_default())
     }
 
     fn list(&self, name: &str) -> Vec<&str> {

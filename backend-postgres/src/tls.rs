@@ -2,6 +2,8 @@
 
 mod verifier;
 
+use std::fs;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -78,7 +80,11 @@ impl Tls {
             files.ca = file("sslrootcert", "root.crt")?;
         }
         if parameters.choose("sslcertmode", &[("allow", true), ("disable", false)])? != Some(false) {
-            files.cert = files.cert.or(file("sslcert", "postgresql.crt")?);
+            let cert = file("sslcert", "postgresql.crt")?;
+            // Containers set `PGSSLCERT` to a missing file, to keep libpq out of a home that it cannot read.
+            let is_skipped =
+                parameters.is_from_variable("sslcert") && parameters.get("sslcert").is_some_and(is_missing);
+            files.cert = files.cert.or(cert.filter(|_| !is_skipped));
             if files.cert.is_some() || parameters.is_in_url("sslkey") {
                 files.key = files.key.or(file("sslkey", "postgresql.key")?);
             }
@@ -177,6 +183,10 @@ fn refuse_revocation_lists(parameters: &Parameters) -> Result<()> {
         return Err(parameters.refuse(name, why));
     }
     default_file("root.crl").map_or(Ok(()), |file| Err(invalid(format!("there is {file:?}: {why}"))))
+}
+
+fn is_missing(path: &str) -> bool {
+    fs::metadata(path).is_err_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
 }
 
 fn default_file(name: &str) -> Option<PathBuf> {

@@ -22,7 +22,8 @@ use crate::{
 /// Ends the session of a service that has died, so that the next one leads at once
 ///
 /// The service uses the library, with session_file=FILE in its URL. The session is ended only if the service and all
-/// that it started are proven dead; otherwise it expires with its TTL.
+/// that it started are proven dead; otherwise it expires with its TTL. On PostgreSQL, this command needs the same PG*
+/// variables as the service: the file has only the URL.
 ///
 /// In a systemd unit, the proof is that the unit's cgroup is empty: ExecStopPost=-elect revoke /run/billing/session
 ///

@@ -9,7 +9,8 @@ use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVe
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
 use tokio_rustls::rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use tokio_rustls::rustls::pki_types::{
-    CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
+    CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, TrustAnchor,
+    UnixTime,
 };
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
@@ -18,14 +19,15 @@ use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{self, Decode, Encode};
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{NameConstraints, SubjectAltName};
+use x509_cert::time::Validity;
 use x509_cert::{Certificate, TbsCertificate, Version};
 
 #[derive(Debug)]
 pub(super) struct Verifier {
     /// Without them, any certificate is accepted. The server must still have its key, on which channel binding relies.
     roots: Option<Vec<CertificateDer<'static>>>,
-    /// The same, parsed.
-    anchors: RootCertStore,
+    /// The same, parsed, with their dates if those can be read.
+    anchors: Vec<(TrustAnchor<'static>, Option<Validity>)>,
     checks_name: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -36,17 +38,28 @@ impl Verifier {
         checks_name: bool,
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Self {
-        let mut anchors = RootCertStore::empty();
-        anchors.add_parsable_certificates(roots.iter().flatten().cloned());
-        Self { roots, anchors, checks_name, algorithms }
+        let anchors = roots.iter().flatten().filter_map(|root| {
+            let validity = parse(root).ok().map(|root| root.tbs_certificate.validity);
+            Some((webpki::anchor_from_trusted_cert(root).ok()?.to_owned(), validity))
+        });
+        Self { anchors: anchors.collect(), roots, checks_name, algorithms }
+    }
+
+    /// OpenSSL checks the dates of a root, and rustls does not.
+    fn anchors_at(&self, now: UnixTime) -> RootCertStore {
+        let valid = self
+            .anchors
+            .iter()
+            .filter(|(_, dates)| dates.is_none_or(|dates| check_dates(&dates, now).is_ok()));
+        valid.map(|(anchor, _)| anchor.clone()).collect()
     }
 
     /// Whether a root without name constraints has signed `certificate` itself.
-    fn is_signed_by_root(&self, certificate: &Certificate) -> der::Result<bool> {
+    fn is_signed_by_root(&self, certificate: &Certificate, anchors: &RootCertStore) -> der::Result<bool> {
         let signed = certificate.tbs_certificate.to_der()?;
         let issuer = certificate.tbs_certificate.issuer.to_der()?;
         let signature = certificate.signature.raw_bytes();
-        Ok(self.anchors.roots.iter().any(|root| {
+        Ok(anchors.roots.iter().any(|root| {
             root.name_constraints.is_none()
                 && issuer.ends_with(&root.subject)
                 && is_signed(&webpki::spki_for_anchor(root), self.algorithms.all, &signed, signature)
@@ -57,7 +70,7 @@ impl Verifier {
     fn has_name_constraints(&self, intermediates: &[CertificateDer<'_>]) -> bool {
         let is_free =
             |der| parse(der).is_ok_and(|it| matches!(it.tbs_certificate.get::<NameConstraints>(), Ok(None)));
-        self.anchors.roots.iter().any(|root| root.name_constraints.is_some())
+        self.anchors.iter().any(|(root, _)| root.name_constraints.is_some())
             || !intermediates.iter().all(is_free)
     }
 }
@@ -74,19 +87,15 @@ impl ServerCertVerifier for Verifier {
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let certificate = parse(end_entity)?;
         let contents = &certificate.tbs_certificate;
-        if now.as_secs() < contents.validity.not_before.to_unix_duration().as_secs() {
-            return Err(CertificateError::NotValidYet.into());
-        }
-        if now.as_secs() > contents.validity.not_after.to_unix_duration().as_secs() {
-            return Err(CertificateError::Expired.into());
-        }
+        check_dates(&contents.validity, now)?;
+        let anchors = self.anchors_at(now);
         let is_root = contents.issuer == contents.subject && roots.iter().any(|root| root == end_entity);
         let is_old = contents.version == Version::V1;
-        if !(is_root || is_old && self.is_signed_by_root(&certificate).map_err(malformed)?) {
+        if !(is_root || is_old && self.is_signed_by_root(&certificate, &anchors).map_err(malformed)?) {
             let parsed = ParsedCertificate::try_from(end_entity)?;
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,
-                &self.anchors,
+                &anchors,
                 intermediates,
                 now,
                 self.algorithms.all,
@@ -142,6 +151,16 @@ pub(super) fn public_key(
 
 fn parse(certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
     Certificate::from_der(certificate).map_err(malformed)
+}
+
+fn check_dates(validity: &Validity, now: UnixTime) -> Result<(), CertificateError> {
+    if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+        return Err(CertificateError::Expired);
+    }
+    Ok(())
 }
 
 fn malformed(_: der::Error) -> Error {

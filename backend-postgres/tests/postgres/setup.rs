@@ -12,6 +12,7 @@ use testkit::tls::Certificates;
 use testkit::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_postgres::config::SslMode;
 
 use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, start, start_with, ttl};
 
@@ -128,6 +129,10 @@ async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Resul
     let downgraded =
         connect(&postgres.endpoints(), &format!("sslrootcert={}", ours.authority().display())).await?;
     let error = downgraded.candidates("e").await.unwrap_err();
+    ensure!(error.to_string().contains("does not support TLS"), "{error}");
+    let mut config: Config = postgres.url().parse()?;
+    config.connection.ssl_mode(SslMode::Require);
+    let error = PostgresCoordinator::connect(config).await?.candidates("e").await.unwrap_err();
     ensure!(error.to_string().contains("does not support TLS"), "{error}");
     Ok(())
 }

@@ -212,6 +212,11 @@ async fn modes_of_tls() -> Result<()> {
         tls     | PGSSLCERT=client.pem PGSSLKEY=client.key | postgres://certified@SERVER/shop
         fails   | PGSSLCERT=client.pem PGSSLKEY=ca.key     | postgres://certified@SERVER/shop?sslmode=require
         fails   |                         | postgres://certified@SERVER/shop
+        tls     | PGSSLCERT=missing.pem PGSSLKEY=missing.key | postgres://postgres@SERVER
+        fails   | PGSSLCERT=missing.pem HOME=certified       | postgres://certified@SERVER/shop
+        fails   |                         | postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert=expired-ca.pem
+        tls     |                         | postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert=renewed-ca.pem
+        refused | PGSSLROOTCERT=missing.pem | postgres://postgres@SERVER?sslmode=require
         refused |                         | postgres://postgres@SERVER?sslrootcert=foreign.pem
         refused |                         | postgres://postgres@SERVER?sslmode=require&sslrootcert=missing.pem
     ";
@@ -228,6 +233,7 @@ async fn certificates_as_the_manual_creates_them() -> Result<()> {
             tls   | | postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert={root}&ssl_max_protocol_version=TLSv1.2
             fails | | postgres://postgres@SERVER?sslmode=verify-full&sslrootcert={root}
             fails | | postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert=foreign.pem
+            fails | | postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert=expired-ca.pem
             "
         );
         compare(Some(certificate), &table).await.context(certificate)?;
@@ -237,6 +243,25 @@ async fn certificates_as_the_manual_creates_them() -> Result<()> {
         fails | | postgres://postgres@SERVER?sslmode=verify-ca&sslrootcert=ca.pem
     ";
     compare(Some("expired"), table).await
+}
+
+#[tokio::test]
+async fn one_warning_tells_what_may_move_the_election() -> Result<()> {
+    let Some(site) = Site::start(None).await? else { return Ok(()) };
+    for (variables, url, says, warnings) in [
+        ("PGHOSTADDR=127.0.0.1", "postgres://postgres@db.test:$port/shop", "PGHOSTADDR is", 1),
+        ("PGHOSTADDR=192.0.2.1", "postgres://postgres@SERVER/shop?hostaddr=", "PGHOSTADDR is", 0),
+        ("PGUSER=postgres", "postgres://SERVER", "PGUSER is", 1),
+        ("PGUSER=postgres PGHOST=db.test", "postgres://SERVER/shop", "where the election is", 0),
+        ("PGSERVICE=shop HOME=known", "postgres://postgres@SERVER", "dbname in", 1),
+        ("", "postgres://postgres@SERVER?schema=app", "Prisma", 1),
+        ("", "postgres://postgres@SERVER?schema=app", "Prisma", 0),
+    ] {
+        let ended = site.elect(variables, &site.expand(url), "e", "50s").await?;
+        let warned = String::from_utf8_lossy(&ended.stderr).matches(says).count();
+        ensure!(ended.status.success() && warned == warnings, "{variables} {url}: {ended:?}");
+    }
+    Ok(())
 }
 
 /// Without `psql`, which knows `sslrootcert=system` only from version 16 on.

@@ -12,6 +12,8 @@ signed() {
 # Two authorities with one name.
 self_signed ca authority "$key"
 self_signed foreign authority "$key"
+openssl x509 -in ca.pem -signkey ca.key -days -1 -out expired-ca.pem
+cat expired-ca.pem ca.pem > renewed-ca.pem
 signed client certified ca ''
 chmod 600 client.key
 case $1 in
