@@ -28,6 +28,9 @@ pub(crate) struct Link<'a> {
     /// Called with each reply on it.
     on_contact: &'a (dyn Fn(&Reply) + Sync),
     budget: usize,
+    /// Whether the last message failed. Contact is then not kept: on a link that drops only large packets, it would hold
+    /// the acceptor to a proposer that gets nothing chosen.
+    has_failed: bool,
 }
 
 impl<'a> Link<'a> {
@@ -37,7 +40,8 @@ impl<'a> Link<'a> {
         ballot: Ballot,
         on_contact: &'a (dyn Fn(&Reply) + Sync),
     ) -> Self {
-        Self { ctx, node, ballot, spare: ctx.connect(node, ctx.sender()), on_contact, budget: BATCH_BYTES }
+        let spare = ctx.connect(node, ctx.sender());
+        Self { ctx, node, ballot, spare, on_contact, budget: BATCH_BYTES, has_failed: false }
     }
 
     /// How many bytes the next message should carry: what passes in two heartbeats, at the speed of the last one.
@@ -53,8 +57,9 @@ impl<'a> Link<'a> {
         let reply = tokio::select! {
             biased;
             reply = self.ctx.send_encoded(self.node, message) => reply,
-            never = self.keep_in_contact(), if bytes >= LARGE_BYTES => match never {},
+            never = self.keep_in_contact(), if bytes >= LARGE_BYTES && !self.has_failed => match never {},
         };
+        self.has_failed = reply.is_err();
         let took = Instant::now().saturating_duration_since(sent);
         let fits = bytes as u128 * (self.ctx.config.heartbeat * 2).as_nanos() / took.as_nanos().max(1);
         let fits = if reply.is_ok() { usize::try_from(fits).unwrap_or(MAX_BYTES) } else { 0 };

@@ -5,7 +5,7 @@ use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
 use election_paxos::{Config, Member, PaxosCoordinator};
 use futures::future::try_join_all;
 use testkit::proxy::{Direction, Proxy};
-use testkit::within;
+use testkit::{until, within};
 
 use crate::group::{Group, PATIENCE, lead};
 
@@ -79,4 +79,28 @@ async fn one_value_that_outlasts_the_timeouts_is_chosen_once() -> Result<()> {
     let commands = after.token().get() - before.check()?.get();
     assert!(commands == 2, "TIMING: {commands} commands or takeovers for two campaigns");
     Ok(())
+}
+
+/// As with a wrong MTU, heartbeats pass and the batch never does.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proposer_whose_large_messages_never_arrive_is_replaced() -> Result<()> {
+    let mut proxied = Proxied::founded().await?;
+    proxied.start(3).await?;
+    let client = proxied.group.client().await?;
+    let proposer = proxied.group.ready().await?;
+    for (_, link) in (1..).zip(&proxied.links).filter(|(id, _)| *id != proposer) {
+        link.throttle(Direction::ToServer, 4_000);
+    }
+    let member = &proxied.group.members[&proposer];
+    let replaced =
+        until("another proposer", PATIENCE, || async { Ok(member.leader().filter(|id| *id != proposer)) });
+    let campaign = async {
+        // Whether it wins does not matter.
+        lead_with_values(&client, 1).await.ok();
+        std::future::pending().await
+    };
+    tokio::select! {
+        replaced = replaced => replaced.map(drop),
+        never = campaign => never,
+    }
 }
