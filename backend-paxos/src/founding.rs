@@ -40,11 +40,21 @@ use crate::metrics;
 const CLOCK_TOLERANCE: Index = MAX_TTL.as_micros() as Index / 2;
 /// How long a founder waits for a member's clock.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a founder waits for the members that are missing, if the clocks of the others differ.
+const MISSING_CLOCKS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tries to found a group. Returns the ballot under which this member should propose its first batch.
 pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
-    let started = Instant::now();
-    let clock = group_clock(ctx).await?;
+    let mut started = Instant::now();
+    let give_up = started + MISSING_CLOCKS_TIMEOUT;
+    let clock = loop {
+        let (clocks, answered) = read_clocks(ctx).await?;
+        if !differ(&clocks) || answered == ctx.ids.len() || Instant::now() >= give_up {
+            break group_clock(ctx, &clocks);
+        }
+        sleep(ctx.config.heartbeat).await;
+        started = Instant::now();
+    };
     let founding = rand::rng().random_range(1..=u64::MAX);
     let request = Request::Found { founding, founder: ctx.id };
     let own = ctx.handle(&request);
@@ -72,19 +82,21 @@ pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
     Some(ballot)
 }
 
-/// The lowest wall clock that is not behind a majority of the members' clocks: of three, the median. A minority of
-/// clocks that are behind cannot lower it. A minority that are ahead raise it only if too few of the others answer.
-/// `None` if no majority answers.
-async fn group_clock(ctx: &Context) -> Option<Index> {
+/// Whether sorted clocks are further apart than the tolerance.
+fn differ(clocks: &[Index]) -> bool {
+    clocks[clocks.len() - 1] - clocks[0] > CLOCK_TOLERANCE
+}
+
+/// The sorted wall clocks of a majority that agrees, or else of all members within reach, and how many members have
+/// answered. `None` if no majority has.
+async fn read_clocks(ctx: &Context) -> Option<(Vec<Index>, usize)> {
     let message = encode(&Message::Clock).ok()?;
     let ask = |peer| timeout(CLOCK_TIMEOUT, call::<Index>(peer, message.clone()));
     let mut answers: FuturesUnordered<_> = ctx.peers.values().map(ask).collect();
-    let majority = ctx.ids.len() / 2 + 1;
     let mut clocks = vec![ctx.clock()];
     // Members of an older version do not tell their clocks. They raise the floor to them when they join.
     let mut older = 0;
-    let differ = |clocks: &[Index]| clocks[clocks.len() - 1] - clocks[0] > CLOCK_TOLERANCE;
-    while (clocks.len() < majority || differ(&clocks))
+    while (!ctx.is_majority(clocks.len()) || differ(&clocks))
         && let Some(answer) = answers.next().await
     {
         match answer {
@@ -94,9 +106,16 @@ async fn group_clock(ctx: &Context) -> Option<Index> {
         }
         clocks.sort_unstable();
     }
-    ctx.is_majority(clocks.len() + older).then_some(())?;
+    let answered = clocks.len() + older;
+    ctx.is_majority(answered).then_some((clocks, answered))
+}
+
+/// The lowest of the sorted clocks that is not behind a majority of the members' clocks: of three, the median. A minority
+/// of clocks that are behind cannot lower it. A minority that are ahead raise it only if too few of the others answer.
+fn group_clock(ctx: &Context, clocks: &[Index]) -> Index {
+    let majority = ctx.ids.len() / 2 + 1;
     let clock = clocks[majority.min(clocks.len()) - 1];
-    if differ(&clocks) && log_due("paxos clocks") {
+    if differ(clocks) && log_due("paxos clocks") {
         tracing::warn!(
             ?clocks,
             chosen = clock,
@@ -104,7 +123,7 @@ async fn group_clock(ctx: &Context) -> Option<Index> {
              one of them: set the clocks, and give all members the same epoch"
         );
     }
-    Some(clock)
+    clock
 }
 
 /// Warns while the tokens are ahead of this member's wall clock: nothing can tell any more once all members have

@@ -2,8 +2,9 @@
 
 use anyhow::{Result, bail};
 use election_core::{Candidate, Coordinator};
-use election_paxos::Member;
+use election_paxos::{MAX_TTL, Member};
 use testkit::within;
+use tokio::time::timeout;
 
 use crate::group::{Group, PATIENCE, lead, logged};
 
@@ -35,6 +36,20 @@ async fn one_clock_of_three_that_was_ahead_does_not_lower_the_tokens_after_a_res
     restart_all(&mut group).await?;
     let after = lead(&*group.client().await?, "e", Candidate::new("b")?).await?.token();
     assert!(after > before, "{after} after {before}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_members_whose_clocks_differ_wait_for_the_third() -> Result<()> {
+    let mut group = Group::of(3)?;
+    group.start(2).await?;
+    group.members.insert(1, Member::start(&group.config("&node=1&epoch=1")?).await?);
+    assert!(timeout(MAX_TTL * 6 / 5, group.ready()).await.is_err(), "TIMING: a founding at the later clock");
+    group.start(3).await?;
+    let before = lead(&*group.client().await?, "e", Candidate::new("a")?).await?.token();
+    restart_all(&mut group).await?;
+    let after = lead(&*group.client().await?, "e", Candidate::new("b")?).await?.token();
+    assert!(after > before, "TIMING: {after} after {before}");
     Ok(())
 }
 
