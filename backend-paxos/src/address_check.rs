@@ -10,6 +10,7 @@
 //! | another process at its own address | the same, of itself | founds no group |
 //! | a member with another list | a majority of that list may be a group, or become one | founds no group |
 //! | such a member with a seat and a proposer | there are two groups: a *rival* | does not propose |
+//! | a member that refuses this one | the two could not form a majority | is not ready |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use tokio::time::sleep;
 
 use crate::config::LIST_SEPARATOR;
 use crate::context::{CALL_TIMEOUT, Context};
+use crate::messages::{self, Message, Reply};
 
 /// The pause between two checks of an address while something is amiss.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -39,11 +41,19 @@ pub(crate) struct AddressCheck {
     /// The nonce of the process that last answered at each address.
     processes: Mutex<BTreeMap<NodeId, u64>>,
     rivals: watch::Sender<Rivals>,
+    /// The other members that refuse this one, or have not been asked yet. One that is down refuses nothing.
+    refusing: Mutex<BTreeSet<NodeId>>,
 }
 
 impl AddressCheck {
     pub(crate) fn new(ctx: Arc<Context>) -> Self {
-        Self { ctx, processes: Mutex::default(), rivals: watch::Sender::default() }
+        let refusing = Mutex::new(ctx.peers.keys().copied().collect());
+        Self { ctx, processes: Mutex::default(), rivals: watch::Sender::default(), refusing }
+    }
+
+    /// A member that may be up and not answer this one, for example because its name server still has an old address.
+    pub(crate) fn refused_by(&self) -> Option<NodeId> {
+        self.refusing.lock().first().copied()
     }
 
     pub(crate) fn watch_rivals(&self) -> watch::Receiver<Rivals> {
@@ -58,7 +68,8 @@ impl AddressCheck {
                 self.check(node).await;
                 for _ in 0..QUIET_INTERVALS {
                     sleep(INTERVAL).await;
-                    let is_refused = ctx.peers.get(&node).is_some_and(|peer| peer.refused().is_some());
+                    let is_refused = ctx.peers.get(&node).is_some_and(|peer| peer.refused().is_some())
+                        || self.refusing.lock().contains(&node);
                     if is_refused || ctx.acceptor().leader().is_none() {
                         break;
                     }
@@ -93,15 +104,16 @@ impl AddressCheck {
         Err(Failure::Removed(HandshakeError::Unavailable { why }))
     }
 
-    /// Notes that there is a member with another list.
-    pub(crate) fn met_other_list(&self, node: NodeId) {
+    /// Notes that there is a member with another list. `origin` is its address, or the name in its certificate.
+    pub(crate) fn met_other_list(&self, node: NodeId, origin: &str) {
         self.put_off_founding();
         if log_due("paxos other list") {
             tracing::error!(
                 node,
-                list = self.ctx.config.list(),
-                "this member founds no group while it meets a member whose list has other ids or addresses: correct \
-                 that list, or stop all members, and start them with one list"
+                origin,
+                ours = self.ctx.config.list(),
+                "this member founds no group while it meets a member whose list has other ids or addresses: stop \
+                 that member or correct its list, or stop all members, and start them with one list"
             );
         }
     }
@@ -123,8 +135,13 @@ impl AddressCheck {
     async fn check(&self, node: NodeId) {
         let ctx = &*self.ctx;
         let mut is_rival = false;
-        match self.call(node).await {
-            Ok(process) if node == ctx.id && process != ctx.boot.nonce => {
+        let found = self.call(node).await;
+        if found.is_err() {
+            self.refusing.lock().remove(&node);
+        }
+        match found {
+            Ok(_) if node != ctx.id => self.check_refusal(node).await,
+            Ok(process) if process != ctx.boot.nonce => {
                 self.put_off_founding();
                 if log_due("paxos own address") {
                     tracing::error!(
@@ -136,13 +153,22 @@ impl AddressCheck {
             Err(CallError::Refused(HandshakeError::Cluster { theirs, .. }))
                 if theirs.split_once(LIST_SEPARATOR).is_some_and(|(name, _)| name == ctx.config.cluster) =>
             {
-                self.met_other_list(node);
+                self.met_other_list(node, &ctx.address(node));
                 is_rival = self.is_rival(node).await;
             }
             Ok(_) | Err(_) => {}
         }
         self.rivals
             .send_if_modified(|rivals| if is_rival { rivals.insert(node) } else { rivals.remove(&node) });
+    }
+
+    /// Finds out whether `node` answers this member. A poll changes nothing there.
+    async fn check_refusal(&self, node: NodeId) {
+        match self.ctx.send::<Reply>(node, &Message::Paxos(messages::Request::Poll)).await {
+            Ok(_) => self.refusing.lock().remove(&node),
+            Err(CallError::Failure(Failure::Removed(_))) => self.refusing.lock().insert(node),
+            Err(_) => return,
+        };
     }
 
     /// Whether the member with another list at the address of `node` belongs to a group that works.

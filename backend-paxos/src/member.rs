@@ -101,8 +101,9 @@ impl Member {
         self.service.leader()
     }
 
-    /// Waits until a majority confirms a proposer, and this member has its seat and the current state. Returns the
-    /// proposer's id. In a rolling restart, wait for this before you stop the next member.
+    /// Waits until a majority confirms a proposer, this member has its seat and the current state, and no member that
+    /// it reaches refuses it. Returns the proposer's id. In a rolling restart, wait for this before you stop the next
+    /// member.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.

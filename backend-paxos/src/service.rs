@@ -95,7 +95,7 @@ impl PaxosService {
             if let (Sender::Member { id, .. }, Ok(origin)) = (hello.sender, origin)
                 && origin.is_node(id)
             {
-                self.addresses.met_other_list(id);
+                self.addresses.met_other_list(id, &origin.to_string());
             }
             let list = config.list();
             if log_due("paxos list") {
@@ -130,13 +130,16 @@ impl PaxosService {
         Ok(self.ctx.acceptor().index().unwrap_or(0))
     }
 
-    /// The readiness check: a majority confirms the proposer, this member has applied everything chosen before, and it
-    /// has its seat. The group can then lose another member.
+    /// The readiness check: a majority confirms the proposer, this member has applied everything chosen before, it has
+    /// its seat, and no member that it reaches refuses it. The group can then lose another member.
     pub(crate) async fn confirm(&self) -> Result<u64, Failure> {
         let ctx = &self.ctx;
         let within = self.ctx.config.request_timeout();
         let fail = |why: &str| Failure::Unconfirmed { why: format!("node {} is not ready: {why}", ctx.id) };
         let leader = self.leader().ok_or_else(|| fail("it has no seat in a group that has a proposer"))?;
+        if let Some(node) = self.addresses.refused_by() {
+            return Err(fail(&format!("node {node} has not found it at its address in the list")));
+        }
         let index = match ctx.peers.get(&leader) {
             None => self.read_index().await.ok(),
             Some(peer) => match peer.call(Request::Confirm, within).await {
