@@ -10,6 +10,7 @@ fn kind(error: &CallError) -> Kind {
         CallError::Connection(_)
         | CallError::WrongDataDirectory(_)
         | CallError::Stalled(_)
+        | CallError::ListsDiffer(_)
         | CallError::Tls(TlsError::Clock(_)) => Kind::Unavailable,
         CallError::Timeout(_) => Kind::Timeout,
         CallError::Refused(
@@ -103,6 +104,7 @@ mod tests {
             (CallError::WrongDataDirectory(HandshakeError::Incarnation { id: 2 }), Kind::Unavailable),
             (CallError::ClusterRecreated { before: 2, now: 1 }, Kind::InvalidConfig),
             (CallError::TwoClusters("".into()), Kind::InvalidConfig),
+            (CallError::ListsDiffer("".into()), Kind::Unavailable),
             (failure(Failure::ChangeNotPossibleNow { why: why() }), Kind::Unavailable),
             (failure(Failure::InvalidChange { why: why() }), Kind::InvalidConfig),
             (failure(Failure::Removed(HandshakeError::Removed { id: 1, free: 4 })), Kind::InvalidConfig),

@@ -71,17 +71,18 @@ async fn a_client_whose_list_spans_two_lists_is_refused() -> Result<()> {
     let mut group = Group::of(3)?;
     let alone = Member::start(&first(1, &group, "&node=1")?).await?;
     within("a seat", PATIENCE, alone.ready()).await?;
+    let (mut config, candidate) = (group.config("")?, Candidate::new("a")?);
+    config.session.timeout = MAX_TTL;
+    let client = PaxosCoordinator::connect(config).await?;
+    let leadership = lead(&client, "e", candidate.clone()).await?;
     group.start(2).await?;
-    let (config, candidate) = (group.config("")?, Candidate::new("a")?);
-    // On a busy machine the client may find out only after it has connected.
-    let refused = async {
-        let client = PaxosCoordinator::connect(config).await?;
-        client.elector("e")?.campaign(candidate.clone()).await?.lost().await;
-        client.elector("e")?.campaign(candidate).await
-    };
-    let Err(error) = within("a refusal", PATIENCE, refused).await? else { bail!("the client is served") };
-    assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains("two groups"), "{error}");
-    Ok(())
+    within("the end of the leadership", PATIENCE, leadership.lost()).await?;
+    let Err(error) = client.elector("e")?.campaign(candidate.clone()).await else { bail!("it is served") };
+    assert!(error.kind() == Kind::Unavailable && error.to_string().contains("two groups"), "{error}");
+
+    // Member 2 has founded nothing, so the refusal ends with it.
+    group.stop(2).await?;
+    lead(&client, "e", candidate).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,6 +130,22 @@ impl Name {
         });
         Ok(Self { target, _forwarding: forwarding })
     }
+}
+
+/// Member 1 keeps its connection to member 2, but for member 3 the name leads nowhere.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_is_not_ready_while_another_cannot_find_it_at_its_address() -> Result<()> {
+    let (mut group, host, nowhere) = (Group::of(3)?, Port::lease()?, Port::lease()?);
+    let name = Name::new(&group.ports[1], &host).await?;
+    let second = Member::start(&group.config(&format!("&node=2&listen={}", host.address()))?).await?;
+    group.start(1).await?;
+    within("a seat", PATIENCE, second.ready()).await?;
+    name.target.send_replace(nowhere.address());
+    group.start(3).await?;
+    until("no readiness", PATIENCE, || async { Ok(timeout(MAX_TTL / 2, second.ready()).await.err()) })
+        .await?;
+    name.target.send_replace(host.address());
+    within("readiness", PATIENCE, second.ready()).await.map(drop)
 }
 
 /// Two groups with one list. Each has members 1 and 2 on hosts of its own, and the names lead to the first group's.

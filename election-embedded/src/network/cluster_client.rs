@@ -4,8 +4,8 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use election_core::Backoff;
@@ -68,8 +68,8 @@ pub struct ClusterClient {
     leader: watch::Sender<NodeId>,
     has_answered: AtomicBool,
     watermark: Watermark,
-    /// Set if the seeds (the configured member addresses) turn out to belong to two clusters.
-    two_clusters: OnceLock<Arc<str>>,
+    /// Set if the seeds (the configured member addresses) turn out to belong to two clusters, and while they could.
+    refusal: watch::Sender<Option<CallError>>,
     /// Used as a one-time signal: "cancelled" means that every seed has been asked once for its members.
     verified: CancellationToken,
     // The three limiters bound the work that this process can queue ahead of its own renewals.
@@ -98,7 +98,7 @@ impl ClusterClient {
             leader: watch::Sender::new(first),
             has_answered: AtomicBool::new(false),
             watermark: Watermark::default(),
-            two_clusters: OnceLock::new(),
+            refusal: watch::Sender::default(),
             verified: CancellationToken::new(),
             campaigns: RequestLimiter::new(MAX_WRITES),
             withdrawals: RequestLimiter::new(MAX_WRITES),
@@ -252,6 +252,11 @@ impl ClusterClient {
             request,
             Request::Write { command: Command::Withdraw { .. } | Command::CloseSession { .. }, .. }
         ) {
+            // Callers retry this error at once, so it takes as long as that of a group that does not answer.
+            let may_pass = |refusal: &Option<CallError>| matches!(refusal, Some(CallError::ListsDiffer(_)));
+            if may_pass(&self.refusal.borrow()) {
+                timeout(within, self.refusal.subscribe().wait_for(|refusal| !may_pass(refusal))).await.ok();
+            }
             self.check_single_cluster()?;
         }
         let (limiter, weight) = match request {
@@ -364,12 +369,20 @@ impl ClusterClient {
         if self.local.is_none()
             && let Err(why) = self.compare_seeds().await
         {
+            self.set_refusal(Some(CallError::TwoClusters(why.into())));
+        }
+        self.verified.cancel();
+    }
+
+    /// Makes requests fail with `refusal`, or lets them pass again.
+    fn set_refusal(&self, refusal: Option<CallError>) {
+        let why = refusal.as_ref().map(CallError::to_string);
+        let before = self.refusal.send_replace(refusal);
+        if let Some(why) = why.filter(|why| before.is_none_or(|before| before.to_string() != *why)) {
             tracing::error!("elections are disabled, because they could have two leaders: {why}");
-            self.two_clusters.set(why.into()).ok();
             // Signal a leader change: every stream then reopens, and so runs into this error.
             self.leader.send_modify(|_| {});
         }
-        self.verified.cancel();
     }
 
     /// Asks the seeds for their members until they agree. Fails with the evidence if they belong to two clusters.
@@ -402,8 +415,11 @@ impl ClusterClient {
             for (id, must_know, result) in future::join_all(pending.iter().map(ask)).await {
                 if let Ok(Response::Status(status)) = result {
                     reports.add(id, pending[&id].address(), status, &must_know)?;
+                } else {
+                    reports.add_silence(id);
                 }
             }
+            self.set_refusal(reports.other_list().map(|why| CallError::ListsDiffer(why.into())));
             // Seeds that differ get a second round before the first session.
             if !is_first_round || pending.keys().all(|id| reports.unknown_to(*id).is_empty()) {
                 self.verified.cancel();
@@ -417,10 +433,10 @@ impl ClusterClient {
         timeout(VERIFY_TIMEOUT, self.verified.cancelled()).await.ok();
     }
 
-    /// Fails if the seeds are known to belong to two clusters.
+    /// Fails if the seeds are known to belong to two clusters, or their lists differ.
     pub(crate) fn check_single_cluster(&self) -> Result<(), ClusterError> {
-        let error = |why: &Arc<str>| Err(self.error(Duration::ZERO, CallError::TwoClusters(why.clone())));
-        self.two_clusters.get().map_or(Ok(()), error)
+        let refusal = self.refusal.borrow().clone();
+        refusal.map_or(Ok(()), |refusal| Err(self.error(Duration::ZERO, refusal)))
     }
 }
 
@@ -466,9 +482,10 @@ impl Retry {
             ) => Self::NextMember,
             CallError::Refused(_) | CallError::Tls(_) => Self::Rejected,
             // Raised by this client, never by an attempt.
-            CallError::Stalled(_) | CallError::ClusterRecreated { .. } | CallError::TwoClusters(_) => {
-                Self::Never
-            }
+            CallError::Stalled(_)
+            | CallError::ClusterRecreated { .. }
+            | CallError::TwoClusters(_)
+            | CallError::ListsDiffer(_) => Self::Never,
         }
     }
 }

@@ -43,6 +43,9 @@ pub enum CallError {
     /// The configured addresses belong to two different clusters.
     #[error("{0}")]
     TwoClusters(Arc<str>),
+    /// A member that has no group yet has another list than the others. This passes when it is corrected or stopped.
+    #[error("{0}")]
+    ListsDiffer(Arc<str>),
     /// The TLS handshake failed.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -158,6 +161,7 @@ impl fmt::Display for ClusterError {
             // "No member answered" would be wrong for these: the group leader did answer, or was never asked.
             last @ (CallError::ClusterRecreated { .. }
             | CallError::TwoClusters(_)
+            | CallError::ListsDiffer(_)
             | CallError::Stalled(_)
             | CallError::Failure(
                 Failure::LimitExceeded { .. }

@@ -4,6 +4,9 @@
 //!
 //! - An id never changes its address.
 //! - An id is never forgotten. A member may lag and not know a new id yet, but not after a quorum has confirmed it.
+//!
+//! A Paxos member reports its configured list before it has a group. If that list differs, it may yet become a second
+//! group, or be corrected. So such a report counts only until the seed's next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +15,16 @@ use crate::state_machine::{Member, NodeId};
 
 #[derive(Default)]
 pub(super) struct SeedReports {
-    /// Every member that any seed has reported.
+    /// Every member that any seed with a group has reported.
     members: BTreeMap<NodeId, Reported>,
     /// The ids that each seed knew in its latest report.
     known: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// The address and the list of each seed that had a list but no group in its latest report.
+    unformed: BTreeMap<NodeId, (String, List)>,
 }
+
+/// The members' addresses.
+type List = BTreeMap<NodeId, String>;
 
 struct Reported {
     address: String,
@@ -27,7 +35,28 @@ struct Reported {
 impl SeedReports {
     /// Whether `seed` has reported, and knows every member that any other has reported.
     pub(super) fn agrees(&self, seed: NodeId) -> bool {
+        if self.unformed.contains_key(&seed) {
+            return self.other_list().is_none();
+        }
         self.known.contains_key(&seed) && self.unknown_to(seed).is_empty()
+    }
+
+    /// The evidence, if a seed without a group has another list than the group, or than another such seed.
+    pub(super) fn other_list(&self) -> Option<String> {
+        let group = self.members.values().next().map(|Reported { by, .. }| {
+            (by.clone(), self.members.iter().map(|(id, member)| (*id, member.address.clone())).collect())
+        });
+        let (first, ours) = group.as_ref().or(self.unformed.values().next())?;
+        let (address, theirs) = self.unformed.values().find(|(_, list)| list != ours)?;
+        Some(format!(
+            "{first} and {address} could become two groups (their lists are {ours:?} and {theirs:?}): give all \
+             members one list"
+        ))
+    }
+
+    /// Notes that `seed` has not answered. If it had no group, it may have been stopped for its list.
+    pub(super) fn add_silence(&mut self, seed: NodeId) {
+        self.unformed.remove(&seed);
     }
 
     /// The reported members that `seed` did not know. Empty if it has not reported yet.
@@ -45,8 +74,15 @@ impl SeedReports {
         status: Status,
         must_know: &[NodeId],
     ) -> Result<(), String> {
-        // A seed that has not joined a group yet has nothing to compare.
+        self.unformed.remove(&seed);
+        // A Raft seed that has not joined a group yet has nothing to compare.
         if status.members.is_empty() {
+            return Ok(());
+        }
+        if !status.formed {
+            let list = status.members.into_iter().map(|member| (member.id, member.address)).collect();
+            self.known.remove(&seed);
+            self.unformed.insert(seed, (address.into(), list));
             return Ok(());
         }
         let two_groups = |first: &str, evidence: String| {
@@ -82,7 +118,8 @@ mod tests {
 
     fn status(members: &[NodeId], used: &[NodeId]) -> Status {
         let member = |id: &NodeId| Member { id: *id, address: format!("h{id}:1"), votes: true };
-        Status { members: members.iter().map(member).collect(), used: used.to_vec(), ..Status::default() }
+        let members = members.iter().map(member).collect();
+        Status { formed: true, members, used: used.to_vec(), ..Status::default() }
     }
 
     #[test]
@@ -95,6 +132,17 @@ mod tests {
         // By the time that it is confirmed, node 4 has been removed again.
         reports.add(1, "h1:1", status(&[1, 2], &[1, 2, 3, 4]), &[4]).unwrap();
         assert!(reports.agrees(1));
+    }
+
+    #[test]
+    fn another_list_of_a_seed_without_a_group_counts_until_it_is_corrected() {
+        let unformed = |members| Status { formed: false, ..status(members, &[]) };
+        let mut reports = SeedReports::default();
+        reports.add(1, "h1:1", status(&[1, 2], &[]), &[]).unwrap();
+        reports.add(2, "h2:1", unformed(&[1, 2, 3]), &[]).unwrap();
+        assert!(reports.other_list().is_some() && reports.agrees(1) && !reports.agrees(2));
+        reports.add(2, "h2:1", unformed(&[1, 2]), &[]).unwrap();
+        assert!(reports.other_list().is_none() && reports.agrees(1) && reports.agrees(2));
     }
 
     #[test]

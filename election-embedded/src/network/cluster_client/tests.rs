@@ -165,7 +165,7 @@ async fn a_stream_that_is_still_opening_fails_when_two_clusters_are_found() {
         testing::answering(move |request| match request {
             Request::Status => {
                 let members = vec![Member { id: 1, address: format!("{cluster}:7001"), votes: true }];
-                Ok(Response::Status(Status { members, ..status() }))
+                Ok(Response::Status(Status { formed: true, members, ..status() }))
             }
             _ => Ok(Response::Done),
         })
