@@ -76,6 +76,7 @@ spec:
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
             # The host names are the same in every namespace, and pods reuse addresses: only `cluster` tells groups apart.
+            # Stop all pods before you add or change it: a pod with another name never joins the running group.
             - name: NAMESPACE
               valueFrom:
                 fieldRef: { fieldPath: metadata.namespace }
