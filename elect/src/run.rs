@@ -4,18 +4,17 @@ mod grace;
 
 use std::{
     ffi::OsString,
-    future::pending,
     path::{self, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use election::{Candidate, Coordinator, ElectionName, LeaderEvent, Leadership, clock::Instant};
+use election::{Candidate, Coordinator, ElectionName, Leadership, clock::Instant};
 use election_core::Backoff;
 use election_core::backend::{log_due, url};
-use futures::StreamExt;
+use futures::TryFutureExt;
 use rustix::process::{Pid, Signal};
 use tokio::time::{sleep, timeout};
 
@@ -66,9 +65,9 @@ pub(crate) struct Run {
     hold: Option<Duration>,
     /// Gives up, with exit code 76, if another candidate leads after this long [default: half of --hold, or never]
     ///
-    /// Choose at least 1.5 times the TTL, so that a crashed leader is replaced. With less, on PostgreSQL and
-    /// Kubernetes, elect watches the leader for up to 1.5 TTLs before it exits, so that a crashed leader does not block
-    /// the next run.
+    /// Choose at least 1.5 times the TTL, so that a leader that has just crashed is replaced. On PostgreSQL and
+    /// Kubernetes, elect gives up only after it has seen the leader renew, which takes up to a third of the TTL. If the
+    /// leader is dead, it waits for the TTL and runs COMMAND.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
     /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
@@ -190,42 +189,40 @@ impl Run {
         if is_verbose {
             tracing::info!(event = "waiting", election, id, "waiting for the leadership");
         }
+        let Some(give_up_at) = give_up_at else { return self.campaign(coordinator, candidate).await };
+        let began = Instant::now();
+        // The candidate that was ahead when --wait ended.
+        let ahead = OnceLock::new();
         let given_up = async {
-            match give_up_at {
-                Some(at) => until(at).await,
-                None => pending().await,
-            }
+            let look = async {
+                until(give_up_at).await;
+                let first = coordinator.candidates(election).await?.into_iter().next();
+                if let Some(first) = first.filter(|first| first.id != id) {
+                    ahead.get_or_init(|| first.id);
+                }
+                Ok(())
+            };
+            // If every run gave up on a leader that it has not seen alive, a dead one would block them for ever.
+            let confirm = coordinator.live_candidates(election).or_else(async |_| {
+                until(give_up_at).await;
+                coordinator.live_candidates(election).await
+            });
+            tokio::try_join!(look, confirm)?;
             self.other_leader(coordinator, id).await
         };
         let leader = tokio::select! {
             biased;
-            turn = self.campaign(coordinator, candidate) => return turn,
+            turn = self.campaign(coordinator, candidate) => match (turn?, ahead.get()) {
+                // It has not missed a renewal, so it has resigned: its run is done, and must not be repeated.
+                (Turn::Leading(won, _), Some(leader)) if Instant::now() < began + won.timing().ttl / 2 => leader.clone(),
+                (turn, _) => return Ok(turn),
+            },
             leader = given_up => leader?,
         };
         if is_verbose {
             tracing::info!(event = "skipped", election, leader, "another candidate leads");
         }
-        self.expire_if_dead(coordinator, url, &leader).await?;
         Ok(Turn::Exit(exit::ANOTHER_LEADS))
-    }
-
-    /// On some services a session expires only when another process has watched it for a TTL. If every run gave up
-    /// sooner, a leader that has crashed would keep COMMAND from running for ever.
-    async fn expire_if_dead(&self, coordinator: &dyn Coordinator, url: &str, leader: &str) -> Result<()> {
-        if !matches!(coordinator.backend_name(), "postgres" | "kubernetes") {
-            return Ok(());
-        }
-        let ttl =
-            parameter(url, "ttl").map_or(Ok(grace::lowest_ttl(url)), |ttl| url::duration("ttl", &ttl))?;
-        let enough = ttl * 3 / 2;
-        if self.wait().is_some_and(|wait| wait < enough) {
-            let mut events = coordinator.elector(self.election.as_str())?.observe();
-            let is_same = |event: LeaderEvent| event.leader().is_some_and(|now| now.id == leader);
-            let changed =
-                async { while events.next().await.is_some_and(|event| event.is_ok_and(is_same)) {} };
-            let _ = timeout(enough, changed).await;
-        }
-        Ok(())
     }
 
     /// Campaigns until this process leads with enough time left to start COMMAND.
@@ -257,8 +254,16 @@ impl Run {
     /// Returns the id of the candidate that keeps this one from leading. Runs beside the campaign.
     async fn other_leader(&self, coordinator: &dyn Coordinator, own: &str) -> Result<String> {
         let leader = async || {
-            let queue = coordinator.candidates(self.election.as_str()).await;
-            queue.map(|queue| queue.into_iter().next().map(|first| first.id))
+            let mut backoff = Backoff::default();
+            loop {
+                match coordinator.candidates(self.election.as_str()).await?.as_slice() {
+                    // The first is about to lead, or is dead. Then the campaign removes it.
+                    [first, behind @ ..]
+                        if first.token.is_none() && behind.iter().any(|one| one.id == own) => {}
+                    queue => return anyhow::Ok(queue.first().map(|first| first.id.clone())),
+                }
+                sleep(backoff.next_delay()).await;
+            }
         };
         if let Some(other) = leader().await?.filter(|id| id != own) {
             return Ok(other);

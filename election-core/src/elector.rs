@@ -65,6 +65,9 @@ pub trait Elector: fmt::Debug + Send + Sync {
 
     /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first.
     ///
+    /// On PostgreSQL and Kubernetes it first waits to see whether the leader is alive, as
+    /// [`live_candidates`](Coordinator::live_candidates) does, and replaces one that is not.
+    ///
     /// Of several concurrent calls in an empty election exactly one wins, even if their candidates share an id. If they
     /// share one and also queue behind a record that is about to go, all of them may return `None`.
     ///

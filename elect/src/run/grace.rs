@@ -18,7 +18,7 @@ use crate::supervise::watchdog::Stop;
 const TTL_PER_GRACE: u32 = 5;
 
 /// The lowest TTL that is chosen for a grace time. It is the backend's default.
-pub(super) fn lowest_ttl(url: &str) -> Duration {
+fn lowest_ttl(url: &str) -> Duration {
     Duration::from_secs(match url.split(':').next() {
         Some("kubernetes") => 15,
         Some("zk" | "zks") => 6,

@@ -336,17 +336,36 @@ async fn with_hold_a_short_job_runs_on_one_of_five_and_silently() -> Result<()> 
     Ok(())
 }
 
-#[tokio::test]
-async fn on_postgres_a_run_that_gives_up_early_still_removes_a_dead_leader() -> Result<()> {
-    let Some(site) = Site::on(Backend::Postgres).await? else { return Ok(()) };
-    let crashed = Running::start(&shell(&site, &["--id", "a"], UNTIL_GO))?;
-    crashed.prints("started").await?;
-    crashed.pause()?;
-    send(child_of(crashed.id())?, Signal::KILL)?;
-    crashed.kill()?;
+// The other services expire a session by themselves.
+on_backends!(a_run_with_a_short_wait_replaces_a_dead_leader: kubernetes = Kubernetes, postgres = Postgres);
+async fn a_run_with_a_short_wait_replaces_a_dead_leader(site: Site) -> Result<()> {
+    let (link, url) = site.proxied().await?;
+    let leader = Running::start(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO))?;
+    leader.prints("started").await?;
     let run = shell(&site, &["--id", "b", "--wait", "0s"], "true");
     assert_eq!(finish(&run).await?.code, Some(76));
-    assert_eq!(finish(&run).await?.code, Some(0));
+    let waiting = Running::start(&shell(&site, &["--url", &url, "--id", "b"], "true"))?;
+    site.candidates(&site.election("e"), 2).await?;
+    link.sever();
+    waiting.kill()?;
+    leader.kill()?;
+    let ended = finish(&run).await?;
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_run_that_has_outstayed_its_wait_does_not_repeat_a_finished_job() -> Result<()> {
+    let Some(site) = Site::on(Backend::Kubernetes).await? else { return Ok(()) };
+    // No renewal is due during the test.
+    let url = site.url().replace("&ttl=", "&ttl=100");
+    let first = Running::start(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO))?;
+    first.prints("started").await?;
+    let second = Running::start(&shell(&site, &["--url", &url, "--id", "b", "--wait", "0s"], "true"))?;
+    site.candidates(&site.election("e"), 2).await?;
+    fs::write(site.folder.path().join("go"), "")?;
+    let ended = second.ended().await?;
+    assert_eq!(ended.code, Some(76), "{ended:?}");
     Ok(())
 }
 

@@ -204,7 +204,7 @@ impl<B: Backend> Elector for GenericElector<B> {
     }
 
     async fn try_campaign(&self, candidate: Candidate) -> Result<Option<Leadership>> {
-        if self.leader().await?.is_some() {
+        if self.leader().await?.is_some() && self.shared.confirm_leader(&self.election).await? {
             return Ok(None);
         }
         let id = candidate.id().clone();

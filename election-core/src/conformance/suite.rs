@@ -48,6 +48,7 @@ macro_rules! conformance_tests {
                 a_leadership_survives_a_short_partition
                 a_handover_is_far_faster_than_a_takeover
                 a_crashed_waiter_is_skipped
+                a_single_attempt_replaces_a_leader_that_died_unwatched
             }
             resign Shared {
                 resign_ends_the_leadership_and_removes_the_record

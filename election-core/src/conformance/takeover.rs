@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, Process};
 use super::helpers::{
-    Campaign, LastClaim, assert_no_overlap, first_claim, lead, lead_retrying, records, renewed, setup,
+    Campaign, HANG_TIMEOUT, LastClaim, assert_no_overlap, candidate, elector, first_claim, lead,
+    lead_retrying, records, renewed, setup, unwatched_expiry, within,
 };
 use crate::Loss;
 use crate::clock::Instant;
@@ -96,4 +97,24 @@ pub async fn a_crashed_waiter_is_skipped(fixture: &dyn Fixture) {
     leader.resign().await.expect("confirmed");
     let successor = waiting.result(fixture.takeover_bound(), "the waiter behind a crashed one").await;
     successor.expect("elected").check().expect("it leads");
+}
+
+/// A new process that only tries once gives way to a living leader, and replaces one that no other process saw die.
+pub async fn a_single_attempt_replaces_a_leader_that_died_unwatched(fixture: &dyn Fixture) {
+    let ([first], election) = setup(fixture).await;
+    let attempt = async |process: &dyn Process| {
+        let elector = elector(process, &election);
+        within(HANG_TIMEOUT, "an attempt", elector.try_campaign(candidate("once"))).await.expect("no fault")
+    };
+    let leader = lead(&*first, &election).await;
+    let early = fixture.process().await;
+    assert!(attempt(&*early).await.is_none(), "SAFETY BROKEN: elected beside {leader:?}");
+    early.coordinator().close().await.expect("confirmed");
+    let claim = LastClaim::watch(leader.handle());
+    first.crash();
+    unwatched_expiry(fixture, &election).await;
+    let late = fixture.process().await;
+    let successor = attempt(&*late).await.expect("the leader is dead");
+    let claimed = first_claim(&successor);
+    assert_no_overlap(claim.at(fixture.ttl()).await, claimed);
 }
