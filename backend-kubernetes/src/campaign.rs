@@ -19,6 +19,7 @@ use crate::election::{Election, View, Written};
 use crate::error::{error, is_transient};
 use crate::lease::{ElectionLease, Holder, Position, Record};
 use crate::session::Session;
+use crate::watch::LINGER;
 use crate::{session_leases, waiters};
 
 /// One candidacy of this process.
@@ -64,6 +65,7 @@ impl CandidateRecord for Contender {
                     retry(backend.api.timeout).run(|| backend.limited(self.try_join())).await?
                 }
                 Wait::ForTurn => {
+                    sleep_until(election.view().not_before).await;
                     self.wait_for_turn().await?;
                     let claim =
                         || backend.limited(election.update(|lease, view| Ok(self.claim(lease, view))));
@@ -188,7 +190,7 @@ impl Contender {
 
     /// Changes the Lease so that we lead, if it is our turn.
     fn claim(&self, lease: &mut ElectionLease, view: &View) -> Option<FencingToken> {
-        match lease.position(&self.record)? {
+        match lease.position(&self.record).filter(|_| Instant::now() >= view.not_before)? {
             Position::Holder => lease.renew(),
             Position::Waiting(0) if view.is_free() => {
                 *self.expired.lock() = lease.holder_record().cloned();
@@ -207,7 +209,11 @@ impl Contender {
             loop {
                 let view = views.borrow_and_update().clone();
                 let is_next = match view.lease.position(&self.record) {
-                    None => return Err(Loss::Deposed.during(Operation::Campaign)),
+                    None => {
+                        // The next campaign goes on timing the holder.
+                        self.election.keep_until(Instant::now() + LINGER);
+                        return Err(Loss::Deposed.during(Operation::Campaign));
+                    }
                     Some(Position::Holder) => return Ok(()),
                     Some(Position::Waiting(0)) if view.is_free() => return Ok(()),
                     Some(Position::Waiting(index)) => index == 0,

@@ -9,11 +9,14 @@ use election_core::{Backoff, Result, Timing};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::ObjectMeta;
 use tokio::sync::{Mutex, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::api::{Api, Selector};
 use crate::clock::sleep_until;
 use crate::lease::{ElectionLease, Holder};
+
+/// A write is slow if no more than this many fit into a TTL, one after another.
+const SLOW_WRITES_PER_TTL: u32 = 16;
 
 /// The newest known state of a Lease, and the timers that follow from its history. All are on our own clock.
 #[derive(Debug, Clone)]
@@ -26,7 +29,7 @@ pub(crate) struct View {
     pub(crate) expires: Instant,
     /// Until when the holder counts as seen alive: one TTL from the last message that did not show its last renewal yet.
     pub(crate) confirmed_until: Instant,
-    /// When the claim of the holder of a deleted Lease has certainly ended. We do not join a new Lease before that.
+    /// When the claim of the holder of a deleted or replaced Lease has certainly ended. We neither join nor lead before that.
     pub(crate) not_before: Instant,
     /// The version in which we first saw this holder.
     pub(crate) holder_since: u64,
@@ -113,7 +116,7 @@ impl Election {
             if (old.uid(), old.version) == (lease.uid(), lease.version) {
                 return false;
             }
-            if old.uid() != lease.uid() && old.holder.is_some() {
+            if !lease.descends_from(old) && old.holder.is_some() {
                 // Its holder may have renewed until the deletion, and may not have heard of it.
                 view.not_before = view.not_before.max(now + self.outlast(old));
                 // A new campaign must respect that, even if all campaigns that saw the deletion have ended.
@@ -195,10 +198,18 @@ impl Election {
         if changed.is_none() && !is_in_doubt {
             return Ok(Some(None));
         }
+        // A renewal, a claim or a resignation. The other writes change only the queue or the value.
+        let is_urgent = !lease.has_same_renewal(&view.lease);
         let sent = Instant::now();
+        let slow = sent + self.timing.ttl / SLOW_WRITES_PER_TTL;
         let stored = if exists {
             self.attempted.store(version, Ordering::SeqCst);
-            api.replace(lease.into_object()).await?
+            tokio::select! {
+                biased;
+                stored = api.replace(lease.into_object()) => stored?,
+                // Its conflict is certain. Writing again now puts it ahead of those that wait for their response.
+                () = self.overtaken(&view.lease, slow), if is_urgent => None,
+            }
         } else {
             // Created empty, because a create compares nothing and has no version that could be the token.
             let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
@@ -208,11 +219,31 @@ impl Election {
             if self.view().lease.version == version {
                 self.read_through(api).await?;
             }
+            if !is_urgent && Instant::now() >= slow {
+                self.give_way().await;
+            }
             return Ok(None);
         };
         let revision = crate::api::revision(stored.metadata.resource_version.as_deref())?;
         self.learn(Some(stored), revision, None)?;
         Ok(exists.then(|| changed.map(|changed| (changed, sent))))
+    }
+
+    /// Waits until `slow` has passed, and a write that is not urgent has replaced `lease`.
+    async fn overtaken(&self, lease: &ElectionLease, slow: Instant) {
+        sleep_until(slow).await;
+        let is_overtaken =
+            |view: &View| view.lease.version != lease.version && view.lease.has_same_renewal(lease);
+        // Cannot fail: `self` owns the sender.
+        drop(self.views().wait_for(is_overtaken).await);
+    }
+
+    /// Waits for the holder's next renewal. Slow writes that took turns would make one renewal after another fail.
+    async fn give_way(&self) {
+        let before = self.view();
+        let mut views = self.views();
+        let renewed = views.wait_for(|view| view.is_free() || !view.lease.has_same_renewal(&before.lease));
+        drop(timeout(self.timing.ttl / 2, renewed).await);
     }
 
     async fn read_through(self: &Arc<Self>, api: &Api) -> Result<()> {

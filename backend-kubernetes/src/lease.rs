@@ -127,6 +127,16 @@ impl ElectionLease {
         self.uid() == other.uid() && self.object.spec == other.object.spec
     }
 
+    /// Returns whether candidates can have made this version of `earlier`. They lower neither of two counters, whereas a
+    /// manifest or an old copy that replaces the Lease does.
+    pub(crate) fn descends_from(&self, earlier: &Self) -> bool {
+        let replaces = |lease: &Self| lease.object.annotations().get(REPLACES)?.parse::<u64>().ok();
+        let transitions = |lease: &Self| lease.object.spec.as_ref()?.lease_transitions;
+        self.uid() == earlier.uid()
+            && replaces(self) >= replaces(earlier)
+            && transitions(self) >= transitions(earlier)
+    }
+
     /// Returns the TTL of the holder, if it has stated one.
     pub(crate) fn ttl(&self) -> Option<Duration> {
         if let Some(Holder::Ours(record)) = &self.holder {

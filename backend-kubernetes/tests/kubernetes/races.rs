@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use election_core::{Coordinator, Leader, LeaderEvent, Loss};
-use kube::api::{DeleteParams, ListParams};
+use futures::future::try_join_all;
+use kube::api::{DeleteParams, ListParams, PostParams};
 use serde_json::json;
 use testkit::until;
 use tokio::time::{sleep, timeout};
@@ -116,6 +117,55 @@ async fn after_a_deletion_a_candidate_waits_out_the_leader_that_it_knew() -> Res
     link.sever();
     leases(&admin)?.delete(ELECTION, &DeleteParams::default()).await?;
     next.succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_replacement_a_candidate_waits_out_the_leader_that_it_knew() -> Result<()> {
+    let replace = async |is_old_copy: bool| {
+        let Some(admin) = namespace().await? else { return Ok(()) };
+        let link = link().await?;
+        let first = connect(&admin.at(&link.endpoint()), "").await?;
+        let second = connect(&admin, "").await?;
+        lead(&second).await?.resign().await?;
+        let mut vacant = leases(&admin)?.get(ELECTION).await?;
+        if !is_old_copy {
+            vacant.metadata.annotations = None;
+            vacant.spec = None;
+        }
+        let leader = lead(&first).await?;
+        let next = Campaign::queued(&second, 2).await?;
+        renewed(&leader, 1).await?;
+        link.sever();
+        // What `kubectl replace` does, without the time that it takes to start.
+        vacant.metadata.resource_version = leases(&admin)?.get(ELECTION).await?.metadata.resource_version;
+        leases(&admin)?.replace(ELECTION, &PostParams::default(), &vacant).await?;
+        next.succeeds(&leader).await.map(drop)
+    };
+    tokio::try_join!(replace(false), replace(true)).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_joins_do_not_cost_the_leadership() -> Result<()> {
+    const JOINS: usize = 4;
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let ttl = ttl() * 2;
+    let parameters = format!("ttl={}ms", ttl.as_millis());
+    let taps = try_join_all((0..=JOINS).map(|_| Tap::connect(&admin, &parameters))).await?;
+    let leader = lead(&taps[0].coordinator).await?;
+    renewed(&leader, 1).await?;
+    taps[0].delay_writes(ttl / 6);
+    // The joins are a little faster, so they win every race, and the first is on its way when the renewal is due.
+    taps[1..].iter().for_each(|tap| tap.delay_writes(ttl / 7));
+    sleep(ttl / 4).await;
+    let _waiting: Vec<_> = taps[1..].iter().map(|tap| Campaign::start(&tap.coordinator)).collect();
+    let joined = async {
+        candidates(&taps[0].coordinator, 1 + JOINS).await?;
+        renewed(&leader, 1).await
+    };
+    tokio::select! {
+        joined = joined => joined,
+        loss = leader.lost() => anyhow::bail!("TIMING: the leadership was lost: {loss}"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 //! delay some of them. A proxy cannot tell them apart, because of TLS.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use anyhow::Result;
 use election_core::clock::Instant;
@@ -38,6 +39,7 @@ struct State {
     hold: Option<(Hold, Arc<RwLock<()>>)>,
     held: usize,
     has_short_watches: bool,
+    write_delay: Duration,
 }
 
 pub(crate) struct Tap {
@@ -81,6 +83,11 @@ impl Tap {
     /// Makes the server end each watch after a second, instead of after minutes.
     pub(crate) fn shorten_watches(&self) {
         self.state.lock().unwrap().has_short_watches = true;
+    }
+
+    /// Delays each write to the election's Lease, as a slow admission webhook does.
+    pub(crate) fn delay_writes(&self, delay: Duration) {
+        self.state.lock().unwrap().write_delay = delay;
     }
 
     pub(crate) fn exchanges(&self) -> Vec<Exchange> {
@@ -128,6 +135,10 @@ async fn forward(
     };
     if let Some((Hold::Requests | Hold::NextRequest, gate)) = &hold {
         drop(gate.read().await);
+    }
+    let delay = state.lock().unwrap().write_delay;
+    if is_election_write && !delay.is_zero() {
+        tokio::time::sleep(delay).await;
     }
     let sent = Instant::now();
     let response = server.send(request).await?;
