@@ -34,6 +34,12 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// With `servers` and `ca`, neither a kubeconfig nor the pod's service account is used, unless `kubeconfig` or `context`
 /// is given: `kubernetes://h1:6443?ca=ca.pem&token_file=token&namespace=jobs`.
 ///
+/// The pod's service account is used only if `$KUBECONFIG` is not set and `~/.kube/config` does not exist. A kubeconfig
+/// that is empty or damaged is an error, because the pod's namespace may be another.
+///
+/// Proxies (`http`, `https`, `socks5`) are chosen as `kubectl` does, also in a pod: the kubeconfig's `proxy-url`, or else
+/// `$HTTPS_PROXY`, unless the server is on loopback or `$NO_PROXY` lists it.
+///
 /// Credentials can rotate. When a connection fails or the server rejects them, all are read again, and so is the
 /// kubeconfig. The process stays with the context, the server and the namespace that it started with: if the kubeconfig
 /// names others by then, or cannot be read, that is only logged.

@@ -18,11 +18,12 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_rustls::rustls::crypto::ring;
-use tower::{BoxError, ServiceBuilder};
+use tower::{BoxError, Service, ServiceBuilder, ServiceExt};
 
 use crate::config::Config;
 use crate::error::{error, invalid, with_causes};
 use crate::kubeconfig::Cluster;
+use crate::proxy::Proxy;
 
 pub(crate) enum Connection {
     /// The application's own client, which is never replaced.
@@ -112,13 +113,14 @@ impl Connector {
         // It reads files, and may run a credential plugin. No timeout: a slow plugin would never finish.
         let built = spawn_blocking(move || {
             cluster.reload();
-            let built = client(overrides.apply(cluster.settings.clone(), server));
-            built.map(|client| (cluster, client)).map_err(|cause| with_causes(&cause))
+            let proxy = Proxy::to(&server, cluster.proxy_url.as_deref())?;
+            let built = client(overrides.apply(cluster.settings.clone(), server), proxy);
+            built.map(|client| (cluster, client)).map_err(|cause| {
+                format!("cannot use the certificates or the credentials: {}", with_causes(&cause))
+            })
         });
         let (cluster, client) =
-            built.await.unwrap_or_else(|cause| Err(cause.to_string())).map_err(|cause| {
-                error(kind, format!("cannot use the certificates or the credentials: {cause}"))
-            })?;
+            built.await.unwrap_or_else(|cause| Err(cause.to_string())).map_err(|why| error(kind, why))?;
         *current = (cluster, Some((wanted, client.clone())));
         Ok((wanted, client))
     }
@@ -173,18 +175,31 @@ fn at(url: &Uri, server: &str) -> Result<Uri> {
 
 /// Like kube's own client, but with `TCP_NODELAY`. Without it, the first request on each connection waits some 40 ms for
 /// the acknowledgement of the TLS handshake (the bench "crash under elect revoke").
-fn client(config: kube::Config) -> kube::Result<Client> {
+fn client(config: kube::Config, proxy: Option<Proxy>) -> kube::Result<Client> {
     // kube uses the process's default provider, and rustls panics if there is none and two are compiled in. This fails,
     // and changes nothing, if the application has installed one.
     let _ = ring::default_provider().install_default();
-    if config.proxy_url.is_some() {
-        return Client::try_from(config);
-    }
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(config.connect_timeout);
-    let tls = config.rustls_https_connector_with_connector(tcp)?;
+    let Some(proxy) = proxy else { return client_on(config, tcp) };
+    let named = proxy.clone();
+    let blame = move |cause: BoxError| named.blame(&cause);
+    if proxy.url.scheme_str() == Some("socks5") {
+        return client_on(config, proxy.socks(tcp).map_err(BoxError::from).map_err(blame));
+    }
+    // As for `kubectl`, an `https` proxy needs a certificate of the cluster's authority.
+    let tunnel = proxy.tunnel(config.rustls_https_connector_with_connector(tcp)?);
+    client_on(config, tunnel.map_err(BoxError::from).map_err(blame))
+}
+
+fn client_on<C>(config: kube::Config, connector: C) -> kube::Result<Client>
+where
+    C: Service<Uri, Future: Send, Error: Into<BoxError>> + Clone + Send + Sync + 'static,
+    C::Response: legacy::connect::Connection + hyper::rt::Read + hyper::rt::Write + Send + Unpin,
+{
+    let tls = config.rustls_https_connector_with_connector(connector)?;
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(config.auth_layer()?)

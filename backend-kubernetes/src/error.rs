@@ -4,8 +4,12 @@ use std::error::Error as StdError;
 use std::iter::successors;
 
 use election_core::{Error, Kind, Operation};
+use kube::client::{AuthError, RustlsTlsError};
 
 pub(crate) const BACKEND: &str = "kubernetes";
+
+const OVER_QUOTA: &str =
+    "the namespace's quota has no room: raise count/leases.coordination.k8s.io in its ResourceQuota";
 
 pub(crate) fn error(kind: Kind, message: impl Into<String>) -> Error {
     Error::new(kind, Operation::Connect).with_message(message)
@@ -19,7 +23,15 @@ pub(crate) fn invalid(message: impl Into<String>) -> Error {
 pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
     let (kind, advice) = match code {
         401 => (Kind::PermissionDenied, "the credentials were rejected: check the token or the kubeconfig"),
-        403 => (Kind::PermissionDenied, "forbidden: grant this verb in a Role, and bind it to this user"),
+        403 if message.contains(" quota: ") => (Kind::Unavailable, OVER_QUOTA),
+        // Only the authorizers speak of the user.
+        403 if !message.contains("User \"") => {
+            (Kind::PermissionDenied, "an admission policy forbids it, or the namespace is being deleted")
+        }
+        403 => (
+            Kind::PermissionDenied,
+            "forbidden: grant this verb in a Role, without resourceNames, and bind it to this user",
+        ),
         404 => (Kind::InvalidConfig, "not found: check that the namespace exists"),
         400 | 413 | 422 => (Kind::InvalidConfig, "the API server or an admission policy rejected the object"),
         408 | 504 => (Kind::Timeout, "the API server timed out: check its etcd"),
@@ -56,6 +68,10 @@ pub(crate) fn is_transient(error: &Error) -> bool {
     matches!(error.kind(), Kind::Unavailable | Kind::Timeout | Kind::PermissionDenied)
 }
 
+pub(crate) fn is_over_quota(error: &Error) -> bool {
+    error.reason().contains(OVER_QUOTA)
+}
+
 /// Returns whether the server does not know who we are, or we do not trust its certificate.
 pub(crate) fn is_unauthenticated(cause: &kube::Error) -> bool {
     match cause {
@@ -67,14 +83,37 @@ pub(crate) fn is_unauthenticated(cause: &kube::Error) -> bool {
 
 /// Formats an error with its causes: hyper's own message is only "client error (Connect)".
 pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
+    let causes = || successors(Some(error), |&error| error.source());
+    // Each error quotes its cause, so none of the chain may be shown.
+    if let Some(text) = causes().find_map(without_secret) {
+        return text;
+    }
     let mut text = String::new();
-    for cause in successors(Some(error), |&error| error.source()).map(ToString::to_string) {
+    for cause in causes().map(ToString::to_string) {
         if !text.contains(&cause) {
             text += if text.is_empty() { "" } else { ": " };
             text += &cause;
         }
     }
     text
+}
+
+/// Describes those errors of kube that quote a credential plugin's arguments, variables or output, or a private key.
+fn without_secret(error: &(dyn StdError + 'static)) -> Option<String> {
+    if let Some(RustlsTlsError::InvalidIdentityPem(_)) = error.downcast_ref() {
+        return Some("the client's certificate or key is not valid PEM".into());
+    }
+    match error.downcast_ref()? {
+        AuthError::AuthExecRun { out, .. } => {
+            // `kubectl` shows this too.
+            let said: String = String::from_utf8_lossy(&out.stderr).trim().chars().take(500).collect();
+            Some(format!("the kubeconfig's credential plugin failed with {}: {said:?}", out.status))
+        }
+        AuthError::AuthExecParse(_) => {
+            Some("the kubeconfig's credential plugin printed no ExecCredential".into())
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]

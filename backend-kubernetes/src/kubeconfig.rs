@@ -1,5 +1,6 @@
 //! [`Cluster`]: where the API server is and who this process is, from a kubeconfig or the pod's service account.
 
+use std::env;
 use std::path::{Path, PathBuf};
 
 use election_core::Result;
@@ -13,6 +14,8 @@ use crate::error::{invalid, with_causes};
 pub(crate) struct Cluster {
     /// The last settings that were valid. The files that they name are read by kube, for each client.
     pub(crate) settings: kube::Config,
+    /// The kubeconfig's `proxy-url`, which may contain a password.
+    pub(crate) proxy_url: Option<String>,
     kubeconfig: Option<Source>,
 }
 
@@ -38,40 +41,64 @@ impl Cluster {
             }
             let url = format!("https://{server}").parse();
             let url = url.map_err(|cause| invalid(format!("cannot use the server {server}: {cause}")))?;
-            return Ok(Self { settings: kube::Config::new(url), kubeconfig: None });
+            return Ok(Self { settings: kube::Config::new(url), proxy_url: None, kubeconfig: None });
         }
-        let why = match read(config.kubeconfig.as_deref(), config.context.clone()) {
-            Ok((settings, current)) => {
-                let context = config.context.clone().or(current.clone());
-                let source = Source { path: config.kubeconfig.clone(), context, current };
-                return Ok(Self { settings, kubeconfig: Some(source) });
-            }
-            Err(why) if is_named => return Err(invalid(format!("cannot use the kubeconfig: {why}"))),
-            Err(why) => why,
-        };
-        let settings = kube::Config::incluster().map_err(|cause| {
+        if !is_named && listed_files().is_empty() && default_file().is_none() {
+            let settings = kube::Config::incluster().map_err(|cause| {
+                invalid(format!(
+                    "found neither a kubeconfig nor a pod's service account ({cause}): give kubeconfig=FILE, or run in a \
+                     pod that mounts its token"
+                ))
+            })?;
+            return Ok(Self { settings, proxy_url: None, kubeconfig: None });
+        }
+        // Never the pod's account instead: in its namespace, this process would elect a second leader.
+        Self::read(config.kubeconfig.as_deref(), config.context.as_deref()).map_err(|why| {
+            let name = match &config.kubeconfig {
+                Some(path) => path.display().to_string(),
+                None if listed_files().is_empty() => "~/.kube/config".into(),
+                None => "that $KUBECONFIG names".into(),
+            };
             invalid(format!(
-                "found neither a kubeconfig ({why}) nor a pod's service account ({cause}): give kubeconfig=FILE, or \
-                 run in a pod that mounts its token"
+                "cannot use the kubeconfig {name}: {why}: repair it, or give another with kubeconfig=FILE"
             ))
-        })?;
-        Ok(Self { settings, kubeconfig: None })
+        })
+    }
+
+    /// Reads a context of a kubeconfig, by default the current one.
+    fn read(path: Option<&Path>, context: Option<&str>) -> Result<Self, String> {
+        let read = || {
+            let mut file = path.map_or_else(read_default, Kubeconfig::read_from)?;
+            let current = file.current_context.clone();
+            let context = context.map(str::to_owned).or(current.clone());
+            file.current_context.clone_from(&context);
+            let (settings, proxy_url) = settings(file)?;
+            let source = Source { path: path.map(Path::to_owned), context, current };
+            Ok(Self { settings, proxy_url, kubeconfig: Some(source) })
+        };
+        read().map_err(|cause: KubeconfigError| match cause {
+            // The parser's message quotes the file, which contains credentials.
+            KubeconfigError::Parse(_) => "it is not valid YAML, or not a kubeconfig".into(),
+            cause => with_causes(&cause),
+        })
     }
 
     /// Reads the kubeconfig again, for its certificates and its token. A process never follows it to another cluster or
     /// namespace, where it would elect a second leader.
     pub(crate) fn reload(&mut self) {
         let Some(source) = &self.kubeconfig else { return };
-        let why = match read(source.path.as_deref(), source.context.clone()) {
+        let why = match Self::read(source.path.as_deref(), source.context.as_deref()) {
             Err(why) => format!("is invalid ({why}), so its previous contents are used"),
-            Ok((settings, _)) if settings.cluster_url != self.settings.cluster_url => {
+            Ok(new) if new.settings.cluster_url != self.settings.cluster_url => {
                 "names another server, so its previous contents are used".into()
             }
-            Ok((mut settings, current)) => {
+            Ok(Self { mut settings, proxy_url, kubeconfig }) => {
+                let current = kubeconfig.and_then(|new| new.current);
                 let namespace = self.settings.default_namespace.clone();
                 let is_same = settings.default_namespace == namespace && current == source.current;
                 settings.default_namespace = namespace;
                 self.settings = settings;
+                self.proxy_url = proxy_url;
                 if is_same {
                     return;
                 }
@@ -87,16 +114,39 @@ impl Cluster {
     }
 }
 
-/// Returns the settings of a context, by default the current one, and the name of the current one.
-fn read(path: Option<&Path>, context: Option<String>) -> Result<(kube::Config, Option<String>), String> {
-    let read = path.map_or_else(Kubeconfig::read, Kubeconfig::read_from).and_then(|file| {
-        let current = file.current_context.clone();
-        let chosen = Kubeconfig { current_context: context.or(current.clone()), ..file };
-        Ok((chosen.try_into()?, current))
-    });
-    read.map_err(|cause| match cause {
-        // The parser's message quotes the file, which contains credentials.
-        KubeconfigError::Parse(_) => "it is not valid YAML, or not a kubeconfig".into(),
-        cause => with_causes(&cause),
-    })
+/// Returns the files in `$KUBECONFIG`.
+fn listed_files() -> Vec<PathBuf> {
+    let list = env::var_os("KUBECONFIG").unwrap_or_default();
+    env::split_paths(&list).filter(|path| !path.as_os_str().is_empty()).collect()
+}
+
+/// Returns `~/.kube/config` if it is there, even as a broken link.
+fn default_file() -> Option<PathBuf> {
+    Some(env::home_dir()?.join(".kube/config")).filter(|path| path.symlink_metadata().is_ok())
+}
+
+/// Reads what `kubectl` reads. It skips the missing files of a list, where kube fails.
+fn read_default() -> Result<Kubeconfig, KubeconfigError> {
+    let mut files = listed_files();
+    files.retain(|path| !matches!(path.try_exists(), Ok(false)));
+    if files.is_empty() {
+        return Kubeconfig::read();
+    }
+    files.iter().try_fold(Kubeconfig::default(), |merged, path| merged.merge(Kubeconfig::read_from(path)?))
+}
+
+/// Returns the settings of the current context, and its `proxy-url`.
+fn settings(mut file: Kubeconfig) -> Result<(kube::Config, Option<String>), KubeconfigError> {
+    let context = file.contexts.iter().find(|named| Some(&named.name) == file.current_context.as_ref());
+    let name = context.and_then(|named| named.context.as_ref()).map(|context| &context.cluster);
+    let cluster = file.clusters.iter_mut().find(|named| Some(&named.name) == name);
+    // With any proxy of its own, kube leaves `$HTTPS_PROXY` alone. It would fail on one that is not meant for this server.
+    let proxy_url =
+        cluster.and_then(|named| named.cluster.as_mut()?.proxy_url.replace("http://unused".into()));
+    let mut settings = kube::Config::try_from(file)?;
+    settings.proxy_url = None;
+    if let Some(for_plugin) = settings.auth_info.exec.as_mut().and_then(|exec| exec.cluster.as_mut()) {
+        for_plugin.proxy_url.clone_from(&proxy_url);
+    }
+    Ok((settings, proxy_url.filter(|url| !url.is_empty())))
 }

@@ -53,8 +53,8 @@
 //!   verbs: [list, patch]
 //! ```
 //!
-//! It cannot be narrowed with `resourceNames`, because the Leases of sessions have random names. If verbs are missing,
-//! the error names them all (`each_missing_verb_is_named`, `the_smallest_roles_suffice_to_campaign_and_to_observe`).
+//! It cannot be narrowed with `resourceNames`, because the Leases of sessions have random names. If verbs are missing or
+//! so narrowed, the error names them all (`each_missing_verb_is_named`, `the_smallest_roles_suffice_to_campaign_and_to_observe`).
 //!
 //! # A Service that routes to the leader
 //!
@@ -80,6 +80,10 @@
 //!
 //! - A process renews each Lease that it holds, because client-go looks at nothing else. If one cannot be renewed, all
 //!   its leaderships end. For a thousand elections, choose a TTL in which the API server commits ten thousand writes.
+//! - Renewals and joins change the same object. Where writes are slow, as behind an admission webhook, a join that loses
+//!   to another write waits for the leader's next renewal. A write must take less than a quarter of the TTL.
+//! - A process that waits needs room for one Lease in the namespace's quota. Without, it logs that, keeps what it leads,
+//!   and loses its places in the queues from time to time.
 //! - A process with several elections watches all Leases of the namespace, except those of sessions.
 //! - The queue has 160 KiB: at least 280 waiting candidates, and about 1,500 with short ids and values. A waiting
 //!   candidate's value above 256 bytes is kept in a Lease of its own. The leader's value is sent to every candidate with
@@ -106,6 +110,7 @@ mod names;
 mod observe;
 mod pod;
 mod pod_label;
+mod proxy;
 mod rights;
 mod session;
 mod session_leases;

@@ -106,5 +106,11 @@ fn refuse(missing: &[Missing]) -> Result<()> {
         return Ok(());
     }
     let rules = rules.join(" and ");
-    Err(error(Kind::PermissionDenied, format!("rights are missing: bind this user to a Role with {rules}")))
+    Err(error(
+        Kind::PermissionDenied,
+        format!(
+            "rights are missing: bind this user to a Role with {rules}. A rule with resourceNames does not count, because \
+         the Leases of sessions have random names: remove resourceNames from it"
+        ),
+    ))
 }

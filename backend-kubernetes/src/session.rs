@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use election_core::backend::{Mutex, SessionService, SessionState, depose, malformed_handle};
+use election_core::backend::{Mutex, SessionService, SessionState, depose, log_due, malformed_handle};
 use election_core::clock::{BootClock, Instant};
 use election_core::{Candidate, LeadershipHandle, Operation, Result, Timing};
 use futures::future::join;
@@ -25,7 +25,7 @@ use kube::ResourceExt;
 use crate::api::{Api, Selector, retry};
 use crate::backend::Kubernetes;
 use crate::election::Election;
-use crate::error::BACKEND;
+use crate::error::{BACKEND, is_over_quota};
 use crate::lease::{ElectionLease, Record};
 use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES, NOT_OF_A_SESSION};
 
@@ -125,6 +125,10 @@ impl Session {
         self.records.lock().remove(&serial);
     }
 
+    fn leads(&self) -> bool {
+        self.records.lock().values().any(|entry| entry.renewed.is_some())
+    }
+
     /// Renews each Lease that the session holds.
     async fn renew_held(&self) -> Result<()> {
         let held: Vec<_> = {
@@ -203,7 +207,16 @@ impl SessionService for Kubernetes {
     async fn renew(&self, session: &Session) -> Result<()> {
         let sent = Instant::now();
         let (own, held) = join(session.renew_own(), session.renew_held()).await;
-        own.and(held).map_err(|error| error.during(Operation::Renew))?;
+        held.map_err(|error| error.during(Operation::Renew))?;
+        if let Err(error) = own.map_err(|error| error.during(Operation::Renew)) {
+            // That Lease only keeps places in queues. It ends a session that leads nothing and has lost the server.
+            if !session.leads() && !is_over_quota(&error) {
+                return Err(error);
+            }
+            if log_due(&error.reason()) {
+                tracing::warn!(%error, "cannot renew the session's Lease: waiting candidates may lose their places");
+            }
+        }
         session.prove(sent);
         Ok(())
     }

@@ -4,6 +4,7 @@
 
 mod cost;
 mod pods;
+mod proxies;
 mod races;
 mod rotation;
 mod server_faults;

@@ -1,5 +1,6 @@
 //! Running in a pod, the label on the leader's pod, and manifests.
 
+use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use testkit::until;
 use tokio::time::sleep;
 
 use crate::support::{
-    Campaign, HANG, LEASES, LONG, connect, connect_url, lead, link, namespace, session_leases, ttl,
+    Campaign, HANG, LEASES, LONG, child, connect, connect_url, failure, lead, link, list_if_child, namespace,
+    session_leases, ttl,
 };
 
 const PODS: Rule = ("", "pods", &["list", "patch"]);
@@ -67,6 +69,40 @@ async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
     labelled(&admin, &[]).await?;
     leader.resign().await?;
     labelled(&admin, &["billing-0"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_a_pod_a_damaged_kubeconfig_is_an_error() -> Result<()> {
+    if let Some(listed) = list_if_child().await {
+        return listed;
+    }
+    if !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let home = tempfile::tempdir()?;
+    let file = home.path().join(".kube/config");
+    let run = async |variable: &str, value: &std::ffi::OsStr| {
+        let mut itself =
+            child("pods::in_a_pod_a_damaged_kubeconfig_is_an_error", "kubernetes://?timeout=30s")?;
+        itself.env(variable, value);
+        failure(admin.in_pod(itself)?.0).await
+    };
+    let is_refused =
+        |error: Option<String>| error.is_some_and(|error| error.contains("cannot use the kubeconfig"));
+    assert_eq!(run("HOME", home.path().as_ref()).await?, None);
+    assert!(is_refused(run("KUBECONFIG", file.as_ref()).await?), "a missing file");
+    // As for kubectl, one file of a list may be missing.
+    assert_eq!(run("KUBECONFIG", &std::env::join_paths([&file, &admin.kubeconfig()?])?).await?, None);
+
+    let whole = fs::read(admin.kubeconfig()?)?;
+    fs::create_dir(home.path().join(".kube"))?;
+    for length in [0, whole.len() / 2] {
+        fs::write(&file, &whole[..length])?;
+        assert!(is_refused(run("KUBECONFIG", file.as_ref()).await?), "{length} bytes");
+        assert!(is_refused(run("HOME", home.path().as_ref()).await?), "{length} bytes");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,16 +3,22 @@
 use std::fs;
 
 use anyhow::{Context, Result};
-use election_core::{Coordinator, Error, Kind};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use election_core::{Candidate, Coordinator, Error, Kind};
 use election_kubernetes::KubernetesCoordinator;
 use futures::future::try_join_all;
+use k8s_openapi::api::core::v1::ResourceQuota;
+use kube::Api;
+use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use testkit::kubernetes::Access;
 use testkit::tls::Certificates;
 use testkit::until;
 
 use crate::support::{
-    Campaign, ELECTION, HANG, LEASES, LONG, connect, connect_url, lead, namespace, observe, sees_leader, ttl,
+    Campaign, ELECTION, HANG, LEASES, LONG, connect, connect_url, lead, leases, namespace, observe, renewed,
+    sees_leader, ttl,
 };
 
 fn assert_error(error: &Error, kind: Kind, says: &str) {
@@ -54,6 +60,68 @@ async fn each_missing_verb_is_named() -> Result<()> {
         refusal(&admin.service_account("none", &[]).await?, &format!("{LONG}&label=yes&pod=a")).await?;
     assert_error(&error, Kind::PermissionDenied, "[leases], verbs: [list, watch, create, update, delete]");
     assert_error(&error, Kind::PermissionDenied, "[pods], verbs: [list, patch]");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_with_resource_names_is_told_to_drop_them() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let account = admin.service_account("named", &[LEASES]).await?;
+    let rule = json!({ "apiGroups": [LEASES.0], "resources": [LEASES.1], "verbs": LEASES.2, "resourceNames": [ELECTION] });
+    admin.kubectl(&["patch", "role", "named", "--patch", &json!({ "rules": [rule] }).to_string()]).await?;
+    let error = until("a refusal", HANG, || async { Ok(connect(&account, LONG).await.err()) }).await?;
+    assert_error(&error.downcast()?, Kind::PermissionDenied, "remove resourceNames");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_quota_costs_no_leadership_and_is_named() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = crate::support::link().await?;
+    let first = connect(&admin.at(&link.endpoint()), "").await?;
+    let second = connect(&admin, "").await?;
+    let leader = lead(&first).await?;
+    let other = Campaign::in_election(&second, "other", Vec::new()).wins().await?;
+    // No controller runs that would count the Leases.
+    let two = json!({ "count/leases.coordination.k8s.io": "2" });
+    let quota = json!({ "metadata": { "name": "leases" }, "spec": { "hard": two } });
+    let quotas = Api::<ResourceQuota>::default_namespaced(admin.client()?);
+    quotas.create(&PostParams::default(), &serde_json::from_value(quota)?).await?;
+    let full = Patch::Merge(json!({ "status": { "hard": two, "used": two } }));
+    quotas.patch_status("leases", &PatchParams::default(), &full).await?;
+    let probe = serde_json::from_value(json!({ "metadata": { "name": "probe" } }))?;
+    let dry_run = PostParams { dry_run: true, ..PostParams::default() };
+    until("the quota", HANG, || async { Ok(leases(&admin)?.create(&dry_run, &probe).await.err()) }).await?;
+
+    let next = Campaign::start(&second);
+    let third = second.elector("third")?;
+    let (refused, kept) = tokio::join!(third.campaign(Candidate::new("a")?), renewed(&other, 4));
+    kept?;
+    assert_error(&refused.unwrap_err(), Kind::Unavailable, "raise count/leases.coordination.k8s.io");
+    other.resign().await?;
+    link.sever();
+    next.succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn errors_quote_neither_a_credential_plugin_nor_a_key() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let plugin = |script: &str| {
+        let env = json!([{ "name": "KEY", "value": "a-secret" }]);
+        let version = "client.authentication.k8s.io/v1";
+        json!({ "exec": { "apiVersion": version, "command": "sh", "args": ["-c", script], "env": env, "interactiveMode": "Never" } })
+    };
+    let one_line = BASE64_STANDARD.encode("-----BEGIN PRIVATE KEY----- a-secret\n");
+    for (user, says) in [
+        (plugin("echo $KEY; echo log in first >&2; exit 3"), "log in first"),
+        (plugin("echo status: $KEY"), "printed no ExecCredential"),
+        (json!({ "client-certificate-data": one_line, "client-key-data": one_line }), "not valid PEM"),
+    ] {
+        let error =
+            connect_url(&url_with(&admin, |config| config["users"][0]["user"] = user)?).await.unwrap_err();
+        assert_error(&error, Kind::InvalidConfig, says);
+        assert!(!format!("{error:?}").contains("a-secret"), "{error:?}");
+    }
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! Helpers for all tests.
 
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,6 +60,25 @@ pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Arc<Kub
 
 pub(crate) async fn connect_url(url: &str) -> election_core::Result<Arc<KubernetesCoordinator>> {
     KubernetesCoordinator::connect(url.parse()?).await
+}
+
+/// Returns a command that runs `test` again, in a process with variables of its own. There, [`list_if_child`] applies.
+pub(crate) fn child(test: &str, url: &str) -> Result<Command> {
+    let mut itself = Command::new(std::env::current_exe()?);
+    itself.args(["--exact", "--nocapture", test]).env("URL_TO_LIST", url);
+    Ok(itself)
+}
+
+/// In a [`child`], lists the election's candidates, and returns the outcome.
+pub(crate) async fn list_if_child() -> Option<Result<()>> {
+    let url = std::env::var("URL_TO_LIST").ok()?;
+    Some(async { Ok(connect_url(&url).await?.candidates(ELECTION).await.map(drop)?) }.await)
+}
+
+/// Runs a command. Returns its standard error if it fails.
+pub(crate) async fn failure(command: Command) -> Result<Option<String>> {
+    let output = timeout(HANG, tokio::process::Command::from(command).kill_on_drop(true).output()).await??;
+    Ok((!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned()))
 }
 
 pub(crate) fn leases(access: &Access) -> Result<Api<Lease>> {

@@ -13,7 +13,8 @@ use std::{
 /// The programs that [`kubernetes`] finds.
 pub(crate) const API_SERVER: &str = "kube-apiserver";
 pub(crate) const PREVIOUS_API_SERVER: &str = "kube-apiserver-previous";
-pub(crate) const KUBECTL: &str = "kubectl";
+/// The name of `kubectl`, for [`kubernetes`].
+pub const KUBECTL: &str = "kubectl";
 
 /// A prerequisite of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
