@@ -1,47 +1,29 @@
-//! [`Kubernetes`]: the backend, as core's coordinator sees it.
+//! [`Kubernetes`]: the settings and connections that the sessions, campaigns and observers of one coordinator share.
 
 use std::fmt;
 use std::sync::Arc;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, RequestLimiter, Sessions};
-use election_core::{Candidate, CandidateStatus, ElectionName, Operation, Result, SessionOptions, Timing};
+use election_core::backend::RequestLimiter;
+use election_core::{Result, SessionOptions, Timing};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use tokio::task::AbortHandle;
 
 use crate::api::Api;
-use crate::campaign::Contender;
-use crate::config::Config;
-use crate::observe;
-use crate::pod::Pod;
 use crate::pod_label::LeaderLabel;
 use crate::rights::Rights;
-use crate::session::{self, Session};
 use crate::watch::Elections;
 
-/// How many requests other than renewals are in flight at most.
-const IN_FLIGHT: usize = 16;
-
-/// The coordinator on the Leases of one namespace: `KubernetesCoordinator::connect(config)`.
-///
-/// Connecting writes nothing. It checks the rights, and fails with
-/// [`PermissionDenied`](election_core::Kind::PermissionDenied), naming the missing verbs, if they do not even allow
-/// observing. The session's id is part of `holderIdentity`; a coordinator without candidates may have no session.
-///
-/// kube uses the process's default `CryptoProvider` of rustls. If there is none yet, connecting installs ring's. To use
-/// another, install it first.
-pub type KubernetesCoordinator = GenericCoordinator<Kubernetes>;
-
-/// The backend of a [`KubernetesCoordinator`].
+/// The backend of a [`KubernetesCoordinator`](crate::KubernetesCoordinator).
 pub struct Kubernetes {
     pub(crate) api: Api,
-    options: SessionOptions,
+    pub(crate) options: SessionOptions,
     pub(crate) timing: Timing,
     /// The pod that owns the sessions' own Leases, so that Kubernetes deletes them with it.
     pub(crate) owner: Option<OwnerReference>,
     pub(crate) elections: Arc<Elections>,
     /// The task that watches the elections.
     pub(crate) watch: AbortHandle,
-    rights: Rights,
+    pub(crate) rights: Rights,
     pub(crate) label: Option<Arc<LeaderLabel>>,
     /// Each request in flight takes a connection. Renewals have a limit of their own.
     pub(crate) limiter: RequestLimiter,
@@ -52,68 +34,6 @@ impl Kubernetes {
     pub(crate) async fn limited<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         let permit = self.limiter.acquire(self.api.timeout).await?;
         request.await.inspect(|_| permit.answered())
-    }
-}
-
-impl Backend for Kubernetes {
-    type Config = Config;
-    type Record = Contender;
-
-    async fn new(config: Config) -> Result<Self> {
-        let api = Api::new(&config)?;
-        let pod = Pod::current();
-        let label = config.label.then(|| LeaderLabel::new(&api, &config, pod.as_ref())).transpose()?;
-        let elections = Arc::new(Elections::new(api.clone(), config.timing()));
-        Ok(Self {
-            timing: config.timing(),
-            options: config.session,
-            owner: pod.and_then(|pod| pod.owner_in(&api.namespace)),
-            watch: tokio::spawn(elections.clone().run()).abort_handle(),
-            elections,
-            rights: Rights::new(label.as_ref().map(|label| label.namespace.clone())),
-            label,
-            limiter: RequestLimiter::new(IN_FLIGHT),
-            api,
-        })
-    }
-
-    fn options(&self) -> &SessionOptions {
-        &self.options
-    }
-
-    async fn connected(&self, _: &Sessions<Self>) -> Result<()> {
-        self.rights.require_reading(&self.api).await
-    }
-
-    async fn record(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        name: &ElectionName,
-        candidate: &Candidate,
-    ) -> Result<Contender> {
-        let election = self.elections.get(name.as_str());
-        if let Some(label) = &self.label {
-            label.check_name(&election.name)?;
-        }
-        self.rights.require_all(&self.api).await?;
-        Ok(Contender::new(self, session, name, election, candidate))
-    }
-
-    async fn list(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
-        observe::list(self, name).await
-    }
-
-    async fn confirm_leader(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<bool> {
-        observe::confirm_leader(self, name).await
-    }
-
-    async fn follow(&self, _: &Sessions<Self>, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
-        observe::follow(self, name, feed).await
-    }
-
-    async fn end_session(config: Config, handle: &str) -> Result<()> {
-        let ended = session::end(&Api::new(&config)?, config.timing(), handle).await;
-        ended.map_err(|error| error.during(Operation::Close))
     }
 }
 

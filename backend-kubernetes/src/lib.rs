@@ -102,6 +102,7 @@ mod campaign;
 mod clock;
 mod config;
 mod connection;
+mod coordinator;
 mod election;
 mod error;
 mod kubeconfig;
@@ -117,7 +118,8 @@ mod session_leases;
 mod waiters;
 mod watch;
 
-pub use backend::{Kubernetes, KubernetesCoordinator};
+pub use backend::Kubernetes;
 pub use config::Config;
+pub use coordinator::KubernetesCoordinator;
 pub use kube;
 pub use names::lease_name;
