@@ -1,69 +1,25 @@
-//! [`Postgres`]: the backend, as core's coordinator sees it.
+//! [`Postgres`]: what the sessions, campaigns and observers of one coordinator share.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Sessions};
-use election_core::{Candidate, CandidateStatus, ElectionName, Operation, Result, SessionOptions};
+use election_core::backend::Mutex;
 
-use crate::campaign::Record;
-use crate::config::Config;
 use crate::database::Database;
-use crate::observe;
-use crate::session::{self, Known, Session};
 
-/// The coordinator on PostgreSQL: `PostgresCoordinator::connect(config)`.
-///
-/// It has two connections, one for renewals and one for the rest, unless it uses the application's
-/// [client](Config::with_client).
-pub type PostgresCoordinator = GenericCoordinator<Postgres>;
-
-/// The backend of a [`PostgresCoordinator`].
+/// The backend of a [`PostgresCoordinator`](crate::PostgresCoordinator).
 #[derive(Debug)]
 pub struct Postgres {
     pub(crate) database: Arc<Database>,
     pub(crate) known: Arc<Known>,
 }
 
-impl Backend for Postgres {
-    type Config = Config;
-    type Record = Record;
-
-    async fn new(config: Config) -> Result<Self> {
-        Ok(Self { database: Arc::new(Database::new(config).await?), known: Arc::default() })
-    }
-
-    fn options(&self) -> &SessionOptions {
-        &self.database.config.session
-    }
-
-    async fn record(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        election: &ElectionName,
-        candidate: &Candidate,
-    ) -> Result<Record> {
-        Record::new(session, election, candidate).await
-    }
-
-    async fn list(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-        observe::list(&*sessions.current(Operation::Observe).await?, election).await
-    }
-
-    async fn confirm_leader(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
-        observe::confirm_leader(&*sessions.current(Operation::Observe).await?, election).await
-    }
-
-    async fn follow(
-        &self,
-        sessions: &Sessions<Self>,
-        election: &ElectionName,
-        feed: &mut LeaderFeed,
-    ) -> Result<()> {
-        observe::follow(sessions, self.options().timeout, election, feed).await
-    }
-
-    async fn end_session(mut config: Config, handle: &str) -> Result<()> {
-        config.listen = false;
-        session::end(&Database::new(config).await?, handle).await
-    }
+/// What this process has seen, over all its sessions.
+#[derive(Debug, Default)]
+pub(crate) struct Known {
+    /// The newest epoch, and the system identifier of the server that showed it. The process opens no session in an
+    /// earlier epoch, or on another cluster.
+    pub(crate) epoch: Mutex<Option<(i64, i64)>>,
+    /// The highest token. A join that is sent later must get a higher one.
+    pub(crate) token: AtomicU64,
 }

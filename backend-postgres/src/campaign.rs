@@ -12,7 +12,7 @@ use election_core::{
 use tokio::sync::watch;
 
 use crate::database::{Row, bytea};
-use crate::session::Session;
+use crate::session_row::Session;
 use crate::watches::{Status, WatchGuard};
 
 /// A candidate's row.

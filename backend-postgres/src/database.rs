@@ -204,5 +204,6 @@ pub(crate) fn literal(number: Option<impl ToString>) -> String {
 
 fn malformed() -> Error {
     Error::new(Kind::Unexpected, Operation::Observe)
-        .with_message("a function of the schema returned an unexpected result: apply Config::migration again")
+        .with_message("a function of the schema returned an unexpected result: to restore the functions, drop the one named \
+         prepare, and start a process with create=yes as the schema's owner")
 }

@@ -14,6 +14,7 @@ const NOT_LEADER: &str = "EL003";
 pub(crate) const REJECTED_SETTING: &str = "EL004";
 const FOREIGN_TRANSACTION: &str = "EL005";
 const TABLES_IN_USE: &str = "EL006";
+const NOT_OWNER: &str = "EL007";
 
 /// The SQLSTATEs for a missing schema, function or table, and for a `cluster` without its row.
 pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", "42883", "42P01", "P0002"];
@@ -123,7 +124,13 @@ fn classify(code: &str) -> (Kind, &'static str) {
         ),
         ("0A000", _) => (Kind::InvalidConfig, "this server lacks a feature of PostgreSQL: use another one"),
         ("3D000", _) => (Kind::InvalidConfig, "check the name of the database"),
-        ("42501", _) | (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
+        (NOT_OWNER, _) => (Kind::PermissionDenied, "start a process with create=yes as that role"),
+        ("42501", _) => (
+            Kind::PermissionDenied,
+            "check the role's grants: it needs USAGE on the schema and its sequences, to read and write its tables, \
+             and, again after each migration, EXECUTE ON ALL ROUTINES in it",
+        ),
+        (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
         // lock_timeout, a cancelled statement, a deadlock or a serialization failure.
         ("55P03" | "57014", _) | (_, "40") => (Kind::Timeout, "retry"),
         ("53300", _) => (Kind::Unavailable, "raise the limit on connections: each process needs two"),
@@ -146,7 +153,7 @@ mod tests {
             (Kind::InvalidConfig, &["EL004", "EL006", "3F000", "42883", "42P01", "P0002", "3D000"]),
             (Kind::InvalidConfig, &["42P07", "42723", "42703", "0A000"]),
             (Kind::Unavailable, &["53100", "54000"]),
-            (Kind::PermissionDenied, &["42501", "28P01", "28000"]),
+            (Kind::PermissionDenied, &["EL007", "42501", "28P01", "28000"]),
             (Kind::Timeout, &["55P03", "57014", "40001", "40P01"]),
             (Kind::Unavailable, &["EL002", "EL005", "08P01", "25006", "53300", "55000", "57P01", "57P03"]),
             (Kind::Unexpected, &["XX000", "22003", ""]),

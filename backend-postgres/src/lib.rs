@@ -43,7 +43,11 @@
 //! GRANT USAGE ON SCHEMA election TO app;
 //! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA election TO app;
 //! GRANT USAGE ON ALL SEQUENCES IN SCHEMA election TO app;
+//! GRANT EXECUTE ON ALL ROUTINES IN SCHEMA election TO app;
 //! ```
+//!
+//! The last one matters where `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one is a procedure.
+//! Repeat it after a migration, which adds routines.
 //!
 //! The same SQL migrates a schema of format 1, while processes of either version run; `create=yes` does so if the role owns
 //! the schema. Until then this version works as the previous one did, and logs a warning.
@@ -70,11 +74,13 @@
 //! These begin an epoch too, so that leaders do not overlap:
 //!
 //! - a dump is restored, or the sequence is restarted;
-//! - the server has restarted and has another address or port, as a standby that was started without `standby.signal`;
+//! - the server has restarted, and its first request arrives at an address or port at which no session was opened, as on a
+//!   standby that was started without `standby.signal`;
 //! - a token is not above those in its queue, or those that its process has seen; or a leader finds a row ahead of its own.
 //!
 //! Nothing shows a new process that the server's files were set back at the same address, that the schema was dropped and
 //! created again, or that `setval` has lowered the sequence under an empty queue. Stop all processes before you do so.
+//! The address is the one that the server sees, `inet_server_addr()`: over a Unix socket or loopback, all machines have the same.
 //!
 //! Tokens can repeat in those cases, after a restore of a backup from an earlier epoch or of one backup twice, and if two
 //! standbys that share no WAL archive are promoted to the same timeline. So after a restore, raise the epoch
@@ -87,6 +93,7 @@ mod campaign;
 mod config;
 mod connection;
 mod connector;
+mod coordinator;
 mod database;
 mod error;
 mod fence;
@@ -96,12 +103,14 @@ mod passfile;
 mod poller;
 mod pool;
 mod session;
+mod session_row;
 mod timers;
 mod tls;
 mod watches;
 
-pub use backend::{Postgres, PostgresCoordinator};
+pub use backend::Postgres;
 pub use config::Config;
+pub use coordinator::PostgresCoordinator;
 pub use error::ClientError;
 pub use fence::RecordFence;
 pub use pool::{Pool, Rows};

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::backend::Postgres;
 use crate::database::{Row, literal};
-use crate::session::{Format, Session};
+use crate::session_row::{Format, Session};
 use crate::watches::{Status, WatchGuard};
 
 /// Calls a function when the limiter allows it, unless the session ends first.

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::database::{Row, literal};
 use crate::error::{NO_SCHEMA, has_code};
-use crate::session::{Format, Session};
+use crate::session_row::{Format, Session};
 use crate::watches::{Key, Status};
 
 /// How many neighbours a session times. So many dead sessions in a row expire together, not one TTL after another.

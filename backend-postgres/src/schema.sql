@@ -56,6 +56,9 @@ DO $$
 DECLARE
     _lock_timeout text := current_setting('lock_timeout');
 BEGIN
+    IF NOT (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = '@schema@.cluster'::regclass) THEN
+        RAISE 'only the owner of the tables of the schema @schema@ can migrate it' USING ERRCODE = 'EL007';
+    END IF;
     FOR attempt IN 1..4 LOOP
         BEGIN
             PERFORM set_config('lock_timeout', '100ms', true);
@@ -72,8 +75,8 @@ END $$;
 -- The columns of format 2. It has no new table, which would need new grants.
 ALTER TABLE @schema@.cluster
     ADD IF NOT EXISTS sequence_file bigint,  -- of `numbers`, as of the last session that was opened
-    ADD IF NOT EXISTS started timestamptz,   -- started and address: the server that got the last request
-    ADD IF NOT EXISTS address text,
+    ADD IF NOT EXISTS started timestamptz,   -- of the server that got the last request; NULL before the first
+    ADD IF NOT EXISTS addresses text[] NOT NULL DEFAULT '{}',  -- of that server, at which sessions were opened
     ADD IF NOT EXISTS timed_epoch bigint,    -- this epoch may be opened after left_ms: see save_timers()
     ADD IF NOT EXISTS left_ms bigint;
 ALTER TABLE @schema@.sessions
@@ -93,19 +96,12 @@ EXCEPTION WHEN object_not_in_prerequisite_state OR feature_not_supported THEN
     RETURN 0;
 END $$;
 
-CREATE OR REPLACE FUNCTION @schema@.server_address() RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT format('%s port %s', inet_server_addr(), current_setting('port'))
-$$;
-
 -- If the row is missing although tokens were issued, the table was emptied, and a leader may still be valid.
 INSERT INTO @schema@.cluster (system_id, timeline, epoch_offset, open_epoch, max_ttl_ms)
 SELECT s.system_identifier, t, greatest(t, 1) - t, CASE WHEN n.is_called THEN 0 ELSE greatest(t, 1) END,
        @max_ttl_ms@ FROM pg_control_system() s, @schema@.timeline() t, @schema@.numbers n
 ON CONFLICT DO NOTHING;
-UPDATE @schema@.cluster
-SET sequence_file = pg_relation_filenode('@schema@.numbers'), started = pg_postmaster_start_time(),
-    address = @schema@.server_address()
-WHERE sequence_file IS NULL;
+UPDATE @schema@.cluster SET sequence_file = pg_relation_filenode('@schema@.numbers') WHERE sequence_file IS NULL;
 
 -- A notification only saves its receiver the wait for the next poll. But PostgreSQL commits the transactions that notify
 -- one at a time, and fails them if the queue is full, which all databases share. So few are sent.
@@ -167,6 +163,8 @@ END $$;
 CREATE OR REPLACE FUNCTION @schema@.prepare(_known_epoch bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     _epoch bigint;
+    -- Not a new function, which the processes that run during the migration might have no right to call.
+    _address text := format('%s port %s', inet_server_addr(), current_setting('port'));
 BEGIN
     -- The timestamps differ inside a transaction that began earlier, where a response would not imply a commit.
     IF current_setting('transaction_isolation') <> 'read committed' OR now() <> statement_timestamp() THEN
@@ -177,13 +175,14 @@ BEGIN
             set_config('client_min_messages', 'warning', true),
             -- Plans are cached while the tables are nearly empty, and must still be good when they are not.
             set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true);
-    -- The first request after a start of the server. If it has another address, it may be a copy that lacks commits, such as
+    -- The first request after a start of the server. At an unknown address it may be a copy that lacks commits, such as
     -- a standby that was started without standby.signal. Without a timeline, any start may be a failover.
     IF EXISTS (SELECT FROM @schema@.cluster c WHERE c.singleton AND c.started IS DISTINCT FROM pg_postmaster_start_time()) THEN
-        UPDATE @schema@.cluster c
-        SET started = pg_postmaster_start_time(), address = @schema@.server_address(),
-            epoch_offset = c.epoch_offset + (c.epoch_offset + c.timeline = @schema@.epoch()
-                AND (c.timeline = 0 OR c.address IS DISTINCT FROM @schema@.server_address()))::int
+        UPDATE @schema@.cluster c SET (started, epoch_offset, addresses) = (
+            SELECT pg_postmaster_start_time(), c.epoch_offset + (same_epoch AND NOT same_server)::int,
+                   CASE WHEN same_epoch AND same_server THEN c.addresses ELSE ARRAY[_address] END
+            FROM (SELECT c.started IS NOT NULL AND c.epoch_offset + c.timeline = @schema@.epoch(),
+                         c.timeline <> 0 AND _address = ANY (c.addresses)) seen (same_epoch, same_server))
         WHERE c.singleton AND c.started IS DISTINCT FROM pg_postmaster_start_time();
     END IF;
     _epoch := @schema@.epoch();
@@ -207,6 +206,8 @@ CREATE OR REPLACE FUNCTION @schema@.open_session(_format int, _session bigint, _
                                       _known_system bigint DEFAULT 0,
                                       OUT epoch bigint, OUT is_open boolean, OUT wait_ms bigint, OUT system bigint)
 LANGUAGE plpgsql AS $$
+DECLARE
+    _address text := format('%s port %s', inet_server_addr(), current_setting('port'));  -- as in prepare()
 BEGIN
     PERFORM @schema@.prepare(_known_epoch);
     -- With this lock only one attempt at a time waits for a missing synchronous standby. The others fail with
@@ -221,6 +222,7 @@ BEGIN
     SET system_id = s.system_identifier, timeline = t, sequence_file = f, epoch_offset = @schema@.epoch() - t
     FROM pg_control_system() s, @schema@.timeline() t, CAST(pg_relation_filenode('@schema@.numbers') AS bigint) f
     WHERE c.singleton AND (c.system_id, c.timeline, c.sequence_file) IS DISTINCT FROM (s.system_identifier, t, f);
+    UPDATE @schema@.cluster c SET addresses = c.addresses || _address WHERE c.singleton AND _address <> ALL (c.addresses);
     SELECT c.epoch_offset + c.timeline INTO epoch FROM @schema@.cluster c WHERE c.singleton;
     system := (pg_control_system()).system_identifier;
     -- Only a later epoch may be on another system, as after pg_upgrade.

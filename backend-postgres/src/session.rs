@@ -1,4 +1,4 @@
-//! [`Session`]: a row of `sessions`. How it is opened, renewed and closed, and the requests that it makes.
+//! How a [`Session`] is opened, renewed and closed.
 //!
 //! # What proves a renewal
 //! A renewal adds one to the counter in the session's row. Its response is the proof, once the commit is acknowledged.
@@ -25,11 +25,11 @@
 //! has passed, provided that the old primary acknowledged no renewal that was sent after the promotion.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use election_core::backend::{Mutex, SessionService, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant};
-use election_core::{Error, Kind, Loss, Operation, Result};
+use election_core::{Error, Kind, Operation, Result};
 use rand::RngExt;
 
 use crate::backend::Postgres;
@@ -37,105 +37,8 @@ use crate::config::millis;
 use crate::database::{Database, Row};
 use crate::error::{BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, message_with_code};
 use crate::poller;
+use crate::session_row::{Format, Session};
 use crate::timers::Timers;
-use crate::watches::Watches;
-
-/// The formats of the schema that this version can use.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Format {
-    /// It lacks `save_timers`, `subscribe` and `list_checked`.
-    Previous = 1,
-    /// That of `schema.sql`.
-    Current = 2,
-}
-
-/// A session's row.
-pub struct Session {
-    pub(crate) id: i64,
-    epoch: i64,
-    pub(crate) format: Format,
-    /// Whether the process has had no other session.
-    pub(crate) is_first: bool,
-    pub(crate) timers: Mutex<Timers>,
-    pub(crate) known: Arc<Known>,
-    pub(crate) state: Arc<SessionState>,
-    pub(crate) database: Arc<Database>,
-    pub(crate) watches: Arc<Watches>,
-    serials: AtomicU64,
-    /// When the last poll was answered, in nanoseconds on the session's clock.
-    pub(crate) polled: AtomicU64,
-}
-
-impl AsRef<Arc<SessionState>> for Session {
-    fn as_ref(&self) -> &Arc<SessionState> {
-        &self.state
-    }
-}
-
-impl Session {
-    /// Calls a function whose first arguments are the session and its epoch. Ends the session if the server has.
-    pub(crate) async fn call(&self, operation: Operation, function: &str, more: &str) -> Result<Vec<Row>> {
-        self.call_after(operation, None, function, more).await
-    }
-
-    /// The same, and leaves what remains of the session's timers to other processes.
-    pub(crate) async fn call_saving_timers(
-        &self,
-        operation: Operation,
-        function: &str,
-        more: &str,
-    ) -> Result<Vec<Row>> {
-        let save = self.timers.lock().save(self.epoch).filter(|_| self.format == Format::Current);
-        self.call_after(operation, save.as_deref(), function, more).await
-    }
-
-    async fn call_after(
-        &self,
-        operation: Operation,
-        procedure: Option<&str>,
-        function: &str,
-        more: &str,
-    ) -> Result<Vec<Row>> {
-        let comma = if more.is_empty() { "" } else { ", " };
-        let call = format!("{function}({}, {}{comma}{more})", self.id, self.epoch);
-        self.database.call_after(operation, procedure, &call).await.inspect_err(|error| {
-            if error.kind() == Kind::SessionLost {
-                self.state.end(Loss::SessionExpired);
-            }
-        })
-    }
-
-    /// Ends this session and its epoch, because `evidence` shows that the data is from another time. The next epoch waits
-    /// for all leaders of this one, and has higher tokens.
-    pub(crate) async fn end_epoch(&self, operation: Operation, evidence: &str) -> Error {
-        let Self { epoch, database, .. } = self;
-        tracing::error!(epoch, "{evidence}: the schema was restored or reset, so a new epoch begins");
-        let raise = format!(
-            "UPDATE {}.cluster SET epoch_offset = epoch_offset + 1 WHERE epoch_offset + timeline = {epoch}",
-            database.schema
-        );
-        if let Err(error) = database.run(operation, &raise).await {
-            tracing::warn!(%error, "cannot begin a new epoch");
-        }
-        self.state.end(Loss::SessionExpired);
-        Loss::SessionExpired.during(operation).with_message(evidence)
-    }
-
-    /// Returns a number that identifies a candidacy within this session.
-    pub(crate) fn next_serial(&self) -> u64 {
-        self.serials.fetch_add(1, Ordering::Relaxed)
-    }
-}
-
-/// What this process has seen, over all its sessions.
-#[derive(Debug, Default)]
-pub(crate) struct Known {
-    /// The newest epoch, and the system identifier of the server that showed it. The process opens no session in an
-    /// earlier epoch, or on another cluster.
-    epoch: Mutex<Option<(i64, i64)>>,
-    /// The highest token. A join that is sent later must get a higher one.
-    pub(crate) token: AtomicU64,
-}
 
 fn needs_migration(error: &Error) -> bool {
     message_with_code(error, &[REJECTED_SETTING])

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use election_core::{Coordinator, Kind};
 use election_postgres::{Config, RecordFence};
+use testkit::postgres::Postgres;
 
 use crate::support::{
     Campaign, client, connect, connect_to, create_format_1, first_process, follow_advice, lead, make_fail,
@@ -11,15 +12,20 @@ use crate::support::{
 
 const IS_MIGRATED: &str = "SELECT to_regproc('election.subscribe') IS NOT NULL";
 
+async fn grant_as_documented(postgres: &Postgres) -> Result<()> {
+    for grant in include_str!("../../src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! GRANT")) {
+        postgres.sql(0, &format!("GRANT {grant}")).await?;
+    }
+    Ok(())
+}
+
 /// On a schema of format 1, this version sends the requests of the previous one.
 #[tokio::test]
 async fn the_schema_is_migrated_under_processes_of_the_previous_format() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     create_format_1(&postgres).await?;
     postgres.sql(0, "CREATE ROLE app LOGIN").await?;
-    for grant in include_str!("../../src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! GRANT")) {
-        postgres.sql(0, &format!("GRANT {grant}")).await?;
-    }
+    grant_as_documented(&postgres).await?;
     let (servers, millis) = (postgres.endpoints(), ttl().as_millis() * 2);
     // It may not migrate the schema, and uses it as it is.
     let url = format!("postgres://app@{}/postgres?create=yes&ttl={millis}ms", servers[0]);
@@ -86,4 +92,57 @@ async fn a_server_that_refuses_the_schema_is_quoted() -> Result<()> {
     let error = connect_to(&format!("{}?create=yes", postgres.url())).await.unwrap_err().to_string();
     ensure!(error.contains("pg_control_system") && !error.contains("create=yes"), "{error}");
     Ok(())
+}
+
+#[tokio::test]
+async fn the_documented_grants_suffice_where_public_may_execute_nothing() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    postgres
+        .sql(0, "CREATE ROLE app LOGIN; ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC")
+        .await?;
+    create_format_1(&postgres).await?;
+    grant_as_documented(&postgres).await?;
+    let url = format!("postgres://app@{}/postgres?ttl={}ms", postgres.endpoints()[0], ttl().as_millis() * 2);
+    let first = connect_to(&url).await?;
+    let leader = lead(&first, "e").await?;
+    postgres.sql(0, &Config::default().migration()?).await?;
+    renewed(&leader).await?;
+
+    let error = connect_to(&url).await?.candidates("e").await.unwrap_err();
+    ensure!(error.to_string().contains("EXECUTE ON ALL ROUTINES"), "{error}");
+    grant_as_documented(&postgres).await?;
+    let waiting = Campaign::queued(&connect_to(&url).await?, "e").await?;
+    client(&url[..url.find('?').unwrap()])
+        .await?
+        .batch_execute("CALL election.save_timers(1, NULL, NULL, NULL, NULL)")
+        .await?;
+    first.close().await?;
+    waiting.succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_role_that_cannot_migrate_the_schema_asks_for_no_lock() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    create_format_1(&postgres).await?;
+    postgres.sql(0, "CREATE ROLE app LOGIN").await?;
+    grant_as_documented(&postgres).await?;
+    // A request for the lock would fail with another error.
+    let reader = client(&postgres.url()).await?;
+    reader.batch_execute("BEGIN; SELECT FROM election.cluster").await?;
+    let app = client(&format!("postgres://app@{}/postgres", postgres.endpoints()[0])).await?;
+    let error = app.batch_execute(&Config::default().migration()?).await.unwrap_err();
+    ensure!(error.as_db_error().is_some_and(|error| error.message().contains("only the owner")), "{error:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_advice_for_an_altered_function_helps() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let coordinator = first_process(&postgres.endpoints()).await?;
+    let alter = "CREATE OR REPLACE FUNCTION election.epoch_is_open(_epoch bigint) RETURNS boolean RETURN NULL::boolean";
+    postgres.sql(0, alter).await?;
+    let error = coordinator.elector("e")?.campaign(election_core::Candidate::new("a")?).await.unwrap_err();
+    ensure!(error.to_string().contains("drop the one named prepare"), "{error}");
+    postgres.sql(0, "DROP FUNCTION election.prepare").await?;
+    lead(&first_process(&postgres.endpoints()).await?, "other").await.map(drop)
 }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use election_core::{Candidate, Coordinator, Leadership, Loss};
-use election_postgres::PostgresCoordinator;
-use testkit::postgres::Postgres;
+use election_postgres::{Config, PostgresCoordinator};
+use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
 use testkit::{until, within};
 
 use crate::support::{
-    Campaign, HANG, connect, create_format_1, first_process, follow_advice, lead, renewed, start, ttl,
+    Campaign, HANG, client, connect, create_format_1, first_process, follow_advice, lead, renewed, start,
+    start_with, ttl,
 };
 
 /// Leads with a token that is not the sequence's first.
@@ -113,4 +114,33 @@ async fn a_process_outlasts_a_restore_from_an_earlier_epoch_and_its_advice_helps
     });
     follow_advice(&postgres, &earlier.await?).await?;
     Campaign::start(&coordinator, "e").succeeds(&leader).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_restart_begins_an_epoch_only_at_an_address_that_no_session_has_used() -> Result<()> {
+    let options =
+        PostgresOptions::default().setting("unix_socket_directories = '.'").rule("local all all trust");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let data = postgres.sql(0, "SHOW data_directory").await?;
+    let port = postgres.sql(0, "SHOW port").await?;
+    let (tcp, socket) = (postgres.url(), format!("host={data} port={port} user=postgres"));
+    let run = async |url: &str, sql: &str| anyhow::Ok(client(url).await?.batch_execute(sql).await?);
+    // Opens a session, and returns its epoch.
+    let open = async |url: &str| {
+        run(url, "SELECT election.open_session(2, (random() * 1e18)::bigint, 0, 100)").await?;
+        postgres.sql(0, "SELECT election.epoch()").await
+    };
+    run(&socket, &Config::default().migration()?).await?;
+    postgres.restart(0).await?;
+    ensure!(open(&tcp).await? == "1", "the administrator's address counts");
+    postgres.restart(0).await?;
+    ensure!(open(&socket).await? == "2", "SAFETY BROKEN: an unknown address");
+    postgres.restart(0).await?;
+    ensure!(open(&tcp).await? == "3", "SAFETY BROKEN: an address of the former server");
+    ensure!(open(&socket).await? == "3");
+    for url in [&socket, &tcp] {
+        postgres.restart(0).await?;
+        ensure!(open(url).await? == "3", "a plain restart at {url}");
+    }
+    Ok(())
 }
