@@ -28,12 +28,17 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
     let node = ctx.id;
     let mut unreachable = Vec::new();
     let serve = async {
+        let mut served = None;
         loop {
             let leader = wait_for(&ctx, || leader_id(raft)).await;
             if !barrier(&ctx, epoch).await || leader_id(raft) != Some(leader) {
-                sleep(Duration::from_millis(1)).await;
+                // A new leader is acknowledged within a round trip. One that has stopped serving may fail for long:
+                // after a transfer, it keeps its role until it hears from its successor.
+                let has_stopped = served == Some(leader) && leader_id(raft) == served;
+                sleep(if has_stopped { ctx.timing.heartbeat } else { Duration::from_millis(1) }).await;
                 continue;
             }
+            served = Some(leader);
             tracing::info!(
                 name: "raft.leadership_started",
                 node,
