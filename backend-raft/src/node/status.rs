@@ -80,9 +80,12 @@ pub(super) async fn confirm(ctx: &NodeContext) -> Result<u64, Failure> {
     confirmed.unwrap_or(Err(Failure::Unconfirmed { why }))
 }
 
-/// Fails if a member has told this node that it has another history. That member has stopped, and would otherwise look
-/// like one that is merely down. Removing it ends the alarm.
+/// Fails if this node is the Raft leader, and a member has told it that it has another history. That member has stopped,
+/// and would otherwise look like one that is merely down. Removing it ends the alarm.
 pub(super) fn check_no_member_diverged(ctx: &NodeContext) -> Result<(), Failure> {
+    if ctx.raft.metrics().borrow_watched().current_leader != Some(ctx.id) {
+        return Ok(());
+    }
     let Some(id) = ctx.peers.diverged().into_iter().find(|id| !ctx.was_removed(*id)) else { return Ok(()) };
     let why = format!(
         "node {id} has stopped, because it has committed entries that this Raft leader lacks: tokens may have gone \
