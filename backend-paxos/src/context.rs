@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use rand::RngExt;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::acceptor::Acceptor;
 use crate::clock::wall_micros;
@@ -134,6 +134,12 @@ impl Context {
                 tracing::error!(node, %error, "a member refuses this one");
             }
         })
+    }
+
+    /// Whether another member answers a poll, soon enough for a caller that waits for this result.
+    pub(crate) async fn reaches(&self, node: NodeId) -> bool {
+        let poll = Message::Paxos(Request::Poll);
+        matches!(timeout(CALL_TIMEOUT / 2, self.send::<Reply>(node, &poll)).await, Ok(Ok(_)))
     }
 
     /// Sends a request to every acceptor, this member's included, again and again, until `decide` has a result.

@@ -156,6 +156,8 @@ pub(crate) enum Message {
     Follow,
     /// Answered with the recipient's wall clock, as an [`Index`]. Older members refuse it.
     Clock,
+    /// Answered with whether the recipient reaches that member. Older members refuse it.
+    Reaches(NodeId),
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Failure> {

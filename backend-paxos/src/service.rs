@@ -117,6 +117,7 @@ impl PaxosService {
             Message::Paxos(request) => encode(&self.ctx.handle(&request)),
             Message::State(chunk) => encode(&self.snapshots.receive(&self.ctx, chunk).await?),
             Message::Clock => encode(&self.ctx.clock()),
+            Message::Reaches(node) => encode(&self.ctx.reaches(node).await),
             Message::Follow => {
                 let stepped_down = self.engine.role(|role| matches!(role, Role::Follower));
                 encode(&timeout(FOLLOW_PERIOD, stepped_down).await.is_err())

@@ -6,16 +6,18 @@ use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::clock::Instant;
+use election_embedded::network::NodeClient;
 use election_embedded::server::{ConnectionLimiter, unreachable_by_majority};
+use election_embedded::state_machine::NodeId;
 use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::address_check::Rivals;
 use crate::config::MAX_TTL;
-use crate::context::{Context, Replies};
+use crate::context::{Context, Replies, call};
 use crate::engine::{PaxosEngine, Role};
-use crate::messages::{Answer, Ballot, Message, Reply, Request};
+use crate::messages::{Answer, Ballot, Message, Reply, Request, encode};
 use crate::{founding, metrics, proposer};
 
 /// What a majority would support.
@@ -63,7 +65,7 @@ pub(crate) async fn run(
                 biased;
                 _ = rivals.wait_for(|rivals| !rivals.is_empty()) => {}
                 _ = proposer::run(&ctx, ballot, |proposer| engine.set_role(Role::Proposer(proposer))) => {}
-                () = unreachable_by_majority(limiter, others) => is_unreachable = true,
+                () = unreachable_by_majority(limiter, others, ask_whether_it_reaches) => is_unreachable = true,
             }
         }
         if ctx.replica.serving().is_some() {
@@ -84,6 +86,11 @@ pub(crate) async fn run(
             timeout(ctx.config.quorum_timeout(), leader.wait_for(Option::is_some)).await.ok();
         }
     }
+}
+
+async fn ask_whether_it_reaches(member: NodeClient, other: NodeId) -> bool {
+    let Ok(message) = encode(&Message::Reaches(other)) else { return false };
+    call(&member, message).await.unwrap_or(false)
 }
 
 /// Completes when the proposer of `ballot` has stepped down, its connection has closed, or it has missed three

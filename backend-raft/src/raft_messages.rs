@@ -39,6 +39,11 @@ pub(crate) enum RaftRequest {
     PreVote(VoteRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
     Transfer(TransferLeader),
+    /// Asks whether the recipient reaches member `to`. A version that does not know it refuses it.
+    Reaches {
+        from: NodeId,
+        to: NodeId,
+    },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -56,6 +61,7 @@ pub(crate) enum RaftResponse {
     /// Answers every request once the responder has seen a leader whose log contradicts its committed entries. To a
     /// version that does not know it, it is a failed request.
     Diverged,
+    Reaches(bool),
 }
 
 impl RaftRequest {
@@ -66,6 +72,7 @@ impl RaftRequest {
             Self::Vote(rpc) | Self::PreVote(rpc) => &rpc.vote,
             Self::Snapshot(chunk) => &chunk.vote,
             Self::Transfer(transfer) => &transfer.from,
+            Self::Reaches { from, .. } => return *from,
         };
         vote.leader_id.node_id
     }

@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::context::{NodeContext, owns_directory};
 use super::engine::fatal;
 use super::membership::MembershipChanger;
-use super::{divergence, status};
+use super::{divergence, reachability, status};
 use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
 use crate::raft_network::fetch_status;
 use crate::raft_network::snapshot_receiver::SnapshotReceiver;
@@ -148,6 +148,9 @@ impl RaftService {
                 self.check_may_vote()?;
                 let vote = raft.pre_vote(rpc).await.map_err(fatal)?;
                 Ok(RaftResponse::Vote(vote, log.commits()))
+            }
+            RaftRequest::Reaches { to, .. } => {
+                Ok(RaftResponse::Reaches(reachability::reaches(&self.ctx, to).await))
             }
             RaftRequest::Snapshot(chunk) => {
                 let complete = self.snapshot.lock().receive(sender, &chunk)?;

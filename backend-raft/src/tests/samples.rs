@@ -76,6 +76,7 @@ pub(crate) fn raft_requests() -> Vec<RaftRequest> {
         RaftRequest::PreVote(VoteRequest::new(vote(), None)),
         RaftRequest::Snapshot(chunk),
         RaftRequest::Transfer(TransferLeader { from: vote(), to: 3, last: Some(log_id(5)) }),
+        RaftRequest::Reaches { from: 2, to: 3 },
     ]
 }
 
@@ -88,7 +89,7 @@ pub(crate) fn raft_responses() -> Vec<RaftResponse> {
     ];
     responses.extend(append_responses().into_iter().map(|response| RaftResponse::Append(response, 300)));
     responses.extend(transfer_errors().into_iter().map(|error| RaftResponse::Transfer(Err(error))));
-    responses.push(RaftResponse::Diverged);
+    responses.extend([RaftResponse::Diverged, RaftResponse::Reaches(true)]);
     responses
 }
 

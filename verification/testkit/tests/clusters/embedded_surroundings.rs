@@ -1,5 +1,6 @@
 //! Raft and Paxos groups behind a firewall that blocks one port, and under a CPU limit.
 
+use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -54,11 +55,44 @@ async fn block_the_leaders_port(options: RaftOptions) -> Result<()> {
     let (backend, url) = (group.backend(), url(&group));
     let service = RaftService::over(group, TTL).await?;
     let client = connect(&url).await?;
-    let elector = client.elector("e")?;
     let leader = service.leader().await?;
     // Answers on the connections that the leader has opened go to other ports, and still arrive.
     hosts[leader]
         .run("iptables", &["--wait", "-I", "INPUT", "-p", "tcp", "--dport", "7001", "-j", "DROP"])?;
+    lead(&*client, backend).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_groups_leader_stays_if_its_followers_cannot_open_connections() -> Result<()> {
+    if need::has(Tool::Namespaces) {
+        tokio::try_join!(block_the_followers_connections(raft()), block_the_followers_connections(paxos()))?;
+    }
+    Ok(())
+}
+
+async fn block_the_followers_connections(options: RaftOptions) -> Result<()> {
+    let net = Net::new()?;
+    let hosts = net.hosts("member", 3)?;
+    let group = RaftCluster::start(options.on(hosts.clone())).await?;
+    let (backend, url) = (group.backend(), url(&group));
+    let folder = group.folder().to_owned();
+    let service = RaftService::over(group, TTL).await?;
+    let client = connect(&url).await?;
+    let leader = service.leader().await?;
+    // This also ends the connections that the followers have opened, but not those that they have accepted.
+    for (_, host) in hosts.iter().enumerate().filter(|(i, _)| *i != leader) {
+        host.run("iptables", &["--wait", "-I", "OUTPUT", "-p", "tcp", "--dport", "7001", "-j", "DROP"])?;
+    }
+    let log = folder.join(format!("n{}.log", leader + 1));
+    let decided =
+        || async { Ok(Some(fs::read_to_string(&log)?).filter(|log| log.contains(" leading the group"))) };
+    let said = until(format!("the decision of the leader on {backend}"), READY_WITHIN, decided).await?;
+    ensure!(!said.contains("gives up leading"), "on {backend}, the leader has given up:\n{said}");
+    lead(&*client, backend).await
+}
+
+async fn lead(client: &dyn Coordinator, backend: impl Display) -> Result<()> {
+    let elector = client.elector("e")?;
     let lead = async {
         loop {
             match elector.campaign(Candidate::new("a")?).await {
