@@ -90,7 +90,7 @@ spec:
             httpGet: { path: /ready, port: http }
             periodSeconds: 2
             timeoutSeconds: 2
-          # No CPU limit: throttling delays heartbeats.
+          # The default timings tolerate a CPU limit. Set none with shorter ones, such as profile=fast.
           resources:
             requests: { cpu: 250m, memory: 128Mi }
           securityContext:

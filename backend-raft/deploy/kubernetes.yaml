@@ -115,7 +115,7 @@ spec:
             exec: { command: [/bin/sh, /etc/raft/raft.sh, ready] }
             periodSeconds: 5
             timeoutSeconds: 5
-          # No CPU limit: throttling delays heartbeats.
+          # The default timings tolerate a CPU limit. Set none with shorter ones, such as profile=fast.
           resources:
             requests: { cpu: 250m, memory: 128Mi }
             # The state can reach 256 MiB (see "Limits"), and takes three times that during a snapshot.

@@ -1,8 +1,9 @@
 //! [`HandshakeThread`]: runs a member's side of all TLS handshakes.
 //!
 //! A replayed `ClientHello` costs its sender nothing, and the member a key exchange and a signature. So this work has
-//! exactly one thread, which is not the one that answers heartbeats: the worst flood is then like one busy process
-//! beside the member. Addresses take turns on it, so that a flood does not delay the handshakes from other addresses.
+//! exactly one thread, which is not the one that answers heartbeats: the worst flood then takes one core. The thread
+//! inherits the member's priority, so under a real-time policy it takes that core from ordinary processes. Addresses
+//! take turns on it, so that a flood does not delay the handshakes from other addresses.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
