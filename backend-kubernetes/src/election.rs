@@ -148,7 +148,7 @@ impl Election {
         self: &Arc<Self>,
         mut change: impl FnMut(&mut ElectionLease, &View) -> Result<Option<T>>,
     ) -> Result<Written<T>> {
-        let _turn = self.turn.lock().await;
+        let mut turn = self.turn.lock().await;
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(250));
         for conflicts in 0.. {
             // Many processes that retry at once would starve the holder's renewals.
@@ -156,8 +156,19 @@ impl Election {
                 sleep(backoff.next_delay()).await;
             }
             drop(self.renewing.lock().await);
+            let slow = Instant::now() + self.timing.ttl / SLOW_WRITES_PER_TTL;
+            let mut is_urgent = true;
+            let mut change = |lease: &mut ElectionLease, view: &View| {
+                change(lease, view).inspect(|_| is_urgent = !lease.has_same_renewal(&view.lease))
+            };
             if let Some(written) = self.attempt(&self.api, &mut change).await? {
                 return Ok(written);
+            }
+            if !is_urgent && Instant::now() >= slow {
+                // Without the turn, which a resignation may need.
+                drop(turn);
+                self.give_way().await;
+                turn = self.turn.lock().await;
             }
         }
         Ok(None)
@@ -218,9 +229,6 @@ impl Election {
         let Some(stored) = stored else {
             if self.view().lease.version == version {
                 self.read_through(api).await?;
-            }
-            if !is_urgent && Instant::now() >= slow {
-                self.give_way().await;
             }
             return Ok(None);
         };

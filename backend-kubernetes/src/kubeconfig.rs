@@ -60,7 +60,8 @@ impl Cluster {
                 None => "that $KUBECONFIG names".into(),
             };
             invalid(format!(
-                "cannot use the kubeconfig {name}: {why}: repair it, or give another with kubeconfig=FILE"
+                "cannot use the kubeconfig {name}: {why}: repair it, or give another with kubeconfig=FILE. To use a pod's \
+                 own account, unset KUBECONFIG and remove ~/.kube/config"
             ))
         })
     }
