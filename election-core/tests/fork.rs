@@ -27,6 +27,7 @@ async fn in_child(inherited: &MemoryCoordinator, leadership: Leadership) {
         win(inherited, "other").await.unwrap_err(),
         inherited.elector("billing").unwrap().leader().await.unwrap_err(),
         inherited.candidates("billing").await.unwrap_err(),
+        inherited.live_candidates("billing").await.unwrap_err(),
         inherited.close().await.unwrap_err(),
     ];
     for error in errors {

@@ -126,6 +126,8 @@ impl Tracker {
         let mut confirmation = confirm();
         let mut is_confirmed = false;
         loop {
+            // After a gap in the reads, the leader may have died unwatched.
+            is_confirmed &= self.known.borrow().fresh_read().state != State::Unknown;
             let expires = clock::Instant::now() + refresh + OVERDUE;
             let mut reading = coordinator.candidates(self.election());
             let read: Queue = loop {
@@ -137,7 +139,6 @@ impl Tracker {
                 }
             };
             let is_reachable = read.state != State::Unknown;
-            is_confirmed &= self.known.borrow().fresh_read().state != State::Unknown;
             self.update(|known| {
                 known.read = read;
                 known.read_expires = Some(expires);

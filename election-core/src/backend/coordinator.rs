@@ -144,8 +144,14 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
 
     async fn live_candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
         let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
-        self.0.confirm_leader(&election).await?;
-        self.candidates(name).await
+        loop {
+            let is_confirmed = self.0.confirm_leader(&election).await?;
+            let queue = self.candidates(name).await?;
+            // A record that has become the first since then may be a dead one, too.
+            if is_confirmed || queue.first().is_none_or(|first| first.token.is_none()) {
+                return Ok(queue);
+            }
+        }
     }
 
     async fn close(&self) -> Result<()> {
