@@ -53,6 +53,7 @@ use crate::tls::Tls;
 /// - The primary is used, wherever it is in the list. `target_session_attrs=read-only` and `standby` are refused.
 /// - With `sslrootcert` in the URL, `sslmode` is `verify-full` unless it is given. A certificate's file that is named must
 ///   exist, unless `PGSSLCERT` names it. The permissions of a key are not checked.
+/// - A `?` in a password must be written as `%3F`.
 /// - Without a host, the socket is in `/var/run/postgresql` on Linux, and in `/tmp` elsewhere.
 /// - `connect_timeout` limits only the TCP connection, which never gets more than a third of `timeout`. `timeout` limits
 ///   the rest.

@@ -57,7 +57,9 @@ pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
     }
     let (kind, message) = match server_error(&*error) {
         Some((code, message)) => {
-            let (kind, advice) = classify_pooler(&code, message).unwrap_or_else(|| classify(&code));
+            let (kind, advice) = classify_pooler(&code, message)
+                .or_else(|| classify_denial(&code, message))
+                .unwrap_or_else(|| classify(&code));
             (kind, format!("{message} [{code}]: {advice}"))
         }
         None => {
@@ -66,6 +68,8 @@ pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
             let is_login = error.to_string() == "authentication error" || cause.contains("password missing");
             if is_login || cause.contains("certificate") {
                 (Kind::PermissionDenied, format!("{cause}: check the credentials and the certificates"))
+            } else if cause.contains("does not support TLS") {
+                (Kind::Unavailable, format!("{cause}: turn it on in the server, or give sslmode=prefer"))
             } else {
                 (Kind::Unavailable, format!("{cause}: check that the primary is running and reachable"))
             }
@@ -94,6 +98,21 @@ fn classify_pooler(code: &str, message: &str) -> Option<(Kind, &'static str)> {
     } else {
         None
     }
+}
+
+/// `insufficient_privilege` has several remedies. In another language than English, the general one is given.
+fn classify_denial(code: &str, message: &str) -> Option<(Kind, &'static str)> {
+    let advice = match code {
+        "42501" if message.contains("row-level security") => {
+            "a role must see all candidates: run ALTER TABLE … DISABLE ROW LEVEL SECURITY on the schema's tables, or use \
+             their owner"
+        }
+        "42501" if message.contains("for database") => {
+            "the role needs GRANT CONNECT ON DATABASE to log in, and GRANT CREATE ON DATABASE for create=yes"
+        }
+        _ => return None,
+    };
+    Some((Kind::PermissionDenied, advice))
 }
 
 fn classify(code: &str) -> (Kind, &'static str) {

@@ -47,7 +47,7 @@
 //! ```
 //!
 //! The last one matters where `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one is a procedure.
-//! Repeat it after a migration, which adds routines.
+//! Repeat it after a migration, which adds routines. A role to which row-level security applies in these tables is refused.
 //!
 //! The same SQL migrates a schema of format 1, while processes of either version run; `create=yes` does so if the role owns
 //! the schema. Until then this version works as the previous one did, and logs a warning.

@@ -173,6 +173,8 @@ BEGIN
     PERFORM set_config('synchronous_commit', 'on', true),
             -- The client must get the warning that the wait for a synchronous standby was cancelled.
             set_config('client_min_messages', 'warning', true),
+            -- A policy that hid other candidates would make two leaders. With this, it fails the request.
+            set_config('row_security', 'off', true),
             -- Plans are cached while the tables are nearly empty, and must still be good when they are not.
             set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true);
     -- The first request after a start of the server. At an unknown address it may be a copy that lacks commits, such as
@@ -454,7 +456,7 @@ END $$;
 -- Call this first in each transaction of a leader. It fails, which aborts the transaction, unless the candidate with
 -- this token leads. Otherwise it locks the candidate's row, and no successor is elected until the transaction ends.
 CREATE OR REPLACE FUNCTION @schema@.fence(_election text, _token bigint) RETURNS void LANGUAGE plpgsql
-SET enable_seqscan = off SET jit = off AS $$
+SET enable_seqscan = off SET jit = off SET row_security = off AS $$
 DECLARE
     _idle interval := current_setting('idle_in_transaction_session_timeout');
     _ttl_ms bigint;

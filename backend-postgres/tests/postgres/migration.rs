@@ -121,6 +121,25 @@ async fn the_documented_grants_suffice_where_public_may_execute_nothing() -> Res
 }
 
 #[tokio::test]
+async fn a_role_from_which_a_policy_hides_the_leader_is_refused() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    postgres.sql(0, "CREATE ROLE app LOGIN").await?;
+    postgres.sql(0, &Config::default().migration()?).await?;
+    grant_as_documented(&postgres).await?;
+    let leader = lead(&connect_to(&postgres.url()).await?, "e").await?;
+    let policy = "ALTER TABLE election.candidates ENABLE ROW LEVEL SECURITY;
+                  CREATE POLICY own ON election.candidates USING (id = current_user)";
+    postgres.sql(0, policy).await?;
+    let app = connect_to(&format!("postgres://app@{}/postgres", postgres.endpoints()[0])).await?;
+    let won = app.elector("e")?.campaign(election_core::Candidate::new("app")?).await;
+    let Err(error) = won else { anyhow::bail!("SAFETY BROKEN: it leads beside {leader:?}") };
+    ensure!(error.to_string().contains("DISABLE ROW LEVEL SECURITY"), "{error}");
+    postgres.sql(0, "ALTER TABLE election.candidates DISABLE ROW LEVEL SECURITY").await?;
+    ensure!(app.candidates("e").await?.first().is_some_and(|first| first.token == Some(leader.token())));
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_role_that_cannot_migrate_the_schema_asks_for_no_lock() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     create_format_1(&postgres).await?;
