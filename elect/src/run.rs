@@ -183,6 +183,12 @@ impl Run {
         is_verbose: bool,
     ) -> Result<Turn> {
         let give_up_at = self.wait().map(|wait| Instant::now() + wait);
+        if give_up_at.is_some() && parameter(url, "node").is_some() {
+            tracing::warn!(
+                "with --hold or --wait this member leaves its group, and without a majority the leader's COMMAND is \
+                 stopped: keep the members running as a service, and remove node= from this URL"
+            );
+        }
         let coordinator = &**coordinator.insert(election::connect(url).await?);
         let election = self.election.as_str();
         let id = candidate.id().as_str();

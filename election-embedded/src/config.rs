@@ -269,10 +269,15 @@ async fn bind(address: &str, port: u16) -> io::Result<Listener> {
         }
         let slow = Instant::now() >= slow_from;
         if slow && log_due(&format!("listen {address}")) {
-            tracing::warn!(
-                "cannot listen on {address} yet, retrying: {error}. If the address in the member list is not one of \
-                 this machine's, give listen=0.0.0.0:{port}"
-            );
+            let advice = match error.kind() {
+                io::ErrorKind::AddrInUse => {
+                    "Stop the process that has the port, or give this member another".to_owned()
+                }
+                _ => format!(
+                    "If the address in the member list is not one of this machine's, give listen=0.0.0.0:{port}"
+                ),
+            };
+            tracing::warn!("cannot listen on {address} yet, retrying: {error}. {advice}");
         }
         tokio::time::sleep(if slow { RETRY_INTERVAL * 10 } else { RETRY_INTERVAL }).await;
     }
