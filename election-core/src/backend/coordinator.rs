@@ -135,11 +135,7 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
             shared.sessions.check_open()?;
             shared.backend.list(&shared.sessions, &election).await
         };
-        let listed = match self.0.sessions.check_process() {
-            Ok(()) => run_on(&self.0.runtime, list).await,
-            Err(forked) => Err(forked),
-        };
-        listed.map_err(|error| error.within(B::BACKEND, Operation::Observe, name))
+        self.0.read(name, list).await
     }
 
     async fn live_candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {

@@ -34,10 +34,17 @@ impl<B: Backend> Shared<B> {
                 is_alive = shared.backend.confirm_leader(&shared.sessions, &name) => is_alive,
             }
         };
-        let confirmed = match self.sessions.check_process() {
-            Ok(()) => run_on(&self.runtime, confirm).await,
-            Err(forked) => Err(forked),
-        };
-        confirmed.map_err(|error| error.within(B::BACKEND, Operation::Observe, election.as_str()))
+        self.read(election.as_str(), confirm).await
+    }
+
+    /// Runs a read of `election` on the backend's runtime.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        election: &str,
+        read: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let within = |error: Error| error.within(B::BACKEND, Operation::Observe, election);
+        self.sessions.check_process().map_err(within)?;
+        run_on(&self.runtime, read).await.map_err(within)
     }
 }
