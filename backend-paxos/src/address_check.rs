@@ -30,7 +30,7 @@ use crate::messages::{self, Message, Reply};
 
 /// The pause between two checks of an address while something is amiss.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// So many of them pass between two checks while the group works.
+/// The pause between two checks while the group works, in multiples of [`INTERVAL`].
 const QUIET_INTERVALS: usize = 10;
 
 /// The ids at whose addresses a member of a rival group answers.

@@ -45,7 +45,7 @@ impl Proxied {
     }
 }
 
-/// Campaigns in so many elections at once, each time with the largest value.
+/// Runs `elections` campaigns at once, each time with the largest value.
 async fn lead_with_values(client: &PaxosCoordinator, elections: usize) -> Result<Vec<Leadership>> {
     let candidate = Candidate::new("a")?.with_value(vec![7; MAX_VALUE_BYTES])?;
     let names: Vec<_> = (0..elections).map(|number| format!("e{number}")).collect();
