@@ -59,10 +59,10 @@ use std::sync::Arc;
 pub use election_core::backend::GenericCoordinator;
 pub use election_core::session_file::SessionFile;
 pub use election_core::{
-    Candidate, CandidateId, CandidateStatus, Coordinator, Credential, ElectionName, Elector, ElectorExt,
-    Error, FencingToken, Kind, Leader, LeaderEvent, LeaderEvents, LeaderStatus, Leadership, LeadershipGuard,
-    LeadershipHandle, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, SessionOptions, Timing,
-    TlsOptions, fencing, memory,
+    Candidate, CandidateId, CandidateLists, CandidateStatus, Checkpoint, Coordinator, Credential,
+    ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader, LeaderEvent, LeaderEvents,
+    LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES,
+    MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown, Timing, TlsOptions, fencing, memory,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;

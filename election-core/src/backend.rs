@@ -5,8 +5,8 @@
 //! | a backend implements | the coordinator adds |
 //! | --- | --- |
 //! | [`SessionService`]: open, renew and close a session | a task that renews on time, and replaces a lost session |
-//! | [`CandidateRecord`]: create, change and remove a record | campaigns that leave no record behind, however they end |
-//! | [`Backend`]: the settings; read and follow an election | one shared watch for any number of observers |
+//! | [`CandidateRecord`]: create, change and remove a record; save the checkpoint | campaigns that leave no record behind, however they end |
+//! | [`Backend`]: the settings; read and follow an election; pass on a request to yield | one shared watch for any number of observers; transfers and priorities |
 //!
 //! The parts:
 //!
@@ -24,6 +24,7 @@ mod credentials;
 mod feed;
 mod grant;
 mod limiter;
+mod mailbox;
 mod observe;
 mod record_name;
 mod retry;
@@ -32,10 +33,12 @@ mod session;
 mod shared;
 #[cfg(test)]
 mod tests;
+mod transfer;
 pub mod url;
+mod yielding;
 
 pub use crate::deadline::SessionState;
-pub use crate::leadership::{check_held, depose};
+pub use crate::leadership::{check_held, depose, next_save};
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::mutex::Mutex;
 pub use crate::runtime::{runtime, try_runtime};
@@ -45,6 +48,7 @@ pub use coordinator::GenericCoordinator;
 pub use credentials::{Credentials, Secret, Secrets};
 pub use feed::{LeaderFeed, ReadTicket};
 pub use limiter::{RequestLimiter, RequestPermit};
+pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
 pub use record_name::{check_record_format, record_id};
 pub use retry::{Retry, ServerList};
 pub use service::{Backend, CandidateRecord, Joined};

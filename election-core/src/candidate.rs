@@ -2,12 +2,16 @@
 
 use std::borrow::Borrow;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::str::FromStr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use tokio::sync::watch;
 
 use crate::error::{Error, Kind, Operation};
+use crate::health::Health;
 
 /// The maximum length of an [`ElectionName`] or [`CandidateId`], in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
@@ -132,9 +136,27 @@ name_type! {
     CandidateId, "candidate id"
 }
 
+impl ElectionName {
+    /// Returns the name of the library's own election for `purpose` in this one: `.PURPOSE.NAME`, which no user's can have.
+    pub(crate) fn hidden(&self, purpose: &str) -> Self {
+        let mut name = format!(".{purpose}.{self}");
+        // Long names that begin alike then share it.
+        name.truncate(MAX_NAME_BYTES);
+        Self(name.into())
+    }
+}
+
 impl From<CandidateId> for Candidate {
     fn from(id: CandidateId) -> Self {
-        Self { id, value: Bytes::new() }
+        Self {
+            id,
+            value: Bytes::new(),
+            priority: 0,
+            preempt_after: None,
+            health: None,
+            yields: true,
+            values: None,
+        }
     }
 }
 
@@ -146,10 +168,31 @@ impl From<CandidateId> for Candidate {
 /// assert_eq!(candidate.value().as_ref(), b"10.0.0.7:8080");
 /// # Ok::<(), election_core::Error>(())
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+///
+/// Two candidates are equal if other processes see no difference between them.
+#[derive(Debug, Clone)]
 pub struct Candidate {
     id: CandidateId,
     value: Bytes,
+    priority: u64,
+    preempt_after: Option<Duration>,
+    health: Option<Health>,
+    yields: bool,
+    values: Option<watch::Receiver<Bytes>>,
+}
+
+impl PartialEq for Candidate {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id && self.value == other.value && self.attributes() == other.attributes()
+    }
+}
+
+impl Eq for Candidate {}
+
+impl Hash for Candidate {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (&self.id, &self.value).hash(state);
+    }
 }
 
 impl Candidate {
@@ -177,6 +220,84 @@ impl Candidate {
         }
         self.value = value;
         Ok(self)
+    }
+
+    /// Sets the priority; the default is 0. After the leader, the waiting candidate with the highest priority leads, and
+    /// of equal ones the first to arrive.
+    ///
+    /// A candidate that has waited for one TTL asks those before it with a lower priority to go to the back. So the
+    /// queue is sorted while a leader leads, and a takeover waits for no preferred candidate. Candidates of other clients
+    /// and of earlier versions keep their places.
+    #[must_use]
+    pub fn with_priority(mut self, priority: u64) -> Self {
+        self.priority = priority;
+        self
+    }
+
+    /// Lets this candidate ask a leader with a lower [priority](Self::with_priority) to
+    /// [step down](crate::StepDown::Preempted), once it has been next in the queue for `after`. By default a leader stays.
+    #[must_use]
+    pub fn with_preemption(mut self, after: Duration) -> Self {
+        self.preempt_after = Some(after);
+        self
+    }
+
+    /// Keeps this candidate out of the queue, and makes it step down, while `health` says that it is unfit.
+    #[must_use]
+    pub fn with_health(mut self, health: Health) -> Self {
+        self.health = Some(health);
+        self
+    }
+
+    /// Makes it ignore requests to yield.
+    pub(crate) fn unyielding(mut self) -> Self {
+        self.yields = false;
+        self
+    }
+
+    /// While it waits, its record follows `values`, each of at most [`MAX_VALUE_BYTES`].
+    pub(crate) fn with_values(mut self, values: watch::Receiver<Bytes>) -> Self {
+        self.values = Some(values);
+        self
+    }
+
+    pub(crate) fn values(&self) -> Option<watch::Receiver<Bytes>> {
+        self.values.clone()
+    }
+
+    pub(crate) fn health(&self) -> Option<&Health> {
+        self.health.as_ref()
+    }
+
+    /// Waits until it is unfit, and returns the reason.
+    pub(crate) async fn unfit(&self) -> String {
+        match &self.health {
+            Some(health) => health.unfit().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    pub(crate) fn preempt_after(&self) -> Option<Duration> {
+        self.preempt_after
+    }
+
+    /// Returns the candidate's [priority](Self::with_priority).
+    #[must_use]
+    pub fn priority(&self) -> u64 {
+        self.priority
+    }
+
+    /// Returns what a backend stores in the record besides id and value, and passes to
+    /// [`CandidateStatus::with_key`](crate::CandidateStatus::with_key): at most 64 bytes of `[a-z0-9=,]`, and none by
+    /// default.
+    #[must_use]
+    pub fn attributes(&self) -> String {
+        let attributes = [
+            (self.priority > 0).then(|| format!("priority={}", self.priority)),
+            self.preempt_after.map(|_| "preempts".into()),
+            (!self.yields).then(|| "unyielding".into()),
+        ];
+        attributes.into_iter().flatten().collect::<Vec<_>>().join(",")
     }
 
     /// Returns the candidate's id.

@@ -41,6 +41,7 @@
 
 pub mod campaign;
 pub mod cancel;
+pub mod checkpoint;
 pub mod close;
 mod fixture;
 mod helpers;
@@ -48,6 +49,7 @@ pub mod isolation;
 pub mod lead;
 pub mod leaks;
 pub mod list_candidates;
+pub mod listing;
 pub mod loss;
 pub mod observe;
 pub mod outage;
@@ -61,6 +63,7 @@ pub mod takeover;
 mod tests;
 pub mod tokens;
 pub mod values;
+pub mod yielding;
 
 pub use crate::conformance_tests;
 pub use fixture::{Fixture, Needs, Process};

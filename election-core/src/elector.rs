@@ -1,13 +1,16 @@
 //! The [`Elector`] and [`Coordinator`] traits, and the types that observers receive.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
 use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::Checkpoint;
 use crate::clock::Instant;
 use crate::error::Result;
 use crate::fencing::FencingToken;
@@ -30,7 +33,8 @@ use crate::leadership::Leadership;
 /// 2. **Tokens strictly increase** from one leadership of an election to the next.
 /// 3. **Loss is final, and nothing leaks.** A failed or dropped campaign leaves no record, and the records of a
 ///    killed process expire with its session.
-/// 4. **Candidates are elected in order of arrival**, without a thundering herd.
+/// 4. **Candidates are elected in order of arrival**, without a thundering herd. One that yields to a
+///    [transfer](Coordinator::transfer) or a [priority](Candidate::with_priority) arrives anew.
 /// 5. **Observers see leaders in order**, starting with the current state, and never miss the latest one. See
 ///    [`observe`](Self::observe).
 ///
@@ -51,6 +55,9 @@ pub trait Elector: fmt::Debug + Send + Sync {
     /// The candidate keeps its place while the future is not polled. If it wins and is then not polled for a TTL, as in a
     /// process whose runtime hangs, the next candidate gets its turn, and this returns `SessionLost`.
     ///
+    /// While it waits and is polled, it takes its part in [transfers](Coordinator::transfer) and
+    /// [priorities](Candidate::with_priority), and stays out of the queue if it is [unfit](Candidate::with_health).
+    ///
     /// # Errors
     /// Retryable: [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout) if the service cannot
     /// be reached within a bounded time; [`SessionLost`](crate::Kind::SessionLost) if the session or this candidacy's
@@ -63,7 +70,8 @@ pub trait Elector: fmt::Debug + Send + Sync {
     /// otherwise within the TTL.
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership>;
 
-    /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first.
+    /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first, or
+    /// if this one is [unfit](Candidate::with_health).
     ///
     /// On PostgreSQL and Kubernetes it first waits to see whether the leader is alive, as
     /// [`live_candidates`](Coordinator::live_candidates) does, and replaces one that is not.
@@ -158,6 +166,86 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// Cancel safe.
     async fn live_candidates(&self, name: &str) -> Result<Vec<CandidateStatus>>;
 
+    /// Returns a stream of the election's queue, as [`candidates`](Self::candidates) lists it: the current one, and then a
+    /// new one after each change. Intermediate states may be skipped, but the latest one never is.
+    ///
+    /// While the service is unreachable it yields retryable errors, and goes on. Any other error ends it. Each change
+    /// costs a read of all records; to track only the leader, use [`observe`](Elector::observe).
+    ///
+    /// # Cancel safety
+    /// Dropping the stream ends the observation.
+    fn observe_candidates(&self, name: &str) -> CandidateLists;
+
+    /// Returns the names of all elections that have a leader or a checkpoint, in order.
+    ///
+    /// # Errors
+    /// As [`candidates`](Self::candidates).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    async fn elections(&self) -> Result<Vec<ElectionName>>;
+
+    /// Returns the leaders of all elections whose names begin with `prefix`. As with [`candidates`](Self::candidates), a
+    /// leader on PostgreSQL or Kubernetes may be dead.
+    ///
+    /// # Errors
+    /// As [`candidates`](Self::candidates).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    async fn leaders(&self, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>>;
+
+    /// Reads the [`Checkpoint`] of the election `name`. It reflects every save that completed before the call.
+    ///
+    /// # Errors
+    /// As [`candidates`](Self::candidates).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    async fn checkpoint(&self, name: &str) -> Result<Checkpoint>;
+
+    /// Removes the checkpoint of a retired election, if it has one. It would otherwise stay for ever.
+    ///
+    /// # Errors
+    /// [`Refused`](crate::Kind::Refused) if the election has candidates, and those of [`candidates`](Self::candidates).
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the checkpoint may or may not be removed.
+    async fn remove_checkpoint(&self, name: &str) -> Result<()>;
+
+    /// Moves the leadership of the election `name` to the waiting candidate with the id `to`, or to the next one, and
+    /// returns who leads afterwards. There is no moment of two leaders: the leader yields, and no one takes.
+    ///
+    /// Those that wait before `to` go to the back of the queue, and then the leader
+    /// [steps down](crate::LeadershipHandle::step_down_requested). The named candidate asks them itself, so a dead one
+    /// changes nothing. An election has one transfer at a time, during which priorities are suspended. `timeout` must
+    /// allow for the leader's work to stop.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn drain(coordinator: &dyn election_core::Coordinator) -> election_core::Result<()> {
+    /// let leader = coordinator.transfer("billing", Some("worker-2"), Duration::from_secs(60)).await?;
+    /// println!("{} leads", leader.id);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Each names the candidate that is in the way.
+    ///
+    /// - [`Refused`](crate::Kind::Refused) if `to` is unknown or ambiguous, or leaves the queue; if a candidate that is
+    ///   needed does not [yield](CandidateStatus::yields); if preemption would undo the transfer; or if another one is
+    ///   under way. The leader goes on.
+    /// - [`Timeout`](crate::Kind::Timeout) after `timeout`. A leader that has not begun to step down goes on.
+    /// - Those of [`campaign`](Elector::campaign), whose rights a transfer needs.
+    ///
+    /// # Cancel safety
+    /// Dropping the future ends the transfer, as the timeout does.
+    async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader>;
+
+    /// Tells the owner of a shard, once and without confirmation, that a candidate waits for it.
+    #[doc(hidden)]
+    async fn request_rebalance(&self, name: &str) -> Result<()>;
+
     /// Immediately ends all leaderships of this coordinator, then removes its records and its session from the service.
     ///
     /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. `close` may be
@@ -182,13 +270,43 @@ pub struct CandidateStatus {
     pub value: Bytes,
     /// The token of its leadership; `None` while it waits.
     pub token: Option<FencingToken>,
+    /// The candidate's [priority](Candidate::with_priority).
+    pub priority: u64,
+    /// Whether it [preempts](Candidate::with_preemption) a leader with a lower priority.
+    pub preempts: bool,
+    /// The address for requests to yield, if it takes any.
+    pub(crate) key: Option<String>,
 }
 
 impl CandidateStatus {
     /// Creates an entry, for backends and tests.
     #[must_use]
     pub fn new(id: impl Into<String>, value: impl Into<Bytes>, token: Option<FencingToken>) -> Self {
-        Self { id: id.into(), value: value.into(), token }
+        Self { id: id.into(), value: value.into(), token, priority: 0, preempts: false, key: None }
+    }
+
+    /// For backends: marks an entry whose owner receives requests to yield. It has the record's
+    /// [`key`](crate::backend::CandidateRecord::key) and the candidate's [`attributes`](Candidate::attributes), of which
+    /// unknown ones are ignored.
+    #[must_use]
+    pub fn with_key(mut self, key: impl Into<String>, attributes: &str) -> Self {
+        let attributes = || attributes.split(',');
+        self.priority = attributes().find_map(|one| one.strip_prefix("priority=")?.parse().ok()).unwrap_or(0);
+        self.preempts = attributes().any(|one| one == "preempts");
+        self.key = attributes().all(|one| one != "unyielding").then(|| key.into());
+        self
+    }
+
+    /// Returns whether the candidate takes part in transfers and priorities. Those of other clients (`etcdctl elect`,
+    /// Curator, client-go) and of earlier versions do not.
+    #[must_use]
+    pub fn yields(&self) -> bool {
+        self.key.is_some()
+    }
+
+    /// Returns it as the leader, unless it waits.
+    pub(crate) fn as_leader(&self) -> Option<Leader> {
+        self.token.map(|token| Leader::new(&self.id, self.value.clone(), token))
     }
 }
 
@@ -224,3 +342,6 @@ impl LeaderEvent {
 
 /// The stream returned by [`Elector::observe`].
 pub type LeaderEvents = BoxStream<'static, Result<LeaderEvent>>;
+
+/// The stream returned by [`Coordinator::observe_candidates`].
+pub type CandidateLists = BoxStream<'static, Result<Vec<CandidateStatus>>>;

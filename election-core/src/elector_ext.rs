@@ -106,6 +106,10 @@ pub trait ElectorExt: Elector {
     /// has returned and every [`LeadershipGuard`] is dropped, however long that takes. If the process is killed before
     /// then, the next leader starts when the session expires.
     ///
+    /// # Stepping down
+    /// When it is [asked to step down](LeadershipHandle::step_down_requested), the work is stopped in the same way. The
+    /// process then campaigns again, at the back of the queue.
+    ///
     /// [`LeadershipGuard`]: crate::LeadershipGuard
     ///
     /// ```no_run
@@ -154,7 +158,15 @@ pub trait ElectorExt: Elector {
                     elected = campaign_until_elected(self, candidate.clone()) => elected?,
                 };
                 let began = tokio::time::Instant::now();
-                let done = work_and_resign(self, leadership, &mut work, shutdown.clone()).await;
+                let handle = leadership.handle();
+                let stop = async {
+                    tokio::select! {
+                        biased;
+                        () = shutdown.clone() => {}
+                        _ = handle.step_down_requested() => {}
+                    }
+                };
+                let done = work_and_resign(self, leadership, &mut work, stop).await;
                 match done {
                     Err(panic) => {
                         tracing::error!(%election, panic = message_of(&*panic), "the leader's work panicked")
@@ -162,6 +174,8 @@ pub trait ElectorExt: Elector {
                     Ok(_) if shutdown.peek().is_some() => return Ok(()),
                     Ok(Err(error)) if error.is_retryable() => continue,
                     Ok(Err(error)) => return Err(error),
+                    // Work that is told to stop often returns the error of its check.
+                    Ok(Ok(_)) if handle.step_down().is_some() => continue,
                     Ok(Ok(Ok(()))) => backoff.reset(),
                     Ok(Ok(Err(error))) => {
                         tracing::error!(%election, error = format!("{error:#}"), "the leader's work failed");
@@ -232,13 +246,13 @@ async fn campaign_until_elected<E: Elector + ?Sized>(
     }
 }
 
-/// Runs the work under a leadership, then resigns. `shutdown` signals the work to stop. The outer error is a panic of
+/// Runs the work under a leadership, then resigns. `stop` signals the work to stop. The outer error is a panic of
 /// the work, the inner one the loss of the leadership.
-async fn work_and_resign<L, W, F, T>(
+pub(crate) async fn work_and_resign<L, W, F, T>(
     elector: &L,
     leadership: Leadership,
     work: W,
-    shutdown: impl Future + Send,
+    stop: impl Future + Send,
 ) -> std::thread::Result<Result<T>>
 where
     L: Elector + ?Sized,
@@ -263,10 +277,11 @@ where
         tokio::select! {
             biased;
             done = &mut work => done,
-            _ = shutdown => {
-                tracing::info!(%election, %token, "shutting down: signalling the work to stop");
+            _ = stop => {
+                let why = handle.step_down().map_or("shutting down".into(), |why| format!("stepping down ({why})"));
+                tracing::info!(%election, %token, "{why}: signalling the work to stop");
                 handle.stop();
-                warn_while_waiting(election, "shutting down: still waiting for the work to return", work).await
+                warn_while_waiting(election, &format!("{why}: still waiting for the work to return"), work).await
             }
         }
     };

@@ -25,6 +25,9 @@ pub enum Kind {
     PermissionDenied,
     /// A setting, name or value is invalid. The message names it and its limit.
     InvalidConfig,
+    /// The election is not in a state that allows the operation, such as a transfer to an unknown candidate. The message
+    /// says what is in the way.
+    Refused,
     /// The coordinator was closed.
     Closed,
     /// A malformed response, a record in an unknown format, or a bug.
@@ -40,6 +43,7 @@ impl Kind {
             Self::NotLeader
             | Self::PermissionDenied
             | Self::InvalidConfig
+            | Self::Refused
             | Self::Closed
             | Self::Unexpected => false,
         }
@@ -54,6 +58,7 @@ impl Kind {
             Self::NotLeader => "stop the work; campaign again to lead",
             Self::PermissionDenied => "check the credentials and the permissions on the election root",
             Self::InvalidConfig => "correct the setting",
+            Self::Refused => "look at the election's candidates",
             Self::Closed => "connect a new coordinator",
             Self::Unexpected => "please report this error, including its source",
         }
@@ -69,6 +74,7 @@ impl fmt::Display for Kind {
             Self::NotLeader => "not the leader",
             Self::PermissionDenied => "permission denied",
             Self::InvalidConfig => "invalid configuration",
+            Self::Refused => "refused",
             Self::Closed => "closed",
             Self::Unexpected => "unexpected",
         })
@@ -93,6 +99,10 @@ pub enum Operation {
     Observe,
     /// [`LeadershipHandle::set_value`](crate::LeadershipHandle::set_value).
     SetValue,
+    /// Loading, saving, reading or removing a [`Checkpoint`](crate::Checkpoint).
+    Checkpoint,
+    /// [`Coordinator::transfer`](crate::Coordinator::transfer), or another request to yield.
+    Transfer,
     /// Renewing the session.
     Renew,
     /// A write through a fence.
@@ -111,6 +121,8 @@ impl fmt::Display for Operation {
             Self::Resign => "resign",
             Self::Observe => "observe",
             Self::SetValue => "set value",
+            Self::Checkpoint => "checkpoint",
+            Self::Transfer => "transfer",
             Self::Renew => "renew",
             Self::Fence => "fence",
             Self::Close => "close",

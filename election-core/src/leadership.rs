@@ -22,11 +22,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::{Checkpoint, check_size};
 use crate::clock::Instant;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::mutex::Mutex;
+use crate::step_down::StepDown;
 use crate::timing::Timing;
 use watchdog::{Wait, Watchdog};
 
@@ -34,6 +36,20 @@ use watchdog::{Wait, Watchdog};
 pub(crate) trait LeaderRecord: Send + Sync {
     /// As [`CandidateRecord::set_value`](crate::backend::CandidateRecord::set_value).
     fn set_value(&self, value: Bytes) -> BoxFuture<'static, Result<()>>;
+
+    /// As [`CandidateRecord::load_checkpoint`](crate::backend::CandidateRecord::load_checkpoint).
+    fn load_checkpoint(&self) -> BoxFuture<'static, Result<Checkpoint>>;
+
+    /// As [`CandidateRecord::save_checkpoint`](crate::backend::CandidateRecord::save_checkpoint).
+    fn save_checkpoint(
+        &self,
+        token: FencingToken,
+        sequence: u64,
+        value: Bytes,
+    ) -> BoxFuture<'static, Result<()>>;
+
+    /// Waits for a request to step down that the queue bears out. The future does not keep the record.
+    fn step_down_requested(&self) -> BoxFuture<'static, StepDown>;
 
     /// Returns the backend's record.
     fn as_any(&self) -> Arc<dyn Any + Send + Sync>;
@@ -68,6 +84,12 @@ struct Shared {
     /// Created on first use.
     #[cfg(feature = "tokio-util")]
     cancelled: std::sync::OnceLock<CancellationToken>,
+    /// The sequence number of the latest save of the checkpoint.
+    saves: AtomicU64,
+    /// Held through a save and its retries, so that none follows a later save.
+    saving: tokio::sync::Mutex<()>,
+    /// Why the leader was told to step down.
+    step_down: tokio::sync::OnceCell<StepDown>,
     /// Taken when the leadership ends.
     record: Mutex<Option<Box<dyn LeaderRecord>>>,
 }
@@ -81,7 +103,9 @@ impl Shared {
         let first = self.ended.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lasts).is_ok();
         if first {
             gauge!("election_leading").decrement(1.0);
-            counter!("election_ended_total", "why" => loss.label()).increment(1);
+            let step_down = self.step_down.get().filter(|_| loss == Loss::Closed);
+            counter!("election_ended_total", "why" => step_down.map_or(loss.label(), |why| why.label()))
+                .increment(1);
             self.changed.notify_waiters();
         }
         first
@@ -495,31 +519,127 @@ impl LeadershipHandle {
     /// If the future is dropped, observers may see the old or the new value until the next call.
     pub async fn set_value(&self, value: impl Into<Bytes>) -> Result<()> {
         let value = self.candidate().clone().with_value(value)?.value().clone();
-        let written: Result<()> = tokio::select! {
-            biased;
-            loss = self.ended() => Err(not_leader(loss, Operation::SetValue)),
-            written = self.write(value) => written,
+        let write = self.request(Operation::SetValue, |record| record.set_value(value.clone()));
+        self.while_held(Operation::SetValue, write).await
+    }
+
+    /// Loads the election's [`Checkpoint`] from the service. From then on, no save of an earlier leader takes effect.
+    ///
+    /// ```
+    /// # use election_core::{LeadershipHandle, Result};
+    /// # async fn charge_invoice_after(_: &[u8]) -> Vec<u8> { Vec::new() }
+    /// async fn work(leadership: LeadershipHandle) -> Result<()> {
+    ///     let mut cursor = leadership.load_checkpoint().await?.value;
+    ///     while leadership.check().is_ok() {
+    ///         cursor = charge_invoice_after(&cursor).await.into();
+    ///         leadership.save_checkpoint(cursor.clone()).await?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`save_checkpoint`](Self::save_checkpoint).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    pub async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        let load = self.request(Operation::Checkpoint, |record| record.load_checkpoint());
+        self.while_held(Operation::Checkpoint, load).await
+    }
+
+    /// Saves the election's [`Checkpoint`], and returns when the service has committed it. That is one request, which is
+    /// repeated if its response is lost. Concurrent saves are made one by one, in the order in which they were first polled.
+    ///
+    /// It also works during a graceful shutdown, when [`check`](Self::check) already fails: that is the save from which the
+    /// successor goes on.
+    ///
+    /// # Errors
+    /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
+    ///   [`PermissionDenied`](Kind::PermissionDenied) if a right is missing. The checkpoint is unchanged.
+    /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
+    /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
+    ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.
+    ///
+    /// After the last two, the save may or may not take effect, but never after a later save or a successor's load.
+    ///
+    /// # Cancel safety
+    /// Dropping the future is like a timeout.
+    pub async fn save_checkpoint(&self, value: impl Into<Bytes>) -> Result<()> {
+        let value = value.into();
+        let save = async {
+            let _saving = self.0.saving.lock().await;
+            let sequence = next_save(self, &value)?;
+            let save =
+                |record: &dyn LeaderRecord| record.save_checkpoint(self.token(), sequence, value.clone());
+            self.request(Operation::Checkpoint, save).await
         };
-        written.map_err(|error| error.during(Operation::SetValue).with_election(self.election()))
+        self.while_held(Operation::Checkpoint, save).await
+    }
+
+    /// Waits until this leader is asked to step down: by a [transfer](crate::Coordinator::transfer), by a candidate that
+    /// [preempts](Candidate::with_preemption), or by its own [health](Candidate::with_health). Later calls return the same.
+    ///
+    /// A request ends nothing by itself. [`lead_until`](crate::ElectorExt::lead_until) answers it: it stops the work as
+    /// at a shutdown, resigns, and campaigns again. If you use `lead` or hold a [`Leadership`], do that yourself, or
+    /// ignore it. After the end of the leadership no request comes, so wait for [`lost`](Self::lost) as well.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a request is repeated while it is needed.
+    pub async fn step_down_requested(&self) -> StepDown {
+        let requested = || async {
+            let request = self.0.record.lock().as_ref().map(|record| record.step_down_requested());
+            tokio::select! {
+                biased;
+                reason = self.candidate().unfit() => {
+                    tracing::warn!(election = %self.election(), reason, "unfit to lead");
+                    Ok(StepDown::Unfit)
+                }
+                // A shard's owner may refuse, so that request is not remembered.
+                why = request.unwrap_or_else(|| Box::pin(pending())) => {
+                    if why == StepDown::Rebalanced { Err(why) } else { Ok(why) }
+                }
+            }
+        };
+        self.0.step_down.get_or_try_init(requested).await.copied().unwrap_or_else(|why| why)
+    }
+
+    /// Returns what [`step_down_requested`](Self::step_down_requested) has returned.
+    pub(crate) fn step_down(&self) -> Option<StepDown> {
+        self.0.step_down.get().copied()
+    }
+
+    /// Runs `step` until the leadership ends. A graceful shutdown does not end it.
+    async fn while_held<T>(&self, operation: Operation, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let done = tokio::select! {
+            biased;
+            loss = self.ended() => Err(not_leader(loss, operation)),
+            done = step => done,
+        };
+        done.map_err(|error| error.during(operation).with_election(self.election()))
     }
 
     /// Retries until the service answers or the current deadline passes.
-    async fn write(&self, value: Bytes) -> Result<()> {
-        let ended = |loss| not_leader(loss, Operation::SetValue);
+    async fn request<T>(
+        &self,
+        operation: Operation,
+        attempt: impl Fn(&dyn LeaderRecord) -> BoxFuture<'static, Result<T>>,
+    ) -> Result<T> {
+        let ended = |loss| not_leader(loss, operation);
         let until = self.0.valid().map_err(ended)?;
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
-        let mut last = Error::new(Kind::Timeout, Operation::SetValue);
+        let mut last = Error::new(Kind::Timeout, operation);
         loop {
-            let written = self.0.record.lock().as_ref().map(|record| record.set_value(value.clone()));
-            let written = written.ok_or_else(|| ended(self.0.valid().err().unwrap_or(Loss::Closed)))?;
+            let answer = self.0.record.lock().as_deref().map(&attempt);
+            let answer = answer.ok_or_else(|| ended(self.0.valid().err().unwrap_or(Loss::Closed)))?;
             let left = until.saturating_duration_since(self.now());
-            match timeout(left, written).await {
+            match timeout(left, answer).await {
                 Ok(Err(error)) if error.is_retryable() => last = error,
                 Ok(Err(error)) if error.kind() == Kind::NotLeader => {
                     depose(self);
                     return Err(ended(self.0.valid().err().unwrap_or(Loss::Deposed)));
                 }
-                Ok(written) => return written,
+                Ok(answer) => return answer,
                 Err(_) => {}
             }
             if self.now() >= until {
@@ -603,6 +723,17 @@ pub fn check_held(leadership: &LeadershipHandle) -> Result<(), Loss> {
     leadership.still_valid().map(drop)
 }
 
+/// Returns the sequence number for a save of the checkpoint that the backend offers itself, as in the user's transaction.
+///
+/// # Errors
+/// [`Kind::InvalidConfig`] if `value` is too large. [`Kind::NotLeader`] if the leadership has ended; a graceful shutdown
+/// does not count.
+pub fn next_save(leadership: &LeadershipHandle, value: &[u8]) -> Result<u64> {
+    let held = leadership.still_valid().map_err(|loss| not_leader(loss, Operation::Checkpoint));
+    held.and_then(|_| check_size(value)).map_err(|error| error.with_election(leadership.election()))?;
+    Ok(leadership.0.saves.fetch_add(1, Ordering::SeqCst) + 1)
+}
+
 /// Ends a leadership with [`Loss::Deposed`], because the service no longer has its record. If the leadership or its
 /// session has already ended, the earlier reason is kept.
 pub fn depose(leadership: &LeadershipHandle) {
@@ -652,6 +783,9 @@ impl Leadership {
             changed: Notify::new(),
             #[cfg(feature = "tokio-util")]
             cancelled: std::sync::OnceLock::new(),
+            saves: AtomicU64::new(0),
+            saving: tokio::sync::Mutex::default(),
+            step_down: tokio::sync::OnceCell::new(),
             record: Mutex::new(Some(record)),
         };
         let leadership = Self { handle: LeadershipHandle::new(Arc::new(shared)) };

@@ -11,6 +11,8 @@
 //! | leadership | the result of a successful campaign | [`Leadership`], [`LeadershipHandle`] |
 //! | fencing token | a number that strictly increases from one leadership to the next | [`FencingToken`] |
 //! | loss | the reason a leadership ended | [`Loss`] |
+//! | checkpoint | a value that leaders save for their successors | [`Checkpoint`] |
+//! | step down | to stop the work and resign, when asked to | [`StepDown`] |
 //! | leader event | a change of leader, as seen by an observer | [`LeaderEvent`] |
 //!
 //! This crate does no network I/O. [`backend`] has the building blocks for backends, and [`memory`] is an in-memory
@@ -19,6 +21,7 @@
 pub mod backend;
 mod backoff;
 mod candidate;
+mod checkpoint;
 pub mod clock;
 #[cfg(feature = "conformance")]
 pub mod conformance;
@@ -28,6 +31,7 @@ mod elector;
 mod elector_ext;
 mod error;
 pub mod fencing;
+mod health;
 mod leader;
 mod leader_status;
 mod leadership;
@@ -38,20 +42,24 @@ mod query;
 mod runtime;
 pub mod session_file;
 mod session_options;
+mod step_down;
 #[cfg(test)]
 mod tests;
 mod timing;
 
 pub use backoff::Backoff;
 pub use candidate::{Candidate, CandidateId, ElectionName, MAX_NAME_BYTES, MAX_VALUE_BYTES};
+pub use checkpoint::{Checkpoint, MAX_CHECKPOINT_BYTES};
 pub use credential::{Credential, TlsOptions};
 pub use deadline::Loss;
-pub use elector::{CandidateStatus, Coordinator, Elector, LeaderEvent, LeaderEvents};
+pub use elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvent, LeaderEvents};
 pub use elector_ext::ElectorExt;
 pub use error::{Error, Kind, Operation, Result};
 pub use fencing::FencingToken;
+pub use health::Health;
 pub use leader::Leader;
 pub use leader_status::{LeaderStatus, LeadershipGuard};
 pub use leadership::{Leadership, LeadershipHandle};
 pub use session_options::SessionOptions;
+pub use step_down::StepDown;
 pub use timing::Timing;

@@ -5,19 +5,24 @@
 //! its future, the task stops at once, unless a [`join`](CandidateRecord::join) is in flight: a request cannot be
 //! called back, so the task waits for its outcome. Only then is the record removed.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
 
 use super::candidacy::{Candidacy, acquire};
 use super::grant::Grant;
 use super::shared::Shared;
+use super::yielding::Party;
 use super::{Backend, CandidateRecord, Joined, Retry};
+use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::leadership::Leadership;
+use crate::leadership::{LeaderRecord, Leadership};
 use crate::runtime::task_stopped;
 
 /// On how many sessions a campaign tries to join, if the service answers that they have expired.
@@ -25,12 +30,47 @@ const SESSIONS: usize = 3;
 
 type Position<B> = <<B as Backend>::Record as CandidateRecord>::Position;
 
-/// Implements [`Elector::campaign`](crate::Elector::campaign). Calls `behind` if the record has to wait for its turn.
+/// Implements [`Elector::campaign`](crate::Elector::campaign): a series of candidacies, each of which is withdrawn if the
+/// candidate yields its place or becomes unfit.
+pub(super) async fn campaign_and_yield<B: Backend>(
+    shared: &Arc<Shared<B>>,
+    election: &ElectionName,
+    candidate: Candidate,
+) -> Result<Leadership> {
+    let mut since = None;
+    loop {
+        if let Some(health) = candidate.health()
+            && let Some(reason) = health.unfit_reason()
+        {
+            tracing::warn!(%election, reason, "unfit to lead: not campaigning");
+            shared.sessions.check_process()?;
+            tokio::select! {
+                () = shared.sessions.closed() => return Err(Error::new(Kind::Closed, Operation::Campaign)),
+                () = health.fit() => tracing::info!(%election, "fit to lead again: campaigning"),
+            }
+            since = None;
+        }
+        let (behind, is_behind) = oneshot::channel();
+        let requeue = async {
+            let Ok(party): Result<Party<B>, _> = is_behind.await else { return pending().await };
+            // Boxed, so that a campaign that need not wait is small.
+            Box::pin(party.requeue_requested(&candidate, *since.get_or_insert_with(Instant::now))).await
+        };
+        tokio::select! {
+            biased;
+            _ = candidate.unfit() => {}
+            won = campaign(shared, election, candidate.clone(), move |party| _ = behind.send(party)) => return won,
+            other = requeue => tracing::info!(%election, to = other, "yielding: going to the back of the queue"),
+        }
+    }
+}
+
+/// Runs one candidacy. Calls `behind` if the record has to wait for its turn.
 pub(super) async fn campaign<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
     candidate: Candidate,
-    behind: impl FnOnce() + Send + 'static,
+    behind: impl FnOnce(Party<B>) + Send + 'static,
 ) -> Result<Leadership> {
     shared.sessions.check_process()?;
     let (sender, outcome) = oneshot::channel();
@@ -51,7 +91,7 @@ struct Campaign<B: Backend> {
 }
 
 impl<B: Backend> Campaign<B> {
-    async fn run(self, caller: &mut Caller, behind: impl FnOnce()) -> Result<Grant> {
+    async fn run(self, caller: &mut Caller, behind: impl FnOnce(Party<B>)) -> Result<Grant> {
         let mut sessions = 0;
         let (state, candidacy, joined) = loop {
             sessions += 1;
@@ -70,8 +110,12 @@ impl<B: Backend> Campaign<B> {
         let token = match joined {
             Joined::First(token) => token,
             Joined::Behind(position) => {
-                behind();
-                caller.unless_gone(state.campaign(record.wait(position))).await?
+                behind(candidacy.party());
+                tokio::select! {
+                    biased;
+                    token = caller.unless_gone(state.campaign(record.wait(position))) => token?,
+                    never = follow_values(&candidacy, &self.candidate) => match never {},
+                }
             }
         };
         let leadership = candidacy.win(self.candidate, token)?;
@@ -84,7 +128,7 @@ impl<B: Backend> Campaign<B> {
         session: Arc<B::Session>,
         state: &Arc<SessionState>,
         caller: &mut Caller,
-    ) -> Result<(Candidacy<B::Record>, Joined<Position<B>>)> {
+    ) -> Result<(Candidacy<B>, Joined<Position<B>>)> {
         let Self { shared, election, candidate } = self;
         let timeout = shared.backend.options().timeout;
         let record =
@@ -109,6 +153,24 @@ impl<B: Backend> Campaign<B> {
         }
         Ok((candidacy, joined))
     }
+}
+
+/// Writes the candidate's [changing value](Candidate::with_values) into its waiting record.
+async fn follow_values<B: Backend>(candidacy: &Candidacy<B>, candidate: &Candidate) -> Infallible {
+    let Some(mut values) = candidate.values() else { return pending().await };
+    // `None` after a write whose outcome is unknown.
+    let mut written = Some(candidate.value().clone());
+    let mut backoff = Backoff::default();
+    while let Ok(value) =
+        values.wait_for(|value| written.as_ref() != Some(value)).await.map(|new| new.clone())
+    {
+        written = candidacy.set_value(value.clone()).await.ok().map(|()| value);
+        match written {
+            Some(_) => backoff.reset(),
+            None => sleep(backoff.next_delay()).await,
+        }
+    }
+    pending().await
 }
 
 /// The future that waits for a campaign's outcome.

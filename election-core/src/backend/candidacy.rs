@@ -11,15 +11,18 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
 use super::shared::Shared;
+use super::yielding::Party;
 use super::{Backend, CandidateRecord, RequestPermit};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::Checkpoint;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::{LeaderRecord, Leadership, LeadershipHandle, Removed};
 use crate::mutex::Mutex;
 use crate::runtime::run_on;
+use crate::step_down::StepDown;
 
 /// Returns the record of a leadership on the backend `B`, for a fence that checks it. Copy what the fence needs, and
 /// do not keep the record.
@@ -55,52 +58,53 @@ pub(super) async fn acquire(
 /// Create it **before** sending the request that creates the record. The record is removed when the guard is dropped,
 /// or when the leadership returned by [`win`](Self::win) ends. Removal is retried in the background, with backoff,
 /// until it is confirmed or the session ends, which removes all its records.
-pub(super) struct Candidacy<R: CandidateRecord> {
+pub(super) struct Candidacy<B: Backend> {
     /// Taken when the removal begins.
-    record: Option<Arc<R>>,
-    context: Arc<Context>,
+    record: Option<Arc<B::Record>>,
+    context: Arc<Context<B>>,
 }
 
 /// What a candidacy shares with the tasks that run its requests.
-struct Context {
+struct Context<B: Backend> {
     session: Arc<SessionState>,
-    backend: &'static str,
     election: ElectionName,
     /// How long a resignation waits for confirmation, not counting the wait for a permit.
     timeout: Duration,
     /// Held while the value is written, so that a call that was dropped cannot overtake the next.
     writing: tokio::sync::Mutex<()>,
+    /// The same for the checkpoint.
+    checkpointing: tokio::sync::Mutex<()>,
     /// Dropping the coordinator would close the session.
-    _coordinator: Arc<dyn Any + Send + Sync>,
+    coordinator: Arc<Shared<B>>,
 }
 
-impl Context {
+impl<B: Backend> Context<B> {
     fn annotate(&self, error: Error, operation: Operation) -> Error {
-        error.within(self.backend, operation, self.election.as_str())
+        error.within(B::BACKEND, operation, self.election.as_str())
     }
 }
 
-impl<R: CandidateRecord> Candidacy<R> {
+impl<B: Backend> Candidacy<B> {
     /// Arms the removal of `record`.
-    pub(super) fn arm<B: Backend>(
+    pub(super) fn arm(
         coordinator: &Arc<Shared<B>>,
         session: Arc<SessionState>,
         election: ElectionName,
-        record: Arc<R>,
+        record: Arc<B::Record>,
     ) -> Self {
         let context = Context {
             session,
-            backend: B::BACKEND,
             election,
             timeout: coordinator.backend.options().timeout,
             writing: tokio::sync::Mutex::default(),
-            _coordinator: coordinator.clone(),
+            checkpointing: tokio::sync::Mutex::default(),
+            coordinator: coordinator.clone(),
         };
         Self { record: Some(record), context: Arc::new(context) }
     }
 
     /// Returns the record.
-    pub(super) fn record(&self) -> &Arc<R> {
+    pub(super) fn record(&self) -> &Arc<B::Record> {
         self.record.as_ref().expect("the record is taken only when the candidacy ends")
     }
 
@@ -108,6 +112,33 @@ impl<R: CandidateRecord> Candidacy<R> {
     pub(super) fn win(self, candidate: Candidate, token: FencingToken) -> Result<Leadership> {
         let Context { election, session, .. } = &*self.context;
         Leadership::new(election.clone(), candidate, token, session.clone(), Box::new(self))
+    }
+
+    /// Returns the candidacy as a party to requests to yield. Only after its join.
+    pub(super) fn party(&self) -> Party<B> {
+        Party::new(&self.context.coordinator, &self.context.election, self.record())
+    }
+
+    /// Makes one attempt at a request about the value or the checkpoint, on the backend's runtime.
+    fn request<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        operation: Operation,
+        attempt: impl FnOnce(Arc<B::Record>) -> F + Send + 'static,
+    ) -> BoxFuture<'static, Result<T>> {
+        let record = self.record().clone();
+        let context = self.context.clone();
+        let runtime = context.session.runtime();
+        let request = async move {
+            let turn =
+                if operation == Operation::SetValue { &context.writing } else { &context.checkpointing };
+            let _turn = turn.lock().await;
+            let answer = async {
+                let permit = acquire(&*record, operation, context.timeout).await?;
+                attempt(record.clone()).await.inspect(|_| permit.map_or((), RequestPermit::answered))
+            };
+            answer.await.map_err(|error| context.annotate(error, operation))
+        };
+        Box::pin(async move { run_on(&runtime, request).await })
     }
 
     fn remove_in_background(&mut self, confirm: Option<oneshot::Sender<Result<()>>>) {
@@ -126,20 +157,28 @@ impl<R: CandidateRecord> Candidacy<R> {
     }
 }
 
-impl<R: CandidateRecord> LeaderRecord for Candidacy<R> {
+impl<B: Backend> LeaderRecord for Candidacy<B> {
     fn set_value(&self, value: Bytes) -> BoxFuture<'static, Result<()>> {
-        let record = self.record().clone();
-        let context = self.context.clone();
-        let runtime = context.session.runtime();
-        let write = async move {
-            let _writing = context.writing.lock().await;
-            let written = async {
-                let permit = acquire(&*record, Operation::SetValue, context.timeout).await?;
-                record.set_value(value).await.map(|()| permit.map_or((), RequestPermit::answered))
-            };
-            written.await.map_err(|error| context.annotate(error, Operation::SetValue))
-        };
-        Box::pin(async move { run_on(&runtime, write).await })
+        self.request(Operation::SetValue, |record| async move { record.set_value(value).await })
+    }
+
+    fn load_checkpoint(&self) -> BoxFuture<'static, Result<Checkpoint>> {
+        self.request(Operation::Checkpoint, |record| async move { record.load_checkpoint().await })
+    }
+
+    fn save_checkpoint(
+        &self,
+        token: FencingToken,
+        sequence: u64,
+        value: Bytes,
+    ) -> BoxFuture<'static, Result<()>> {
+        self.request(Operation::Checkpoint, move |record| async move {
+            record.save_checkpoint(token, sequence, value).await
+        })
+    }
+
+    fn step_down_requested(&self) -> BoxFuture<'static, StepDown> {
+        Box::pin(self.party().step_down_requested())
     }
 
     fn as_any(&self) -> Arc<dyn Any + Send + Sync> {
@@ -153,15 +192,15 @@ impl<R: CandidateRecord> LeaderRecord for Candidacy<R> {
     }
 }
 
-impl<R: CandidateRecord> Drop for Candidacy<R> {
+impl<B: Backend> Drop for Candidacy<B> {
     fn drop(&mut self) {
         self.remove_in_background(None);
     }
 }
 
 /// Removes a record, retrying until that succeeds or the session ends.
-async fn remove(
-    context: &Context,
+async fn remove<B: Backend>(
+    context: &Context<B>,
     record: &impl CandidateRecord,
     confirm: Option<oneshot::Sender<Result<()>>>,
 ) {

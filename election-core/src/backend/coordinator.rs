@@ -1,26 +1,33 @@
 //! [`GenericCoordinator`]: the one implementation of [`Coordinator`] and [`Elector`], on any [`Backend`].
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::campaign::campaign;
+use super::campaign::{campaign, campaign_and_yield};
 use super::feed::Observers;
-use super::observe::observe;
+use super::observe::{observe, observe_candidates};
 use super::shared::Shared;
+use super::transfer::transfer;
+use super::yielding::{Request, send, transfer_lock};
 use super::{Backend, Sessions};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::Checkpoint;
 use crate::clock::{BootClock, Clock};
-use crate::elector::{CandidateStatus, Coordinator, Elector, LeaderEvents};
+use crate::elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvents};
 use crate::elector_ext::ElectorExt;
-use crate::error::{Operation, Result};
+use crate::error::{Error, Kind, Operation, Result};
+use crate::health::Health;
+use crate::leader::Leader;
 use crate::leader_status::{LeaderStatus, Statuses};
 use crate::leadership::Leadership;
 use crate::runtime::run_on;
@@ -94,6 +101,14 @@ impl<B: Backend> GenericCoordinator<B> {
         ended.map_err(|error| error.with_backend(B::BACKEND))
     }
 
+    fn name(name: &str) -> Result<ElectionName> {
+        ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))
+    }
+
+    fn elector_of(&self, election: ElectionName) -> GenericElector<B> {
+        GenericElector { shared: self.0.clone(), status: self.0.statuses.of(&election), election }
+    }
+
     /// Returns the backend, which has the methods that only it can offer.
     #[must_use]
     pub fn backend(&self) -> &B {
@@ -123,23 +138,15 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
     }
 
     fn elector(&self, name: &str) -> Result<Arc<dyn Elector>> {
-        let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
-        let status = self.0.statuses.of(&election);
-        Ok(Arc::new(GenericElector { shared: self.0.clone(), election, status }))
+        Ok(Arc::new(self.elector_of(Self::name(name)?)))
     }
 
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
-        let shared = self.0.clone();
-        let list = async move {
-            shared.sessions.check_open()?;
-            shared.backend.list(&shared.sessions, &election).await
-        };
-        self.0.read(name, list).await
+        self.0.list(&Self::name(name)?).await
     }
 
     async fn live_candidates(&self, name: &str) -> Result<Vec<CandidateStatus>> {
-        let election = ElectionName::new(name).map_err(|error| error.with_backend(B::BACKEND))?;
+        let election = Self::name(name)?;
         loop {
             let is_confirmed = self.0.confirm_leader(&election).await?;
             let queue = self.candidates(name).await?;
@@ -147,6 +154,68 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
             if is_confirmed || queue.first().is_none_or(|first| first.token.is_none()) {
                 return Ok(queue);
             }
+        }
+    }
+
+    fn observe_candidates(&self, name: &str) -> CandidateLists {
+        match Self::name(name) {
+            Ok(election) => observe_candidates(self.0.clone(), election),
+            Err(error) => stream::iter([Err(error)]).boxed(),
+        }
+    }
+
+    async fn elections(&self) -> Result<Vec<ElectionName>> {
+        let shared = self.0.clone();
+        let list = async move { shared.backend.checkpoints(&shared.sessions).await };
+        let mut names = BTreeSet::from_iter(self.0.request(Operation::Observe, list).await?);
+        names.extend(self.leaders("").await?.into_keys());
+        Ok(names.into_iter().collect())
+    }
+
+    async fn leaders(&self, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+        // No name begins with an invalid one, and backends need not escape it.
+        if !prefix.is_empty() {
+            Self::name(prefix)?;
+        }
+        let shared = self.0.clone();
+        let prefix = prefix.to_owned();
+        let list = async move { shared.backend.leaders(&shared.sessions, &prefix).await };
+        self.0.request(Operation::Observe, list).await
+    }
+
+    async fn checkpoint(&self, name: &str) -> Result<Checkpoint> {
+        let election = Self::name(name)?;
+        let shared = self.0.clone();
+        let read = async move { shared.backend.checkpoint(&shared.sessions, &election).await };
+        self.0.request(Operation::Checkpoint, read).await.map_err(|error| error.with_election(name))
+    }
+
+    async fn remove_checkpoint(&self, name: &str) -> Result<()> {
+        let election = Self::name(name)?;
+        let shared = self.0.clone();
+        let remove = async move {
+            if shared.backend.remove_checkpoint(&shared.sessions, &election).await? {
+                return Ok(());
+            }
+            Err(Error::new(Kind::Refused, Operation::Checkpoint).with_message(
+                "the election has candidates, whose leaders would start afresh: stop them first",
+            ))
+        };
+        self.0.request(Operation::Checkpoint, remove).await.map_err(|error| error.with_election(name))
+    }
+
+    async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader> {
+        let election = Self::name(name)?;
+        let lock = self.elector_of(transfer_lock(&election));
+        let transferred = transfer(&self.0, &election, &lock, to, timeout).await;
+        transferred.map_err(|error| error.within(B::BACKEND, Operation::Transfer, name))
+    }
+
+    async fn request_rebalance(&self, name: &str) -> Result<()> {
+        let election = Self::name(name)?;
+        match &self.0.list(&election).await?[..] {
+            [owner, _, ..] => send(&self.0, &election, owner, Request::Rebalance).await,
+            _ => Ok(()),
         }
     }
 
@@ -165,7 +234,6 @@ impl<B: Backend> GenericElector<B> {
     /// Waits until there is a leader that may be another than the queued candidate `id`. Being queued does not show that:
     /// the records ahead may be of dead processes.
     async fn until_another_leads(&self, id: &str) -> Result<()> {
-        let coordinator = GenericCoordinator(self.shared.clone());
         let mut events = self.observe();
         while let Some(event) = events.try_next().await? {
             match event.leader() {
@@ -178,7 +246,7 @@ impl<B: Backend> GenericElector<B> {
         // not be in the queue yet, so one look is not enough.
         let mut backoff = Backoff::default();
         loop {
-            let queue = coordinator.candidates(self.election.as_str()).await?;
+            let queue = self.shared.list(&self.election).await?;
             let has_leader = queue.first().is_some_and(|first| first.token.is_some());
             if has_leader && queue.iter().skip(1).any(|candidate| candidate.id == id) {
                 return Ok(());
@@ -201,17 +269,20 @@ impl<B: Backend> Elector for GenericElector<B> {
     }
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
-        let won = campaign(&self.shared, &self.election, candidate, || ()).await;
+        let won = campaign_and_yield(&self.shared, &self.election, candidate).await;
         won.map_err(|error| error.within(B::BACKEND, Operation::Campaign, self.election.as_str()))
     }
 
     async fn try_campaign(&self, candidate: Candidate) -> Result<Option<Leadership>> {
+        if candidate.health().and_then(Health::unfit_reason).is_some() {
+            return Ok(None);
+        }
         if self.leader().await?.is_some() && self.shared.confirm_leader(&self.election).await? {
             return Ok(None);
         }
         let id = candidate.id().clone();
         let (behind, is_behind) = oneshot::channel();
-        let campaign = campaign(&self.shared, &self.election, candidate, move || _ = behind.send(()));
+        let campaign = campaign(&self.shared, &self.election, candidate, move |_| _ = behind.send(()));
         let beaten = async {
             // A record that is first is never given up, although observers may see it before the campaign returns.
             if is_behind.await.is_err() {

@@ -1,17 +1,19 @@
-//! Observers: one task watches an election on behalf of all its observers in the process.
+//! Observers: one task watches an election's leader on behalf of all its observers in the process. An observer of the
+//! whole queue has a task of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, unfold};
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use super::shared::Shared;
 use super::{Backend, LeaderFeed};
 use crate::backoff::Backoff;
 use crate::candidate::ElectionName;
-use crate::elector::LeaderEvents;
-use crate::error::{Error, Kind, Operation};
+use crate::elector::{CandidateLists, CandidateStatus, LeaderEvents};
+use crate::error::{Error, Kind, Operation, Result};
 use crate::log_throttle::log_due;
 
 /// Implements [`Elector::observe`](crate::Elector::observe). The stream keeps the coordinator alive.
@@ -55,8 +57,7 @@ async fn follow<B: Backend>(
     feed: &mut LeaderFeed,
 ) -> Error {
     let Shared { backend, sessions, clock, .. } = coordinator;
-    let longest = (backend.options().ttl / 6).min(Duration::from_secs(1));
-    let mut backoff = Backoff::new(longest / 64, longest);
+    let mut backoff = reconnection_backoff(&**backend);
     loop {
         let followed = backend.follow(sessions, election, feed).await;
         if std::mem::take(&mut feed.has_published) {
@@ -79,5 +80,75 @@ async fn follow<B: Backend>(
             // The service may be back, so try before a new observer is told anything.
             () = feed.read_requested(), if is_outage => {}
         }
+    }
+}
+
+fn reconnection_backoff(backend: &impl Backend) -> Backoff {
+    let longest = (backend.options().ttl / 6).min(Duration::from_secs(1));
+    Backoff::new(longest / 64, longest)
+}
+
+/// The latest item of an observation of a queue.
+type Latest = watch::Sender<Option<Result<Vec<CandidateStatus>>>>;
+
+/// Implements [`Coordinator::observe_candidates`](crate::Coordinator::observe_candidates).
+pub(super) fn observe_candidates<B: Backend>(
+    coordinator: Arc<Shared<B>>,
+    election: ElectionName,
+) -> CandidateLists {
+    if let Err(error) = coordinator.sessions.check_process() {
+        return stream::iter([Err(error.within(B::BACKEND, Operation::Observe, election.as_str()))]).boxed();
+    }
+    let (latest, lists) = watch::channel(None);
+    coordinator.runtime.clone().spawn(async move {
+        let error = tokio::select! {
+            biased;
+            () = coordinator.sessions.closed() => Error::new(Kind::Closed, Operation::Observe),
+            () = latest.closed() => return,
+            error = follow_queue(&coordinator, &election, &latest) => error,
+        };
+        latest.send_replace(Some(Err(error.within(B::BACKEND, Operation::Observe, election.as_str()))));
+    });
+    let next = |mut lists: watch::Receiver<Option<_>>| async {
+        lists.changed().await.ok()?;
+        let list = lists.borrow_and_update().clone()?;
+        Some((list, lists))
+    };
+    unfold(lists, next).boxed()
+}
+
+/// Lists the queue after each change, across outages, and returns the error that ends the observation.
+async fn follow_queue<B: Backend>(
+    coordinator: &Shared<B>,
+    election: &ElectionName,
+    latest: &Latest,
+) -> Error {
+    let Shared { backend, sessions, .. } = coordinator;
+    let mut backoff = reconnection_backoff(&**backend);
+    loop {
+        let changed = Notify::new();
+        let list = async {
+            loop {
+                changed.notified().await;
+                let queue = backend.list(sessions, election).await?;
+                backoff.reset();
+                latest.send_if_modified(|latest| {
+                    let is_new = !matches!(latest, Some(Ok(known)) if *known == queue);
+                    *latest = Some(Ok(queue));
+                    is_new
+                });
+            }
+        };
+        let followed: Result<()> = tokio::select! {
+            biased;
+            watched = backend.watch_queue(sessions, election, &changed) => watched,
+            listed = list => listed,
+        };
+        match followed.map_err(|error| error.within(B::BACKEND, Operation::Observe, election.as_str())) {
+            Ok(()) => {}
+            Err(error) if error.is_retryable() => drop(latest.send_replace(Some(Err(error)))),
+            Err(error) => return error,
+        }
+        sleep(backoff.next_delay()).await;
     }
 }

@@ -1,16 +1,20 @@
 //! [`Backend`] and [`CandidateRecord`]: what the coordinator asks of a coordination service.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 
-use super::{LeaderFeed, RequestLimiter, SessionService, Sessions};
+use super::{LeaderFeed, Mailbox, RequestLimiter, SessionService, Sessions};
 use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::Checkpoint;
 use crate::elector::CandidateStatus;
 use crate::error::{Error, Operation, Result};
 use crate::fencing::FencingToken;
+use crate::leader::Leader;
 use crate::leadership::LeadershipHandle;
 use crate::runtime::try_runtime;
 use crate::session_options::SessionOptions;
@@ -19,6 +23,9 @@ use crate::session_options::SessionOptions;
 ///
 /// All methods run on the backend's [`runtime`](Self::runtime), and go on if the application's is blocked. Their errors
 /// need not name the backend, the operation or the election: the coordinator adds these.
+///
+/// The library has elections of its own, whose names begin with a dot, such as `.transfer.billing`. Treat them like any
+/// other. It never uses the names `.checkpoints` and `.mailboxes`, which are left to the backend.
 pub trait Backend: SessionService + Sized {
     /// The settings.
     type Config: Send + 'static;
@@ -55,7 +62,8 @@ pub trait Backend: SessionService + Sized {
         candidate: &Candidate,
     ) -> impl Future<Output = Result<Self::Record>> + Send;
 
-    /// Reads the queue of an election, linearizably and within a bounded time.
+    /// Reads the queue of an election, linearizably and within a bounded time. An entry whose owner receives requests to
+    /// yield has its [key and attributes](CandidateStatus::with_key).
     ///
     /// # Errors
     /// As [`Coordinator::candidates`](crate::Coordinator::candidates).
@@ -100,6 +108,99 @@ pub trait Backend: SessionService + Sized {
         feed: &mut LeaderFeed,
     ) -> impl Future<Output = Result<()>> + Send;
 
+    /// Watches an election's queue. Calls `changed.notify_one()` once the watch is established, and then whenever the
+    /// result of [`list`](Self::list) may have changed: a candidate has joined, left, died, been elected or changed its
+    /// value. The coordinator then lists the queue. Renewals must not notify. The future can be dropped at any point.
+    ///
+    /// It returns `Ok` if the watch has ended without an outage, as with its session. It is then called again.
+    ///
+    /// # Errors
+    /// If the service cannot be reached, within a bounded time. After a retryable error it is called again with backoff.
+    fn watch_queue(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        changed: &Notify,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (sessions, election, changed);
+        async { Err(unsupported()) }
+    }
+
+    /// Reads the leaders of all elections whose names begin with `prefix`, in as few requests as the service allows. Each
+    /// entry is at least as recent as the call. Names that are not [valid](ElectionName::new) are left out.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn leaders(
+        &self,
+        sessions: &Sessions<Self>,
+        prefix: &str,
+    ) -> impl Future<Output = Result<BTreeMap<ElectionName, Leader>>> + Send {
+        let _ = (sessions, prefix);
+        async { Err(unsupported()) }
+    }
+
+    /// Reads an election's checkpoint, linearizably and within a bounded time.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn checkpoint(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+    ) -> impl Future<Output = Result<Checkpoint>> + Send {
+        let _ = (sessions, election);
+        async { Err(unsupported()) }
+    }
+
+    /// Returns the names of the elections that have a checkpoint, in any order.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn checkpoints(
+        &self,
+        sessions: &Sessions<Self>,
+    ) -> impl Future<Output = Result<Vec<ElectionName>>> + Send {
+        let _ = sessions;
+        async { Err(unsupported()) }
+    }
+
+    /// Removes an election's checkpoint, if it has one, and returns `true`; or returns `false` and changes nothing, if the
+    /// election has candidates. It must never remove the save of a candidate that joins meanwhile.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn remove_checkpoint(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+    ) -> impl Future<Output = Result<bool>> + Send {
+        let _ = (sessions, election);
+        async { Err(unsupported()) }
+    }
+
+    /// Sends a request to yield to the [`mailbox`](CandidateRecord::mailbox) of the waiting or leading candidacy with the
+    /// [`key`](CandidateRecord::key) `to`. It is printable ASCII of at most [`MAX_REQUEST_BYTES`](super::MAX_REQUEST_BYTES),
+    /// which the backend does not interpret.
+    ///
+    /// The sender repeats a request while it is needed, and the receiver checks it against the queue. So a request may be
+    /// lost in an outage, come late or twice, or be replaced by a later one to the same candidacy. But each call must be
+    /// delivered promptly while all is well, also if it repeats the last, and never to another candidacy. Receiving
+    /// costs no requests while none is sent, and nothing stays in the service once the sessions of both have ended.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list). A candidacy that is gone is not an error.
+    fn send(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        to: &str,
+        request: &str,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (sessions, election, to, request);
+        async { Err(unsupported()) }
+    }
+
     /// Removes the records of another process's session, given its [`handle`](SessionService::handle). A takeover waits
     /// for this, so open no session if possible. It must be harmless when repeated, and when the session has long gone.
     ///
@@ -124,7 +225,8 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// What [`join`](Self::join) has learned about the queue, for [`wait`](Self::wait).
     type Position: Send;
 
-    /// Makes one attempt to create the record, and returns within a bounded time.
+    /// Makes one attempt to create the record, and returns within a bounded time. Besides the candidate's id and value,
+    /// the record has its [`attributes`](Candidate::attributes), and says that its owner receives requests to yield.
     ///
     /// It is **never cancelled** while the session lasts, and never runs at the same time as [`remove`](Self::remove).
     /// If the service answers that the session is gone, [`end`](super::SessionState::end) it: the campaign then joins on the
@@ -145,7 +247,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// it may be already. Keep watching for as long as [`check_held`](super::check_held) succeeds.
     fn elected(&self, leadership: LeadershipHandle);
 
-    /// Makes one attempt to replace the record's value. Calls never overlap, but can be dropped at any point.
+    /// Makes one attempt to replace the value of the record, which leads or waits. Calls never overlap, but can be dropped at any point.
     ///
     /// The request must be conditional on the record's identity, so that it neither changes a successor's record nor
     /// recreates a removed one. A delayed request must not overwrite a later one.
@@ -154,6 +256,47 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// [`NotLeader`](crate::Kind::NotLeader) if the record is gone. After a retryable error it is called again.
     fn set_value(&self, value: Bytes) -> impl Future<Output = Result<()>> + Send;
 
+    /// Makes one attempt to read the checkpoint for the leader, as [`Backend::checkpoint`] does. The record may remember
+    /// what its first save will need.
+    ///
+    /// # Errors
+    /// After a retryable error it is called again.
+    fn load_checkpoint(&self) -> impl Future<Output = Result<Checkpoint>> + Send {
+        async { Err(unsupported()) }
+    }
+
+    /// Makes one attempt to save the checkpoint with the leadership's `token`, in one request and one commit if the last
+    /// load or save was answered. Calls of this and of `load_checkpoint` never overlap, but can be dropped at any point.
+    ///
+    /// **The service must make the write conditional on this record leading**, and a delayed request must not overwrite
+    /// one with a higher `sequence`, which counts the leadership's saves from 1. It writes also if the value is unchanged
+    /// or empty, and must not hold up renewals.
+    ///
+    /// # Errors
+    /// [`NotLeader`](crate::Kind::NotLeader) if the record is gone. After a retryable error it is called again with the
+    /// same arguments, and succeeds also if the earlier attempt has taken effect.
+    fn save_checkpoint(
+        &self,
+        token: FencingToken,
+        sequence: u64,
+        value: Bytes,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (token, sequence, value);
+        async { Err(unsupported()) }
+    }
+
+    /// Returns the key by which [`Backend::list`] and [`Backend::send`] know this candidacy: at most 128 bytes of printable
+    /// ASCII without spaces, which no other candidacy ever has. It is called only after a successful join.
+    fn key(&self) -> String {
+        String::new()
+    }
+
+    /// Returns the mailbox into which the backend delivers requests to this candidacy, from its join until its removal.
+    fn mailbox(&self) -> &Mailbox {
+        static NONE: std::sync::LazyLock<Mailbox> = std::sync::LazyLock::new(Mailbox::default);
+        &NONE
+    }
+
     /// Makes one attempt to remove the record, **only if it still belongs to this candidacy**. If a join got no response,
     /// its request may yet arrive, and must not leave a record either.
     ///
@@ -161,7 +304,8 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// was already gone ([`NotLeader`](crate::Kind::NotLeader)). Return [`Continue`](ControlFlow::Continue) to be called again.
     fn remove(&self) -> impl Future<Output = ControlFlow<Result<()>, Error>> + Send;
 
-    /// Returns the limiter, if any, for joins ([`Operation::Campaign`]), for [`Operation::SetValue`] or for removals
+    /// Returns the limiter, if any, for joins ([`Operation::Campaign`]), for [`Operation::SetValue`],
+    /// for [`Operation::Checkpoint`] or for removals
     /// ([`Operation::Resign`]). Each is then sent with a permit, so that thousands of them cannot starve renewals.
     fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
         let _ = operation;
@@ -176,4 +320,9 @@ pub enum Joined<P> {
     First(FencingToken),
     /// It has to wait.
     Behind(P),
+}
+
+fn unsupported() -> Error {
+    Error::new(crate::Kind::Unexpected, Operation::Configure)
+        .with_message("this backend does not offer it yet")
 }

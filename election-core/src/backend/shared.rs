@@ -8,6 +8,7 @@ use super::feed::Observers;
 use super::{Backend, Sessions};
 use crate::candidate::ElectionName;
 use crate::clock::Clock;
+use crate::elector::CandidateStatus;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::leader_status::Statuses;
 use crate::runtime::run_on;
@@ -23,6 +24,13 @@ pub(crate) struct Shared<B: Backend> {
 }
 
 impl<B: Backend> Shared<B> {
+    /// Runs [`Backend::list`].
+    pub(super) async fn list(self: &Arc<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
+        let shared = self.clone();
+        let name = election.clone();
+        self.read(election.as_str(), async move { shared.backend.list(&shared.sessions, &name).await }).await
+    }
+
     /// Runs [`Backend::confirm_leader`], for as long as the coordinator is open.
     pub(super) async fn confirm_leader(self: &Arc<Self>, election: &ElectionName) -> Result<bool> {
         let shared = self.clone();
@@ -43,8 +51,17 @@ impl<B: Backend> Shared<B> {
         election: &str,
         read: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        let within = |error: Error| error.within(B::BACKEND, Operation::Observe, election);
-        self.sessions.check_process().map_err(within)?;
-        run_on(&self.runtime, read).await.map_err(within)
+        self.request(Operation::Observe, read).await.map_err(|error| error.with_election(election))
+    }
+
+    /// Runs a request that belongs to no candidacy on the backend's runtime.
+    pub(super) async fn request<T: Send + 'static>(
+        &self,
+        operation: Operation,
+        request: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let within = |error: Error| error.with_backend(B::BACKEND).during(operation);
+        self.sessions.check_process().and_then(|()| self.sessions.check_open()).map_err(within)?;
+        run_on(&self.runtime, request).await.map_err(within)
     }
 }

@@ -76,6 +76,22 @@ async fn poll_until<F: Future<Output = bool>>(mut condition: impl FnMut() -> F) 
     }
 }
 
+/// Repeats a request after the retryable errors that a busy service or an earlier fault can cause.
+pub(super) async fn retrying<T, F: Future<Output = Result<T>>>(
+    what: &str,
+    request: impl Fn() -> F,
+) -> Result<T> {
+    let answered = async {
+        loop {
+            match request().await {
+                Err(error) if error.is_retryable() => sleep(Duration::from_millis(10)).await,
+                answer => return answer,
+            }
+        }
+    };
+    within(HANG_TIMEOUT, what, answered).await
+}
+
 /// Waits until the service holds `count` records for the election.
 pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, count: usize, bound: Duration) {
     let reached = || async { fixture.records(election).await == count };
@@ -117,7 +133,7 @@ pub(super) async fn lead_retrying(process: &dyn Process, election: &ElectionName
 }
 
 /// Waits until a renewal has extended the deadline.
-pub(super) async fn renewed(leadership: &Leadership) {
+pub(super) async fn renewed(leadership: &LeadershipHandle) {
     let until = leadership.valid_until().expect("valid");
     let moved = || async { leadership.valid_until().expect("a renewed leadership is valid") > until };
     eventually(HANG_TIMEOUT, "a renewal", moved).await;

@@ -1,29 +1,16 @@
 //! Listing the candidates of an election.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use tokio::time::sleep;
-
 use super::fixture::{Fixture, Process};
 use super::helpers::{
     Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, cycle, drop_at_poll, eventually, lead,
-    records, setup, unwatched_expiry, within,
+    records, retrying, setup, unwatched_expiry, within,
 };
 use crate::{Candidate, CandidateStatus, ElectionName, FencingToken, Kind, MAX_VALUE_BYTES};
 
 pub(super) async fn list(process: &dyn Process, election: &ElectionName) -> Vec<CandidateStatus> {
-    let coordinator = process.coordinator();
-    let listed = async {
-        loop {
-            match coordinator.candidates(election.as_str()).await {
-                // A busy service may need longer than the timeout.
-                Err(error) if error.is_retryable() => sleep(Duration::from_millis(10)).await,
-                listed => return listed.expect("a list"),
-            }
-        }
-    };
-    within(HANG_TIMEOUT, "the list of candidates", listed).await
+    retrying("the list of candidates", || process.coordinator().candidates(election.as_str()))
+        .await
+        .expect("a list")
 }
 
 /// Every candidate is listed, in the order of arrival, with its id and its value; only the first one has a token.
@@ -38,23 +25,25 @@ pub async fn candidates_are_listed_in_the_order_of_the_queue(fixture: &dyn Fixtu
         let campaign = Campaign::of(&**process, &election, candidate);
         campaigns.push(campaign.wait_for_place(fixture, &election, place + 1).await);
     }
-    let status = |id: &str, token: Option<FencingToken>| {
-        let value = Bytes::from(format!("value of {id}"));
-        CandidateStatus { id: id.into(), value, token }
+    let status =
+        |id: &str, token: Option<FencingToken>| CandidateStatus::new(id, format!("value of {id}"), token);
+    let listed = async |process: &dyn Process| {
+        let queue = list(process, &election).await.into_iter();
+        queue.map(|candidate| CandidateStatus { key: None, ..candidate }).collect::<Vec<_>>()
     };
     let [leader, next, last] = campaigns.try_into().ok().expect("three campaigns");
     let leader = leader.wins(HANG_TIMEOUT).await;
     let expected = [status("c", Some(leader.token())), status("a", None), status("b", None)];
     for process in [&first, &second, &watching] {
-        assert_eq!(list(&**process, &election).await, expected);
+        assert_eq!(listed(&**process).await, expected);
     }
     leader.resign().await.expect("confirmed");
     let next = next.wins(fixture.prompt()).await;
     let expected = [status("a", Some(next.token())), status("b", None)];
-    assert_eq!(list(&*watching, &election).await, expected);
+    assert_eq!(listed(&*watching).await, expected);
     drop(last);
     records(fixture, &election, 1, fixture.prompt()).await;
-    assert_eq!(list(&*watching, &election).await, expected[..1]);
+    assert_eq!(listed(&*watching).await, expected[..1]);
 }
 
 /// A list shows the leader elected before the call, never an earlier one.

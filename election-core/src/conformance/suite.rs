@@ -126,6 +126,30 @@ macro_rules! conformance_tests {
                 a_list_dropped_anywhere_changes_nothing
                 listing_fails_in_bounded_time
             }
+            checkpoint Shared {
+                a_successor_loads_the_last_save
+                a_save_outlives_a_crash
+                a_leader_saves_during_a_graceful_shutdown
+                a_deposed_leader_saves_nothing
+                a_dropped_save_never_undoes_a_later_one
+                saves_keep_their_order_and_hold_up_nothing
+                an_oversized_checkpoint_is_refused
+                only_a_retired_election_loses_its_checkpoint
+            }
+            yielding Shared {
+                a_transfer_elects_the_named_candidate
+                a_failed_transfer_leaves_the_leader_alone
+                a_request_ends_nothing_by_itself
+                the_queue_is_sorted_by_priority
+                a_higher_priority_preempts_if_it_wants_to
+                only_the_fit_lead
+                every_request_reaches_its_candidacy
+            }
+            listing Shared {
+                elections_are_listed_with_their_leaders
+                every_change_of_a_queue_is_seen
+                an_observer_of_a_queue_sees_deaths_and_outlives_a_partition
+            }
             close Shared {
                 close_ends_everything
                 close_in_a_partition_fails_in_bounded_time

@@ -22,6 +22,18 @@ impl LeaderRecord for Record {
         unreachable!("set_value is covered by the conformance suite")
     }
 
+    fn load_checkpoint(&self) -> BoxFuture<'static, Result<Checkpoint>> {
+        unreachable!("the checkpoint is covered by the conformance suite")
+    }
+
+    fn save_checkpoint(&self, _: FencingToken, _: u64, _: Bytes) -> BoxFuture<'static, Result<()>> {
+        unreachable!("the checkpoint is covered by the conformance suite")
+    }
+
+    fn step_down_requested(&self) -> BoxFuture<'static, StepDown> {
+        Box::pin(pending())
+    }
+
     fn as_any(&self) -> Arc<dyn Any + Send + Sync> {
         Arc::new(())
     }

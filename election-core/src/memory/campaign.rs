@@ -7,9 +7,10 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::connection::Connection;
-use super::state::{SessionId, State, Status, Ticket};
-use crate::backend::{CandidateRecord, Joined, Retry, SessionState, depose};
+use super::state::{SessionId, State, Status, Ticket, key};
+use crate::backend::{CandidateRecord, Joined, Mailbox, Retry, SessionState, depose};
 use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::Checkpoint;
 use crate::deadline::Loss;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
@@ -38,6 +39,7 @@ pub struct Record {
     ticket: Ticket,
     /// Notified when the record becomes the first, and when it is removed.
     watch: Arc<Notify>,
+    mailbox: Mailbox,
 }
 
 impl Record {
@@ -55,6 +57,7 @@ impl Record {
             candidate: candidate.clone(),
             ticket,
             watch: Arc::default(),
+            mailbox: Mailbox::default(),
         }
     }
 
@@ -84,9 +87,9 @@ impl CandidateRecord for Record {
     type Position = FencingToken;
 
     async fn join(&self) -> ControlFlow<Result<Joined<FencingToken>>, Error> {
-        let Self { session, election, candidate, ticket, watch, .. } = self;
+        let Self { session, election, candidate, ticket, watch, mailbox, .. } = self;
         let join = |state: &mut State, _| {
-            state.join(session.id, *ticket, election, candidate.clone(), watch.clone())
+            state.join(session.id, *ticket, election, candidate.clone(), watch.clone(), mailbox.clone())
         };
         ControlFlow::Break(match self.connection.call(Operation::Campaign, join).await {
             Ok(Some((token, Status::Leading))) => Ok(Joined::First(token)),
@@ -116,6 +119,24 @@ impl CandidateRecord for Record {
         let set = |state: &mut State, _| state.set_value(self.session.id, self.ticket, value);
         let exists = self.connection.call(Operation::SetValue, set).await?;
         if exists { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::SetValue)) }
+    }
+
+    async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        self.connection.call(Operation::Checkpoint, |state, _| state.checkpoint(&self.election)).await
+    }
+
+    async fn save_checkpoint(&self, token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
+        let save = |state: &mut State, _| state.save(&self.election, token, sequence, value);
+        let leads = self.connection.call(Operation::Checkpoint, save).await?;
+        if leads { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::Checkpoint)) }
+    }
+
+    fn key(&self) -> String {
+        key(self.session.id, self.ticket)
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {

@@ -1,7 +1,10 @@
 //! [`MemoryCoordinator`]: a simulated client process of a [`Service`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::Notify;
 
 use super::campaign::{Record, Session};
 use super::connection::Connection;
@@ -10,9 +13,11 @@ use crate::backend::{
     Backend, GenericCoordinator, LeaderFeed, SessionService, SessionState, Sessions, malformed_handle,
 };
 use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::Checkpoint;
 use crate::deadline::Loss;
 use crate::elector::CandidateStatus;
 use crate::error::{Error, Kind, Operation, Result};
+use crate::leader::Leader;
 use crate::session_file::SessionFile;
 use crate::session_options::SessionOptions;
 
@@ -139,6 +144,38 @@ impl Backend for Memory {
                 () = connection.broken() => return Err(Error::new(Kind::Unavailable, Operation::Observe)),
             }
         }
+    }
+
+    async fn watch_queue(&self, _: &Sessions<Self>, election: &ElectionName, changed: &Notify) -> Result<()> {
+        let mut changes = self.connection.service().with_state(|state| state.subscribe_to_queue(election));
+        loop {
+            changed.notify_one();
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                () = self.connection.broken() => return Err(Error::new(Kind::Unavailable, Operation::Observe)),
+            }
+        }
+    }
+
+    async fn leaders(&self, _: &Sessions<Self>, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+        self.connection.call(Operation::Observe, |state, _| state.leaders(prefix)).await
+    }
+
+    async fn checkpoint(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
+        self.connection.call(Operation::Checkpoint, |state, _| state.checkpoint(election)).await
+    }
+
+    async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        self.connection.call(Operation::Checkpoint, |state, _| state.checkpoints()).await
+    }
+
+    async fn remove_checkpoint(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        self.connection.call(Operation::Checkpoint, |state, _| state.remove_checkpoint(election)).await
+    }
+
+    async fn send(&self, _: &Sessions<Self>, election: &ElectionName, to: &str, request: &str) -> Result<()> {
+        self.connection.call(Operation::Transfer, |state, _| state.send(election, to, request)).await
     }
 
     async fn end_session(service: Service, handle: &str) -> Result<()> {

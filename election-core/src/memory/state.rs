@@ -1,13 +1,15 @@
 //! [`State`]: the state machine of the in-memory service.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 
+use crate::backend::Mailbox;
 use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::Checkpoint;
 use crate::clock::Instant;
 use crate::elector::CandidateStatus;
 use crate::fencing::FencingToken;
@@ -42,6 +44,12 @@ struct Record {
     candidate: Candidate,
     /// Notified when this record becomes the first, and when it is removed.
     watch: Arc<Notify>,
+    mailbox: Mailbox,
+}
+
+/// The key of a candidacy.
+pub(super) fn key(session: SessionId, ticket: Ticket) -> String {
+    format!("{session}-{ticket}")
 }
 
 struct Election {
@@ -51,20 +59,36 @@ struct Election {
     led: Option<FencingToken>,
     /// Notifies observers when the leader or a value changes.
     changes: watch::Sender<()>,
+    /// Notifies the observers of the queue when any record changes.
+    queue_changes: watch::Sender<()>,
+}
+
+impl Election {
+    fn subscriptions(&self) -> usize {
+        self.changes.receiver_count() + self.queue_changes.receiver_count()
+    }
 }
 
 /// The sessions and elections. Every change asserts the invariants of the election that it touched.
 pub(super) struct State {
     ttl: Duration,
     sessions: BTreeMap<SessionId, Session>,
-    elections: HashMap<ElectionName, Election>,
+    elections: BTreeMap<ElectionName, Election>,
+    /// Each with the sequence number of its save.
+    checkpoints: BTreeMap<ElectionName, (Checkpoint, u64)>,
     /// One counter for all sessions and records, so that no token is reused when an election is removed and re-created.
     counter: u64,
 }
 
 impl State {
     pub(super) fn new(ttl: Duration) -> Self {
-        Self { ttl, sessions: BTreeMap::new(), elections: HashMap::new(), counter: 0 }
+        Self {
+            ttl,
+            sessions: BTreeMap::new(),
+            elections: BTreeMap::new(),
+            checkpoints: BTreeMap::new(),
+            counter: 0,
+        }
     }
 
     fn next_id(&mut self) -> u64 {
@@ -122,12 +146,14 @@ impl State {
         election: &ElectionName,
         candidate: Candidate,
         watch: Arc<Notify>,
+        mailbox: Mailbox,
     ) -> Option<(FencingToken, Status)> {
         let token = FencingToken::new(self.next_id());
         let entry = self.sessions.get_mut(&session)?.records.insert(ticket, (election.clone(), token));
         assert!(entry.is_none(), "ticket {ticket} was used twice in session {session}");
-        let queue = &mut self.election(election).queue;
-        queue.insert(token, Record { session, ticket, candidate, watch });
+        let Election { queue, queue_changes, .. } = self.election(election);
+        queue_changes.send_replace(());
+        queue.insert(token, Record { session, ticket, candidate, watch, mailbox });
         if queue.len() == 1 {
             self.promote_head(election);
         }
@@ -154,7 +180,50 @@ impl State {
         let record = election.queue.get_mut(token).expect("a record of a session is in its queue");
         record.candidate = record.candidate.clone().with_value(value).expect("checked by the leadership");
         election.changes.send_replace(());
+        election.queue_changes.send_replace(());
         true
+    }
+
+    pub(super) fn checkpoint(&self, name: &ElectionName) -> Checkpoint {
+        self.checkpoints.get(name).map(|(checkpoint, _)| checkpoint.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn checkpoints(&self) -> Vec<ElectionName> {
+        self.checkpoints.keys().cloned().collect()
+    }
+
+    /// Saves a checkpoint, unless a later save has come first; `false` if `token` does not lead.
+    pub(super) fn save(
+        &mut self,
+        name: &ElectionName,
+        token: FencingToken,
+        sequence: u64,
+        value: Bytes,
+    ) -> bool {
+        if self.leader(name).is_none_or(|leader| leader.token != token) {
+            return false;
+        }
+        let saved = self.checkpoints.entry(name.clone()).or_default();
+        if (saved.0.token, saved.1) < (Some(token), sequence) {
+            *saved = (Checkpoint::new(value, token), sequence);
+        }
+        true
+    }
+
+    /// Removes a checkpoint; `false` if its election has candidates.
+    pub(super) fn remove_checkpoint(&mut self, name: &ElectionName) -> bool {
+        let is_retired = self.records(name) == 0;
+        if is_retired {
+            self.checkpoints.remove(name);
+        }
+        is_retired
+    }
+
+    pub(super) fn send(&self, name: &ElectionName, to: &str, request: &str) {
+        let mut queue = self.elections.get(name).into_iter().flat_map(|election| election.queue.values());
+        if let Some(record) = queue.find(|record| key(record.session, record.ticket) == to) {
+            record.mailbox.deliver(request);
+        }
     }
 
     /// Removes a candidacy's record if it still exists. The ticket belongs to the session, so this cannot remove a
@@ -171,6 +240,7 @@ impl State {
         let Some(election) = self.elections.get_mut(name) else { return false };
         let first = election.queue.keys().next() == Some(&token);
         let Some(record) = election.queue.remove(&token) else { return false };
+        election.queue_changes.send_replace(());
         let session = self.sessions.get_mut(&record.session);
         let indexed = session.and_then(|session| session.records.remove(&record.ticket));
         assert_eq!(indexed, Some((name.clone(), token)), "the index of session {} is wrong", record.session);
@@ -200,12 +270,21 @@ impl State {
         Some(Leader { id, value, token: *token })
     }
 
+    pub(super) fn leaders(&self, prefix: &str) -> BTreeMap<ElectionName, Leader> {
+        let names = self.elections.keys().filter(|name| name.as_str().starts_with(prefix));
+        names.filter_map(|name| Some((ElectionName::new(name).ok()?, self.leader(name)?))).collect()
+    }
+
     pub(super) fn candidates(&self, name: &ElectionName) -> Vec<CandidateStatus> {
         let queue = self.elections.get(name).into_iter().flat_map(|election| &election.queue);
-        let status = |(place, (token, record)): (usize, (&FencingToken, &Record))| CandidateStatus {
-            id: record.candidate.id().to_string(),
-            value: record.candidate.value().clone(),
-            token: (place == 0).then_some(*token),
+        let status = |(place, (token, record)): (usize, (&FencingToken, &Record))| {
+            let Record { session, ticket, candidate, .. } = record;
+            CandidateStatus::new(
+                candidate.id().as_str(),
+                candidate.value().clone(),
+                (place == 0).then_some(*token),
+            )
+            .with_key(key(*session, *ticket), &candidate.attributes())
         };
         queue.enumerate().map(status).collect()
     }
@@ -215,8 +294,13 @@ impl State {
         self.election(name).changes.subscribe()
     }
 
+    /// Subscribes to changes of any record of an election.
+    pub(super) fn subscribe_to_queue(&mut self, name: &ElectionName) -> watch::Receiver<()> {
+        self.election(name).queue_changes.subscribe()
+    }
+
     pub(super) fn subscriptions(&self) -> usize {
-        self.elections.values().map(|election| election.changes.receiver_count()).sum()
+        self.elections.values().map(Election::subscriptions).sum()
     }
 
     pub(super) fn records(&self, name: &ElectionName) -> usize {
@@ -236,6 +320,7 @@ impl State {
             queue: BTreeMap::new(),
             led: None,
             changes: watch::Sender::new(()),
+            queue_changes: watch::Sender::new(()),
         })
     }
 
@@ -253,8 +338,7 @@ impl State {
     /// Frees an election that has no candidates and no observers. This runs only when a record is removed, so an
     /// election that never had a candidate stays.
     fn forget_if_unused(&mut self, name: &ElectionName) {
-        let unused =
-            |election: &Election| election.queue.is_empty() && election.changes.receiver_count() == 0;
+        let unused = |election: &Election| election.queue.is_empty() && election.subscriptions() == 0;
         if self.elections.get(name).is_some_and(unused) {
             self.elections.remove(name);
         }

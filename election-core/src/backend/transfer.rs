@@ -1,0 +1,194 @@
+//! The requester's part of a transfer. The candidates' part is in `yielding.rs`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::Backend;
+use super::shared::Shared;
+use super::yielding::{Request, place_of, send};
+use crate::backoff::Backoff;
+use crate::candidate::{Candidate, ElectionName};
+use crate::clock::rounded;
+use crate::elector::{CandidateStatus, Elector};
+use crate::error::{Error, Kind, Operation, Result};
+use crate::leader::Leader;
+use crate::leadership::Leadership;
+
+/// Implements [`Coordinator::transfer`](crate::Coordinator::transfer). `lock` is the elector of the transfer's lock.
+pub(super) async fn transfer<B: Backend>(
+    shared: &Arc<Shared<B>>,
+    election: &ElectionName,
+    lock: &dyn Elector,
+    to: Option<&str>,
+    timeout: Duration,
+) -> Result<Leader> {
+    let began = Instant::now();
+    let queue = shared.list(election).await?;
+    let Some(leader) = queue.first().and_then(CandidateStatus::as_leader) else {
+        return Err(refused("the election has no leader: check its name, and that its candidates run"));
+    };
+    let place = find_target(&queue, to)?;
+    if place == 0 {
+        return Ok(leader);
+    }
+    check_yielding(&queue, place, to.is_some())?;
+    let goal = match to {
+        Some(_) => Goal::Target(&queue[place]),
+        None => Goal::AnyBut(&queue[0]),
+    };
+    let requester = Candidate::new("transfer")?.with_value(goal.key().to_owned())?;
+    let Some(lock) = lock.try_campaign(requester).await? else {
+        return Err(refused(
+            "another transfer is under way: wait for it, or for a TTL if its process was killed",
+        ));
+    };
+    let outcome =
+        goal.pursue(shared, election, &lock, timeout.saturating_sub(began.elapsed()), timeout).await;
+    // The lock goes with the session at the latest.
+    let _ = lock.resign().await;
+    outcome
+}
+
+/// Returns the place of the candidate that is to lead.
+fn find_target(queue: &[CandidateStatus], to: Option<&str>) -> Result<usize> {
+    let Some(id) = to else {
+        let alone =
+            || refused(format!("{:?} leads, and no other candidate waits: start one first", queue[0].id));
+        return (queue.len() > 1).then_some(1).ok_or_else(alone);
+    };
+    let places: Vec<usize> = (0..queue.len()).filter(|place| queue[*place].id == id).collect();
+    match places[..] {
+        [place] => Ok(place),
+        [] => {
+            let ids: Vec<&str> = queue.iter().take(20).map(|candidate| candidate.id.as_str()).collect();
+            Err(refused(format!(
+                "no candidate has the id {id:?}: name one that is queued ({})",
+                ids.join(", ")
+            )))
+        }
+        _ => Err(refused(format!(
+            "{} candidates have the id {id:?}: give each its own, or wait a TTL if it has just been restarted",
+            places.len()
+        ))),
+    }
+}
+
+/// Refuses a transfer to the candidate at `place` that cannot succeed, or would not last.
+fn check_yielding(queue: &[CandidateStatus], place: usize, is_named: bool) -> Result<()> {
+    let needed = if is_named { &queue[..=place] } else { &queue[..1] };
+    if let Some(CandidateStatus { id, .. }) = needed.iter().find(|candidate| !candidate.yields()) {
+        return Err(refused(format!(
+            "candidate {id:?} takes no part in transfers, because it is of another client or an earlier version, or lacks \
+             a right that its log names: upgrade or stop it"
+        )));
+    }
+    let target = &queue[place];
+    match queue.iter().find(|other| other.preempts && other.priority > target.priority) {
+        Some(other) => Err(refused(format!(
+            "{:?} has priority {} and would preempt {:?}, which has {}: stop it, or change the priorities",
+            other.id, other.priority, target.id, target.priority
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Who is to lead after a transfer.
+#[derive(Clone, Copy)]
+enum Goal<'a> {
+    Target(&'a CandidateStatus),
+    /// Any other than this leader.
+    AnyBut(&'a CandidateStatus),
+}
+
+impl<'a> Goal<'a> {
+    /// The value of the lock.
+    fn key(self) -> &'a str {
+        match self {
+            Self::Target(target) => target.key.as_deref().unwrap_or_default(),
+            Self::AnyBut(_) => "",
+        }
+    }
+
+    /// Repeats the request until the goal is reached, for the time that is `left` of the `timeout`.
+    async fn pursue<B: Backend>(
+        self,
+        shared: &Arc<Shared<B>>,
+        election: &ElectionName,
+        lock: &Leadership,
+        left: Duration,
+        timeout: Duration,
+    ) -> Result<Leader> {
+        let began = Instant::now();
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+        let (receiver, request) = match self {
+            Self::Target(target) => (target, Request::Advance),
+            Self::AnyBut(leader) => (leader, Request::StepDown("")),
+        };
+        loop {
+            lock.check()?;
+            let asked = async {
+                send(shared, election, receiver, request).await?;
+                sleep(backoff.next_delay()).await;
+                shared.list(election).await
+            };
+            let obstacle = match asked.await {
+                Ok(queue) => match self.reached(&queue)? {
+                    Some(leader) => return Ok(leader),
+                    None => self.obstacle(&queue, rounded(timeout)),
+                },
+                Err(error) if error.is_retryable() => {
+                    sleep(backoff.next_delay()).await;
+                    error
+                }
+                Err(error) => return Err(error),
+            };
+            if began.elapsed() >= left {
+                return Err(obstacle);
+            }
+        }
+    }
+
+    /// Returns the new leader, or `None` if there is none yet. Fails if the target is gone.
+    fn reached(self, queue: &[CandidateStatus]) -> Result<Option<Leader>> {
+        let leader = queue.first().and_then(CandidateStatus::as_leader);
+        match self {
+            Self::AnyBut(old) => Ok(leader.filter(|leader| Some(leader.token) != old.token)),
+            Self::Target(target) => match place_of(queue, self.key()) {
+                Some(place) => Ok(leader.filter(|_| place == 0)),
+                // On Kubernetes, a candidate is not listed between being named and leading.
+                None if leader.is_none() => Ok(None),
+                None => Err(refused(format!(
+                    "candidate {:?} has died or left the queue, and {:?} leads: name one that runs",
+                    target.id, queue[0].id
+                ))),
+            },
+        }
+    }
+
+    /// Says what the transfer still waits for.
+    fn obstacle(self, queue: &[CandidateStatus], timeout: Duration) -> Error {
+        const SLOW: &str =
+            "its work is still stopping, or it hangs, or it holds the leadership without `lead_until`";
+        let message = match (self, place_of(queue, self.key())) {
+            (Self::Target(target), Some(2..)) => format!(
+                "{:?}, which waits before {:?}, has not yielded within {timeout:?}: one of the two is dead or hangs",
+                queue[1].id, target.id
+            ),
+            (Self::Target(target), Some(1)) => format!(
+                "{:?} has not stepped down within {timeout:?}: {SLOW}; or {:?} is dead or hangs",
+                queue[0].id, target.id
+            ),
+            (Self::AnyBut(old), _) if queue.first().is_some_and(|first| first.token == old.token) => {
+                format!("{:?} has not stepped down within {timeout:?}: {SLOW}", old.id)
+            }
+            _ => format!("the election has no leader after {timeout:?}: check that its candidates run"),
+        };
+        Error::new(Kind::Timeout, Operation::Transfer).with_message(message)
+    }
+}
+
+fn refused(message: impl Into<String>) -> Error {
+    Error::new(Kind::Refused, Operation::Transfer).with_message(message)
+}

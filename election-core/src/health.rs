@@ -1,0 +1,97 @@
+//! [`Health`]: whether the application is fit to lead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+/// The application's word on whether it is fit to lead. Give it to a [`Candidate`](crate::Candidate::with_health), and
+/// keep a clone where the application checks itself.
+///
+/// While it is unfit, a campaign leaves the queue and waits, and a leader [steps down](crate::StepDown::Unfit). If all
+/// candidates are unfit, there is no leader, and each one's log says why.
+///
+/// ```
+/// # use std::time::Duration;
+/// # use election_core::{Candidate, Health};
+/// let health = Health::new(Duration::from_secs(30));
+/// let candidate = Candidate::new("worker-1")?.with_health(health.clone());
+/// health.set_unfit("the replica lags by 90 s");
+/// health.set_fit(); // it campaigns again in 30 s
+/// # Ok::<(), election_core::Error>(())
+/// ```
+#[derive(Debug, Clone)]
+pub struct Health {
+    hold_down: Duration,
+    failure: Arc<watch::Sender<Option<Failure>>>,
+}
+
+/// The latest time of being unfit.
+#[derive(Debug, Clone)]
+struct Failure {
+    reason: String,
+    recovered: Option<Instant>,
+}
+
+impl Health {
+    /// Starts as fit. After a failure it counts as fit again only when it has been so for `hold_down` without a break, so
+    /// that a process whose health flaps stays out of the queue.
+    #[must_use]
+    pub fn new(hold_down: Duration) -> Self {
+        Self { hold_down, failure: Arc::new(watch::Sender::new(None)) }
+    }
+
+    /// Says that the application is unfit. `reason` is for the log.
+    pub fn set_unfit(&self, reason: impl Into<String>) {
+        self.failure.send_replace(Some(Failure { reason: reason.into(), recovered: None }));
+    }
+
+    /// Says that the application is fit. Repeating it does not restart the hold-down time.
+    pub fn set_fit(&self) {
+        self.failure.send_if_modified(|failure| {
+            let failure = failure.as_mut().filter(|failure| failure.recovered.is_none());
+            failure.map(|failure| failure.recovered = Some(Instant::now())).is_some()
+        });
+    }
+
+    /// Returns the reason while the application is unfit or held down.
+    #[must_use]
+    pub fn unfit_reason(&self) -> Option<String> {
+        let failure = self.failure.borrow();
+        failure.as_ref().filter(|failure| !self.left(failure).is_zero()).map(|failure| failure.reason.clone())
+    }
+
+    /// Returns how long `failure` still counts, unless the application says something new.
+    fn left(&self, failure: &Failure) -> Duration {
+        failure.recovered.map_or(Duration::MAX, |since| self.hold_down.saturating_sub(since.elapsed()))
+    }
+
+    /// Waits until the application is fit and no longer held down.
+    pub(crate) async fn fit(&self) {
+        let mut failure = self.failure.subscribe();
+        loop {
+            let left =
+                failure.borrow_and_update().as_ref().map_or(Duration::ZERO, |failure| self.left(failure));
+            if left.is_zero() {
+                return;
+            }
+            tokio::select! {
+                _ = failure.changed() => {}
+                () = sleep(left) => {}
+            }
+        }
+    }
+
+    /// Waits until the application is unfit, and returns the reason.
+    pub(crate) async fn unfit(&self) -> String {
+        let mut failure = self.failure.subscribe();
+        loop {
+            if let Some(reason) = self.unfit_reason() {
+                return reason;
+            }
+            // Cannot fail: `self` owns the sender.
+            let _ = failure.changed().await;
+        }
+    }
+}

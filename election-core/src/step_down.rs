@@ -1,0 +1,36 @@
+//! [`StepDown`]: why a leader is asked to give up a leadership that is still valid.
+
+use std::fmt;
+
+/// Why a leader is asked to stop its work and resign. See
+/// [`step_down_requested`](crate::LeadershipHandle::step_down_requested).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum StepDown {
+    /// An operator has asked for a [transfer](crate::Coordinator::transfer).
+    Transferred,
+    /// The next candidate has a higher priority, and [preempts](crate::Candidate::with_preemption).
+    Preempted,
+    /// The application has said that it is [unfit](crate::Health).
+    Unfit,
+    /// A member of the shard group that is below its quota waits for this shard.
+    Rebalanced,
+}
+
+impl StepDown {
+    /// The value of the label `why` in metrics.
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::Transferred => "transferred",
+            Self::Preempted => "preempted",
+            Self::Unfit => "unfit",
+            Self::Rebalanced => "rebalanced",
+        }
+    }
+}
+
+impl fmt::Display for StepDown {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.label())
+    }
+}
