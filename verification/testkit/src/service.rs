@@ -363,9 +363,18 @@ impl Service for ZkService {
     async fn watches(&self) -> Result<usize> {
         let mut watches = 0;
         for i in 0..self.servers.nodes() {
-            let answer = self.servers.four_letter_word(i, "wchs").await?;
-            let total = answer.lines().find_map(|line| line.strip_prefix("Total watches:"));
-            watches += total.with_context(|| format!("no count in {answer:?}"))?.trim().parse::<usize>()?;
+            // Each path is followed by an indented line for each session that watches it.
+            let answer = self.servers.four_letter_word(i, "wchp").await?;
+            let mut path = "";
+            for line in answer.lines() {
+                if !line.starts_with('\t') {
+                    anyhow::ensure!(line.is_empty() || line.starts_with('/'), "no watches in {answer:?}");
+                    path = line;
+                } else if !path.ends_with(".requests") {
+                    // The watch on a mailbox comes and goes with its session, and is not counted.
+                    watches += 1;
+                }
+            }
         }
         Ok(watches)
     }
