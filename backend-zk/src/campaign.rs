@@ -7,22 +7,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use election_core::backend::{
-    CandidateRecord, Joined, Mutex, RequestLimiter, check_held, depose, log_waiting,
+    CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, check_held, depose, log_waiting,
 };
 use election_core::{
-    Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
 use futures::FutureExt;
 use futures::future::{OptionFuture, join};
 use tokio::time::{Instant, sleep, timeout_at};
 use zookeeper_client as zk;
 
+use crate::checkpoint::{CheckpointNode, Seen};
 use crate::config::Config;
 use crate::error::{ClientError, is_transient, kind};
+use crate::mailbox;
 use crate::own_records::Registration;
 use crate::session::{Session, request_retry};
 use crate::watch_budget::Watch;
-use crate::znode_name::{self, Position};
+use crate::znode_name::{self, Guid, Position};
 
 /// An uncontested leader sets the watch on its record only after this delay, so that a short leadership costs just
 /// two requests. A deletion during the delay is noticed at its end, by the read that sets the watch.
@@ -44,9 +46,12 @@ pub struct Record {
     join_by: OnceLock<Instant>,
     /// The watch on the znode, from the end of the wait until the leadership begins.
     watch: Mutex<Option<Watch>>,
+    checkpoint: Mutex<Seen>,
+    session_id: i64,
     joining: Arc<RequestLimiter>,
     leaving: Arc<RequestLimiter>,
-    _registration: Registration,
+    checkpointing: Arc<RequestLimiter>,
+    registration: Registration,
 }
 
 /// What we know about the record's znode.
@@ -65,19 +70,24 @@ impl Record {
         candidate: &Candidate,
     ) -> Result<Self> {
         let election = config.path(election);
-        let prefix: Arc<str> = format!("{election}/{}", znode_name::new_prefix(candidate.id())).into();
+        let guid = Guid::random();
+        let name = znode_name::prefix(guid, candidate.id(), &candidate.attributes());
+        let prefix: Arc<str> = format!("{election}/{name}").into();
         Ok(Self {
             session: Arc::downgrade(session),
             config: config.clone(),
             election,
-            _registration: session.own_records.register(prefix.clone())?,
+            registration: session.own_records.register(guid, prefix.clone())?,
             prefix,
             value: candidate.value().clone(),
             node: Mutex::new(Node::Absent),
             join_by: OnceLock::new(),
             watch: Mutex::default(),
+            checkpoint: Mutex::default(),
+            session_id: session.client.session_id().0,
             joining: session.joining.clone(),
             leaving: session.leaving.clone(),
+            checkpointing: session.checkpointing.clone(),
         })
     }
 
@@ -121,6 +131,19 @@ impl Record {
         let children =
             if own.alone { Vec::new() } else { session.client.list_children(&self.election).await? };
         Ok((own, children))
+    }
+
+    /// The session, for a load or a save. Requests on one that has ended would keep it open, and its records with it.
+    async fn leading_session(&self) -> Result<Arc<Session>> {
+        let session = self.session.upgrade().filter(|session| session.state.valid().is_ok());
+        let session = session.ok_or_else(|| Error::new(Kind::NotLeader, Operation::Checkpoint))?;
+        session.yield_to_renewal().await;
+        Ok(session)
+    }
+
+    fn checkpoint_node<'a>(&'a self, session: &'a Session) -> CheckpointNode<'a> {
+        let (root, election) = self.election.rsplit_once('/').unwrap_or_default();
+        CheckpointNode::new(session, root, election)
     }
 
     async fn try_remove(&self, session: &Session) -> Result<(), zk::Error> {
@@ -181,6 +204,27 @@ impl CandidateRecord for Record {
         tokio::spawn(watch_leader(leadership, self.session.clone(), own, self.watch.lock().take()));
     }
 
+    async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        let session = self.leading_session().await?;
+        let (checkpoint, seen) = self.checkpoint_node(&session).load().await?;
+        *self.checkpoint.lock() = seen;
+        Ok(checkpoint)
+    }
+
+    async fn save_checkpoint(&self, token: FencingToken, _sequence: u64, value: Bytes) -> Result<()> {
+        let session = self.leading_session().await?;
+        let own = self.own().ok_or_else(|| Error::new(Kind::NotLeader, Operation::Checkpoint))?;
+        self.checkpoint_node(&session).save(&own.path, &self.checkpoint, token, &value).await
+    }
+
+    fn key(&self) -> String {
+        mailbox::key(self.session_id, self.registration.guid)
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.registration.mailbox
+    }
+
     /// No version check is needed: no other record ever has this path, and a session's requests are applied in order.
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let written = match (self.session.upgrade(), self.own()) {
@@ -223,6 +267,7 @@ impl CandidateRecord for Record {
         match operation {
             Operation::Campaign => Some(&self.joining),
             Operation::Resign => Some(&self.leaving),
+            Operation::Checkpoint => Some(&self.checkpointing),
             _ => None,
         }
     }

@@ -48,8 +48,9 @@ pub struct Config {
     /// Its password. It is read for each new session, and a session keeps it across reconnects.
     ///
     /// **To ZooKeeper, a different password is a different identity**, which is denied access to the znodes of the old
-    /// one. So before you change it, add the new identity to the ACLs of the root, of `<root>/.sessions` and of the
-    /// elections. Then restart all processes together: a campaign behind a record of the other identity fails with
+    /// one. So before you change it, add the new identity to the ACLs of the root, of `<root>/.sessions`, of the
+    /// elections, and of `<root>/.checkpoints` and its children. Then restart all processes together: a campaign behind
+    /// a record of the other identity fails with
     /// [`PermissionDenied`](election_core::Kind::PermissionDenied).
     pub password: Option<Credential>,
     /// If set, TLS is required, and the servers' certificates and names are verified. It needs the feature `tls` of this
@@ -68,12 +69,13 @@ pub struct Config {
     /// timing is derived from the granted value. With a drift above 0.1, a single server that hangs at the wrong moment
     /// can end a leadership, because too little of the session timeout is left to fail over.
     pub session: SessionOptions,
-    /// The parent znode of all elections. It is created if absent, and so is `<root>/.sessions`.
+    /// The parent znode of all elections. It is created if absent, and so is `<root>/.sessions`. The first save of a
+    /// checkpoint creates `<root>/.checkpoints`, with the ACL of the root.
     ///
     /// Processes with different [users](Self::user) can share a root that already exists and lets them
     /// create znodes. Any client can then create and delete znodes in `<root>/.sessions`. Deleting one is harmless,
     /// because the next renewal recreates it, but replacing one with another user's znode ends that session's
-    /// leaderships. Share a root only with processes that you trust not to do that.
+    /// leaderships. Any client can also send requests to yield there. Share a root only with processes that you trust.
     pub root: String,
     pub(crate) clients: Option<Clients>,
 }

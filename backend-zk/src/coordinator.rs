@@ -1,28 +1,51 @@
 //! [`ZkCoordinator`]: core's coordinator on this backend.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, SessionService, Sessions};
 use election_core::{
-    Candidate, CandidateStatus, ElectionName, Error, Kind, Operation, Result, SessionOptions,
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Error, Kind, Leader, Loss, Operation, Result,
+    SessionOptions,
 };
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::timeout;
 
 use crate::backend::Zk;
 use crate::campaign::Record;
+use crate::checkpoint::{self, CheckpointNode};
 use crate::config::Config;
 use crate::connect::SessionFactory;
 use crate::diagnosis::requires_tls;
 use crate::error::BACKEND;
-use crate::session::{self, Session};
-use crate::{end_session, observe};
+use crate::session::{self, Session, request_retry};
+use crate::{end_session, listing, mailbox, observe};
 
 /// The coordinator on ZooKeeper: `ZkCoordinator::connect(config)`.
 ///
 /// Only its own client can close a ZooKeeper session, so [`end_session`](GenericCoordinator::end_session) deletes the
 /// session's records instead. Finding them takes one read for each election and each candidate under the root.
 pub type ZkCoordinator = GenericCoordinator<Zk>;
+
+impl Zk {
+    /// Repeats `attempt` on the current session, until the timeout.
+    async fn request<T, F: Future<Output = Result<T>>>(
+        &self,
+        sessions: &Sessions<Self>,
+        operation: Operation,
+        attempt: impl Fn(Arc<Session>) -> F,
+    ) -> Result<T> {
+        let session = sessions.current(operation).await?;
+        let done = request_retry().retry_if(Error::is_retryable).run(|| attempt(session.clone()));
+        tokio::select! {
+            loss @ Loss::Closed = session.state.ended() => Err(loss.during(operation)),
+            done = timeout(self.config.session.timeout, done) => {
+                done.unwrap_or_else(|_| Err(self.config.unanswered(operation)))
+            }
+        }
+    }
+}
 
 impl Backend for Zk {
     type Config = Config;
@@ -52,7 +75,13 @@ impl Backend for Zk {
     }
 
     async fn list(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-        observe::candidates(&self.config, sessions, &self.config.path(election)).await
+        let path = &self.config.path(election);
+        self.request(
+            sessions,
+            Operation::Observe,
+            |session| async move { listing::queue(&session, path).await },
+        )
+        .await
     }
 
     async fn follow(
@@ -62,6 +91,69 @@ impl Backend for Zk {
         feed: &mut LeaderFeed,
     ) -> Result<()> {
         observe::follow(self, sessions, &self.config.path(election), feed).await
+    }
+
+    async fn watch_queue(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        changed: &Notify,
+    ) -> Result<()> {
+        let session = sessions.current(Operation::Observe).await?;
+        let path = self.config.path(election);
+        tokio::select! {
+            biased;
+            // Our reference to the session would delay closing it.
+            _ = session.state.ended() => Ok(()),
+            ended = listing::watch_queue(&self.config, &session, &path, changed) => ended,
+        }
+    }
+
+    async fn leaders(
+        &self,
+        sessions: &Sessions<Self>,
+        prefix: &str,
+    ) -> Result<BTreeMap<ElectionName, Leader>> {
+        self.request(sessions, Operation::Observe, |session| async move {
+            listing::leaders(&session, &self.config.root, prefix).await
+        })
+        .await
+    }
+
+    async fn checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
+        self.request(sessions, Operation::Checkpoint, |session| async move {
+            let permit = session.permit(&session.observing).await;
+            let (checkpoint, _) =
+                CheckpointNode::new(&session, &self.config.root, election.as_str()).load().await?;
+            permit.answered();
+            Ok(checkpoint)
+        })
+        .await
+    }
+
+    async fn checkpoints(&self, sessions: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        self.request(sessions, Operation::Checkpoint, |session| async move {
+            checkpoint::elections(&session, &self.config.root).await
+        })
+        .await
+    }
+
+    async fn remove_checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        let path = &self.config.path(election);
+        self.request(sessions, Operation::Checkpoint, |session| async move {
+            CheckpointNode::new(&session, &self.config.root, election.as_str()).remove(path).await
+        })
+        .await
+    }
+
+    async fn send(&self, sessions: &Sessions<Self>, _: &ElectionName, to: &str, request: &str) -> Result<()> {
+        self.request(sessions, Operation::Transfer, |session| async move {
+            let permit = session.permit(&session.observing).await;
+            mailbox::send(&session.client, &self.config.root, to, request).await?;
+            permit.answered();
+            Ok(())
+        })
+        .await
     }
 
     async fn end_session(config: Config, handle: &str) -> Result<()> {

@@ -49,7 +49,7 @@ async fn attempt(
     let elections = or_nothing(client.list_children(&config.root).await)?;
     let paths: Vec<String> = elections
         .iter()
-        .filter(|name| !name.starts_with('.'))
+        .filter(|name| ![znode_name::SESSIONS, znode_name::CHECKPOINTS].contains(&name.as_str()))
         .map(|name| format!("{}/{name}", config.root))
         .collect();
     let search = |election| delete_in(&client, election, session);

@@ -5,15 +5,20 @@
 //! | coordinator | a client with one session; when that ends, a new client opens the next |
 //! | session | a session, proven by committed writes to its heartbeat znode, `<root>/.sessions/<session id>` |
 //! | election | the znode `<root>/<election>` |
-//! | candidacy, record | an ephemeral sequential child, `_c_<guid>-<id>-latch-<sequence>`, with the candidate's value |
+//! | candidacy, record | an ephemeral sequential child, `_c_<guid>-<id>,y[,<attributes>]-latch-<sequence>`, with the candidate's value; `y` says that it can be asked to yield |
 //! | queue | the children in sequence order; each candidate watches its predecessor |
 //! | leadership | the first child, for as long as the session is proven |
 //! | fencing token | the child's `czxid` (the sequence restarts when the election's znode is recreated) |
 //! | resign | delete the child |
 //! | observe | one persistent recursive watch on the election's znode, for all observers of the process |
+//! | checkpoint | the persistent znode `<root>/.checkpoints/<election>`: the line `1 <token>`, and then the value |
+//! | save | a transaction that checks the leader's record, and writes the checkpoint if its version is unchanged |
+//! | load | a write to the heartbeat znode, which makes the server catch up, and then a read |
+//! | request to yield | a transaction that creates and deletes a znode below `<root>/.sessions/<session id>.requests`, which that session watches |
+//! | the leaders of many elections | the children of the root, and two reads for each 128 elections |
 //!
 //! The layout is that of Apache Curator's `LeaderLatch`, so its latches and our candidates can share an election.
-//! Curator shows our value as the participant's id.
+//! Curator shows our value as the participant's id. Its latches have no priority, and cannot be asked to yield.
 //!
 //! Give each recipe its own znode. If another recipe, such as kazoo's `Lock` or `Election`, uses an election's znode,
 //! our candidates wait behind its records and log a warning. Those clients do not wait for ours unless configured to;
@@ -75,15 +80,19 @@
 
 mod backend;
 mod campaign;
+mod checkpoint;
 mod config;
 mod connect;
 mod connector;
 mod coordinator;
 mod diagnosis;
+mod election_watch;
 mod end_session;
 mod ensemble_check;
 mod error;
 mod fence;
+mod listing;
+mod mailbox;
 mod observe;
 mod own_records;
 mod session;

@@ -1,4 +1,4 @@
-//! Observing an election, and listing its queue.
+//! Observing an election.
 //!
 //! One persistent recursive watch on the election's znode reports every record that is created or deleted, even while
 //! that znode does not exist. A change of leader costs one request, which reads the new leader's value. After each
@@ -9,19 +9,19 @@ use std::collections::HashSet;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
-use election_core::backend::{LeaderFeed, ReadTicket, RequestLimiter, Sessions, runtime};
+use election_core::backend::{LeaderFeed, ReadTicket, Sessions};
 use election_core::clock::{BootClock, Clock};
-use election_core::{Backoff, CandidateStatus, Error, FencingToken, Kind, Leader, Loss, Operation, Result};
-use futures::future::{BoxFuture, join};
-use futures::{FutureExt, StreamExt, stream};
-use tokio::sync::OwnedMutexGuard;
-use tokio::time::{interval, sleep, timeout};
+use election_core::{Backoff, Error, FencingToken, Kind, Leader, Operation, Result};
+use futures::FutureExt;
+use futures::future::join;
+use tokio::time::{interval, sleep};
 use zookeeper_client as zk;
 
 use crate::backend::Zk;
 use crate::config::Config;
+use crate::election_watch::{self, ElectionWatch};
 use crate::error::{ClientError, kind};
-use crate::session::{Session, request_retry};
+use crate::session::Session;
 use crate::znode_name;
 
 /// Follows the election whose znode is `election`, for as long as one session lasts.
@@ -94,41 +94,6 @@ struct Queue {
     leader: Option<(String, Leader)>,
 }
 
-/// The watch on an election's znode. When dropped, it removes the watch explicitly, and holds `path_lock` until the
-/// server has confirmed that (`WatchBudget::lock_path` says why). Just dropping the client's watcher would not wait.
-struct ElectionWatch {
-    /// The request that sets the watch. It is never cancelled.
-    setting: Option<BoxFuture<'static, Result<zk::PersistentWatcher, zk::Error>>>,
-    watcher: Option<zk::PersistentWatcher>,
-    path_lock: Option<OwnedMutexGuard<()>>,
-}
-
-impl ElectionWatch {
-    async fn set(&mut self) -> Result<&mut zk::PersistentWatcher, zk::Error> {
-        if let Some(setting) = &mut self.setting {
-            let watcher = setting.await;
-            self.setting = None;
-            self.watcher = Some(watcher?);
-        }
-        self.watcher.as_mut().ok_or(zk::Error::ClientClosed)
-    }
-}
-
-impl Drop for ElectionWatch {
-    fn drop(&mut self) {
-        let Some(path_lock) = self.path_lock.take() else { return };
-        let mut watch = Self { setting: self.setting.take(), watcher: self.watcher.take(), path_lock: None };
-        runtime().spawn(async move {
-            let _ = watch.set().await;
-            if let Some(watcher) = watch.watcher.take() {
-                #[expect(deprecated, reason = "a drop is enough if nothing waits for it")]
-                watcher.remove().await.ok();
-            }
-            drop(path_lock);
-        });
-    }
-}
-
 impl ElectionWatcher<'_> {
     /// Follows the election across reconnects, which the watch permit and `newest` must outlast.
     async fn follow(&mut self, feed: &mut LeaderFeed) -> Result<Infallible> {
@@ -170,19 +135,14 @@ impl ElectionWatcher<'_> {
         backoff: &mut Backoff,
     ) -> Result<Infallible, Stop> {
         let Self { session, election, .. } = *self;
-        let client = &session.client;
-        let path_lock = Some(session.watch_budget.lock_path(election).await);
         let permit = session.observing.acquire(self.config.session.timeout).await;
         let permit = permit.map_err(|_| Stop::Disconnected)?;
         session.yield_to_renewal().await;
+        let mut watch = ElectionWatch::new(session, election).await;
         let ticket = feed.begin_read();
         // Set the watch first, so that no change falls between it and the list. The heartbeat write makes our server
         // catch up, so the list includes every leadership won before now. A `sync` would not guarantee that: a deposed
         // ensemble leader answers it too.
-        let watching = client.clone();
-        let path = election.to_owned();
-        let set = async move { watching.watch(&path, zk::AddWatchMode::PersistentRecursive).await };
-        let mut watch = ElectionWatch { setting: Some(set.boxed()), watcher: None, path_lock };
         let (set, written) = join(watch.set(), session.write_heartbeat()).await;
         let watcher = set?;
         written?;
@@ -280,13 +240,10 @@ impl ElectionWatcher<'_> {
 
 impl Queue {
     fn apply(&mut self, election: &str, event: &zk::WatchedEvent) -> Result<(), Stop> {
-        let child = event.path.strip_prefix(election).map(|rest| rest.strip_prefix('/').unwrap_or(rest));
-        // Ignore deeper znodes: the watch is recursive, and this znode may be the root of other elections.
-        let child = child.filter(|child| !child.contains('/'));
-        match (event.event_type, child) {
+        match (event.event_type, election_watch::child(election, event)) {
             // No event follows a terminal state, and after any other state change everything is read again.
             (zk::EventType::Session, _) => return Err(Stop::Disconnected),
-            (zk::EventType::NodeCreated, Some(child)) if !child.is_empty() => {
+            (zk::EventType::NodeCreated, Some(child)) => {
                 self.children.insert(child.to_owned());
             }
             (zk::EventType::NodeDeleted, Some(child)) => {
@@ -299,58 +256,4 @@ impl Queue {
         }
         Ok(())
     }
-}
-
-/// Lists the queue: see [`Coordinator::candidates`](election_core::Coordinator::candidates).
-pub(crate) async fn candidates(
-    config: &Config,
-    sessions: &Sessions<Zk>,
-    path: &str,
-) -> Result<Vec<CandidateStatus>> {
-    let session = sessions.current(Operation::Observe).await?;
-    let listed = request_retry().retry_if(Error::is_retryable).run(|| list(&session, path));
-    tokio::select! {
-        loss @ Loss::Closed = session.state.ended() => Err(loss.during(Operation::Observe)),
-        listed = timeout(config.session.timeout, listed) => {
-            listed.unwrap_or_else(|_| Err(config.unanswered(Operation::Observe)))
-        }
-    }
-}
-
-/// Lists the queue, then reads each record. Fails with a retryable error if all of them were deleted in between.
-async fn list(session: &Session, path: &str) -> Result<Vec<CandidateStatus>> {
-    // Make our server catch up: after this write it has applied every transaction that was committed earlier.
-    session.write_heartbeat().await.map_err(|error| ClientError(Operation::Observe, error))?;
-    let queue = znode_name::queue(session.candidates(path).await?);
-    let reads = queue.into_iter().map(|name| read(session, path, name));
-    let mut reads = stream::iter(reads).buffered(RequestLimiter::DEFAULT);
-    let mut candidates = Vec::new();
-    let mut gone = false;
-    while let Some(read) = reads.next().await {
-        match read {
-            // The first record that still exists is the leader's.
-            Ok(Some(candidate)) if candidates.is_empty() => candidates.push(candidate),
-            Ok(Some(candidate)) => candidates.push(CandidateStatus::new(candidate.id, candidate.value, None)),
-            Ok(None) => {}
-            Err(zk::Error::NoNode) => gone = true,
-            Err(error) => return Err(ClientError(Operation::Observe, error).into()),
-        }
-    }
-    if gone && candidates.is_empty() {
-        Err(Error::new(Kind::Unavailable, Operation::Observe))
-    } else {
-        Ok(candidates)
-    }
-}
-
-/// Reads a record. `None` if the znode is not a candidate.
-async fn read(session: &Session, path: &str, name: String) -> Result<Option<CandidateStatus>, zk::Error> {
-    let permit = session.permit(&session.observing).await;
-    let read = session.client.get_data(&format!("{path}/{name}")).await;
-    permit.answered();
-    let (value, stat) = read?;
-    // A persistent sequential znode is not a candidate: see `record`.
-    let is_candidate = !znode_name::is_foreign(&name) || stat.ephemeral_owner != 0;
-    let token = FencingToken::new(stat.czxid.unsigned_abs());
-    Ok(is_candidate.then(|| CandidateStatus::new(znode_name::candidate_id(&name), value, Some(token))))
 }

@@ -1,4 +1,4 @@
-//! Tracks which records of a session belong to a live candidacy, and limits their total size.
+//! Tracks which records of a session belong to a live candidacy, finds their mailboxes, and limits their total size.
 //!
 //! A record without a candidacy would block its election for the lifetime of the session. We never leave one, but
 //! ZooKeeper 3.8.0 has been seen to lose a confirmed deletion: after a change of the ensemble's leader the record was
@@ -9,15 +9,15 @@
 //! that lists the paths of all its records. If that transaction is too large for the servers to read, they crash, and
 //! do so again on every restart (ZOOKEEPER-4306).
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use election_core::backend::Mutex;
+use election_core::backend::{Mailbox, Mutex};
 use election_core::{Error, Kind, Operation, Result};
 use rand::seq::IteratorRandom;
 
-use crate::znode_name;
+use crate::znode_name::{self, Guid};
 
 /// The limit on the total length of a session's record paths, in bytes. It is below the default `jute.maxbuffer` of
 /// 1,048,575. Servers read up to twice that, which leaves room for records that are still being deleted.
@@ -26,19 +26,26 @@ const MAX_PATH_BYTES: usize = 1_000_000;
 /// What a record adds to the close-session transaction besides its prefix: the ten-digit sequence and a length field.
 const RECORD_OVERHEAD: usize = 10 + 4;
 
-/// The records, identified by their paths without the sequence, which are known before the create.
+/// The records, identified by their guids, which are known before the create.
 #[derive(Default)]
 pub(crate) struct OwnRecords {
-    prefixes: Mutex<HashSet<Arc<str>>>,
+    records: Mutex<HashMap<Guid, Entry>>,
     bytes: AtomicUsize,
     /// The length of the client's chroot, which the servers prepend to every path.
     chroot: usize,
 }
 
+struct Entry {
+    /// The path without the sequence.
+    prefix: Arc<str>,
+    mailbox: Mailbox,
+}
+
 /// Keeps a record registered until it is dropped.
 pub(crate) struct Registration {
     records: Arc<OwnRecords>,
-    prefix: Arc<str>,
+    pub(crate) guid: Guid,
+    pub(crate) mailbox: Mailbox,
 }
 
 impl OwnRecords {
@@ -51,19 +58,27 @@ impl OwnRecords {
     /// # Errors
     ///
     /// `InvalidConfig` if the session's size limit would be exceeded.
-    pub(crate) fn register(self: &Arc<Self>, prefix: Arc<str>) -> Result<Registration> {
+    pub(crate) fn register(self: &Arc<Self>, guid: Guid, prefix: Arc<str>) -> Result<Registration> {
         let bytes = self.size(&prefix);
         let used = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.prefixes.lock().insert(prefix.clone());
+        let mailbox = Mailbox::default();
+        self.records.lock().insert(guid, Entry { prefix, mailbox: mailbox.clone() });
         // If the limit is exceeded, dropping this undoes the registration.
-        let registration = Registration { records: self.clone(), prefix };
+        let registration = Registration { records: self.clone(), guid, mailbox };
         if used <= MAX_PATH_BYTES { Ok(registration) } else { Err(limit_exceeded()) }
     }
 
     /// The election of a randomly chosen record.
     pub(crate) fn random_election(&self) -> Option<String> {
-        let prefix = self.prefixes.lock().iter().choose(&mut rand::rng()).cloned()?;
+        let prefix = self.records.lock().values().choose(&mut rand::rng())?.prefix.clone();
         prefix.rsplit_once('/').map(|(election, _)| election.to_owned())
+    }
+
+    /// Delivers a request to yield, unless its record is gone.
+    pub(crate) fn deliver(&self, to: Guid, request: String) {
+        if let Some(entry) = self.records.lock().get(&to) {
+            entry.mailbox.deliver(request);
+        }
     }
 
     fn size(&self, prefix: &str) -> usize {
@@ -72,14 +87,16 @@ impl OwnRecords {
 
     /// Whether this path is a candidate record that is not registered.
     pub(crate) fn is_stale(&self, path: &str) -> bool {
-        znode_name::without_sequence(path).is_some_and(|prefix| !self.prefixes.lock().contains(prefix))
+        let name = znode_name::without_sequence(path).and_then(|prefix| prefix.rsplit('/').next());
+        name.and_then(Guid::of).is_some_and(|guid| !self.records.lock().contains_key(&guid))
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.records.prefixes.lock().remove(&self.prefix);
-        self.records.bytes.fetch_sub(self.records.size(&self.prefix), Ordering::Relaxed);
+        if let Some(entry) = self.records.records.lock().remove(&self.guid) {
+            self.records.bytes.fetch_sub(self.records.size(&entry.prefix), Ordering::Relaxed);
+        }
     }
 }
 
@@ -97,10 +114,11 @@ mod tests {
     #[test]
     fn a_record_is_stale_unless_a_candidacy_holds_it() {
         let records = Arc::new(OwnRecords::default());
-        let prefix = "/election/e/_c_c8f31b9b-9c6d-4d0f-8d55-0e5d1c6f3a11-a-latch-";
+        let guid = Guid::random();
+        let prefix = format!("/election/e/_c_{guid}-a-latch-");
         let path = format!("{prefix}0000000042");
         assert!(records.is_stale(&path));
-        let registration = records.register(prefix.into()).unwrap();
+        let registration = records.register(guid, prefix.into()).unwrap();
         assert!(!records.is_stale(&path));
         drop(registration);
         assert!(records.is_stale(&path));
@@ -116,13 +134,14 @@ mod tests {
             let path = |i: usize| {
                 format!("{i:0width$}", width = MAX_PATH_BYTES / 100 - RECORD_OVERHEAD - chroot).into()
             };
-            let mut registrations: Vec<_> = (0..100).map(|i| records.register(path(i)).unwrap()).collect();
+            let mut registrations: Vec<_> =
+                (0..100).map(|i| records.register(Guid::random(), path(i)).unwrap()).collect();
             for _ in 0..2 {
-                let refused = records.register("x".into()).map(drop).unwrap_err();
+                let refused = records.register(Guid::random(), "x".into()).map(drop).unwrap_err();
                 assert!(refused.to_string().contains("another coordinator"), "{refused}");
             }
             registrations.pop();
-            records.register(path(100)).unwrap();
+            records.register(Guid::random(), path(100)).unwrap();
         }
     }
 }

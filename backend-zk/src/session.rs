@@ -15,9 +15,10 @@ use zookeeper_client as zk;
 
 use crate::config::Config;
 use crate::error::{ClientError, kind};
+use crate::mailbox;
 use crate::own_records::OwnRecords;
 use crate::watch_budget::WatchBudget;
-use crate::znode_name;
+use crate::znode_name::{self, SESSIONS};
 
 /// Renews the session, and proves the renewal before this one.
 pub(crate) async fn renew(session: &Session) -> Result<()> {
@@ -39,11 +40,12 @@ pub(crate) async fn renew(session: &Session) -> Result<()> {
     session.state.prove(last.sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
 }
 
-/// Looks after the session's records. Ends the session when the servers do, or when `foreign` finds one of another
-/// ensemble.
+/// Looks after the session's records, and delivers their requests to yield. Ends the session when the servers do, or
+/// when `foreign` finds one of another ensemble.
 pub(crate) async fn watch(session: &Arc<Session>, foreign: impl Future<Output = Error>) {
     let mut states = session.client.state_watcher();
-    tokio::pin!(foreign);
+    let requests = mailbox::receive(&session.client, &session.root, &session.own_records);
+    tokio::pin!(foreign, requests);
     let mut renewal = interval(session.timing.renew_every);
     let mut ttl = interval(session.timing.ttl);
     loop {
@@ -52,6 +54,7 @@ pub(crate) async fn watch(session: &Arc<Session>, foreign: impl Future<Output = 
                 tracing::error!(session = %session.client.session_id(), %error, "closing the ZooKeeper session");
                 return session.state.end(Loss::SessionExpired);
             }
+            never = &mut requests => match never {},
             state = states.changed() => match state {
                 zk::SessionState::SyncConnected => drop(tokio::spawn(session.clone().remove_stale_records())),
                 state if state.is_terminated() => return session.state.end(Loss::SessionExpired),
@@ -91,7 +94,7 @@ pub struct Session {
     pub(crate) timing: Timing,
     last_renewal: Mutex<Committed>,
     /// The heartbeat znode, `<root>/.sessions/<session id>`: an ephemeral znode that renewals write to. It cannot
-    /// collide with an election, because election names never begin with a dot.
+    /// collide with an election, because the names of users' elections never begin with a dot.
     heartbeat: String,
     root: String,
     acls: zk::Acls<'static>,
@@ -100,11 +103,13 @@ pub struct Session {
     /// Whether only we use the client. If so, any unregistered record of this session is stale.
     exclusive: bool,
     /// Limits the requests of joining and waiting candidates. A session's requests are served in order, so a renewal
-    /// queues behind all earlier ones; the three limiters bound that queue.
+    /// queues behind all earlier ones; the four limiters bound that queue.
     pub(crate) joining: Arc<RequestLimiter>,
     /// Limits deletes, separately, so that they do not queue behind thousands of joins.
     pub(crate) leaving: Arc<RequestLimiter>,
-    /// Limits the reads of observers.
+    /// Limits the loads and saves of leaders.
+    pub(crate) checkpointing: Arc<RequestLimiter>,
+    /// Limits the reads of observers, and requests to yield.
     pub(crate) observing: RequestLimiter,
     /// Whether a renewal is in progress. Other requests then wait: a renewal is two or more requests in sequence, and
     /// each would otherwise queue behind a new backlog.
@@ -161,7 +166,7 @@ impl Session {
     /// session is proven from the instant before it was requested.
     pub(crate) fn fresh(client: zk::Client, opening: Committed, config: &Config) -> Self {
         let timing = config.timing(client.session_timeout());
-        let heartbeat = format!("{}/.sessions/{:016x}", config.root, client.session_id().0);
+        let heartbeat = format!("{}/{SESSIONS}/{:016x}", config.root, client.session_id().0);
         let chroot = client.path().trim_end_matches('/').len();
         Self {
             client,
@@ -176,6 +181,7 @@ impl Session {
             exclusive: true,
             joining: Arc::default(),
             leaving: Arc::default(),
+            checkpointing: Arc::default(),
             observing: RequestLimiter::default(),
             renewing: watch::Sender::new(false),
         }
@@ -320,6 +326,11 @@ impl Session {
         Err(zk::Error::UnexpectedError(format!("{} keeps being created and deleted", self.heartbeat)))
     }
 
+    /// Makes the reads that follow linearizable. A `sync` would not: a deposed ensemble leader answers it too.
+    pub(crate) async fn catch_up(&self, operation: Operation) -> Result<()> {
+        self.write_heartbeat().await.map(drop).map_err(|error| ClientError(operation, error).into())
+    }
+
     /// Creates an election's znode and its parents. It is persistent and not a container: that costs a few bytes per
     /// election name ever used, and keeps the sequence counter from restarting.
     pub(crate) async fn create_election(&self, path: &str) -> Result<(), zk::Error> {
@@ -403,7 +414,8 @@ mod tests {
             paths.push((prefix.clone(), format!("{prefix}{sequence}")));
         }
         session.write_heartbeat().await?;
-        let _registration = session.own_records.register(paths[0].0.as_str().into())?;
+        let guid = znode_name::Guid::parse("c8f31b9b-9c6d-4d0f-8d55-0e5d1c6f3a11").context("no guid")?;
+        let _registration = session.own_records.register(guid, paths[0].0.as_str().into())?;
         session.clone().remove_stale_records().await;
         let left = session.client.list_children("/election/e").await?;
         assert_eq!(left.len(), 1, "{left:?}");
@@ -441,7 +453,7 @@ mod tests {
         });
         let left = left.await?;
         let held = left.first().context("the record that is held is gone, too")?;
-        anyhow::ensure!(held.key.contains("-held-"), "{held:?}");
+        anyhow::ensure!(held.key.contains("-held,"), "{held:?}");
         leadership.check()?;
         Ok(())
     }

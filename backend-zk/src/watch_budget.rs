@@ -15,7 +15,6 @@ use election_core::backend::{Mutex, check_held, depose};
 use election_core::{Error, Kind, LeadershipHandle, Operation, Result};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::OwnedMutexGuard;
 use zookeeper_client as zk;
 
 /// A leader gets a watch while all watched paths total at most this many bytes: about 300 watches.
@@ -24,21 +23,21 @@ const LEADER_LIMIT: usize = 32 * 1024;
 /// The same limit for waiting candidates: enough for about 500. It is higher, because a watch speeds up their takeover.
 const WAITER_LIMIT: usize = 80 * 1024;
 
-/// The same limit for observed elections.
+/// The same limit for observed elections. The rest of the frame has room for the one watch on the session's mailbox.
 const OBSERVER_LIMIT: usize = 120 * 1024;
 
 #[derive(Default)]
 pub(crate) struct WatchBudget {
     used: Arc<AtomicUsize>,
     unwatched: Mutex<HashMap<Arc<str>, LeadershipHandle>>,
-    /// One lock per observed election: see [`lock_path`](Self::lock_path).
+    /// One lock per observed election: see [`path_lock`](Self::path_lock).
     path_locks: Mutex<HashMap<String, Weak<PathLock>>>,
     /// The length of the client's chroot, which it prepends to every path when it restores its watches.
     chroot: usize,
 }
 
-/// Held while an election's znode is watched.
-type PathLock = tokio::sync::Mutex<()>;
+/// Held while a watch on an election's znode is being set or removed.
+pub(crate) type PathLock = tokio::sync::Mutex<()>;
 
 /// The share of the budget for one watch, returned on drop.
 pub(crate) struct WatchPermit {
@@ -93,21 +92,18 @@ impl WatchBudget {
         })
     }
 
-    /// Waits until there is no other watch on this election's znode. Setting one before the previous one is removed
-    /// causes a use-after-free in the client (zookeeper-client 0.11.2: `Depot::push_session` keeps the key of a
+    /// The lock that keeps requests to set and to remove a watch on this election's znode apart. If they overlap, they
+    /// cause a use-after-free in the client (zookeeper-client 0.11.2: `Depot::push_session` keeps the key of a
     /// request that it replaces; valgrind shows it).
-    pub(crate) async fn lock_path(&self, path: &str) -> OwnedMutexGuard<()> {
-        let path_lock = {
-            let mut path_locks = self.path_locks.lock();
-            path_locks.retain(|_, path_lock| path_lock.strong_count() > 0);
-            let known = path_locks.get(path).and_then(Weak::upgrade);
-            known.unwrap_or_else(|| {
-                let path_lock = Arc::default();
-                path_locks.insert(path.to_owned(), Arc::downgrade(&path_lock));
-                path_lock
-            })
-        };
-        path_lock.lock_owned().await
+    pub(crate) fn path_lock(&self, path: &str) -> Arc<PathLock> {
+        let mut path_locks = self.path_locks.lock();
+        path_locks.retain(|_, path_lock| path_lock.strong_count() > 0);
+        let known = path_locks.get(path).and_then(Weak::upgrade);
+        known.unwrap_or_else(|| {
+            let path_lock = Arc::default();
+            path_locks.insert(path.to_owned(), Arc::downgrade(&path_lock));
+            path_lock
+        })
     }
 
     /// Whether leaders should release their watches.

@@ -1,6 +1,6 @@
 //! The name of a candidate's znode, in the layout of Apache Curator's `LeaderLatch`.
 //!
-//! The name is `_c_<guid>-<candidate id>-latch-<sequence>`; Curator's own latches omit the id. Curator orders the
+//! The name is `_c_<guid>-<id and fields>-latch-<sequence>`; Curator's own latches omit the id. Curator orders the
 //! children by what follows the last `latch-` (`StandardLockInternalsDriver.standardFixForSorting`), and so do we, so
 //! both can share an election.
 //!
@@ -8,38 +8,71 @@
 //! counter. We count every ephemeral sequential child as part of the queue, so that we do not lead while a client of
 //! such a recipe holds its lock.
 //!
-//! A later version may append fields to the id: see [`record_id`].
+//! The id is followed by the field `,y`, which says that the owner receives requests to yield, and by the candidate's
+//! attributes. Earlier versions write no fields, and ignore them: see [`record_id`].
 
 use std::cmp::Ordering;
-use std::fmt::Write as _;
+use std::fmt;
 
 use election_core::backend::{check_record_format, log_due, record_id};
 use election_core::{CandidateId, Result};
 use rand::RngExt;
 
+/// The child of the root that holds the heartbeat znodes.
+pub(crate) const SESSIONS: &str = ".sessions";
+
+/// The child of the root that holds the checkpoints.
+pub(crate) const CHECKPOINTS: &str = ".checkpoints";
+
 const PROTECTED: &str = "_c_";
 const LATCH: &str = "latch-";
+const YIELDS: &str = "y";
 const GUID_LEN: usize = 36;
 
-/// Generates a record name without the sequence, which the server appends. Its 122 random bits identify the record
-/// after a lost create response.
-pub(crate) fn new_prefix(id: &CandidateId) -> String {
-    let mut bytes: [u8; 16] = rand::rng().random();
-    // A version 4 UUID, as Curator uses.
-    bytes[6] = bytes[6] & 0x0f | 0x40;
-    bytes[8] = bytes[8] & 0x3f | 0x80;
-    let mut name =
-        String::with_capacity(PROTECTED.len() + GUID_LEN + id.as_str().len() + 2 + LATCH.len() + 10);
-    name.push_str(PROTECTED);
-    for (i, byte) in bytes.iter().enumerate() {
-        if matches!(i, 4 | 6 | 8 | 10) {
-            name.push('-');
-        }
-        // Writing to a string cannot fail.
-        let _ = write!(name, "{byte:02x}");
+/// The 122 random bits that identify a record, also after a lost create response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Guid([u8; 16]);
+
+impl Guid {
+    pub(crate) fn random() -> Self {
+        let mut bytes: [u8; 16] = rand::rng().random();
+        // A version 4 UUID, as Curator uses.
+        bytes[6] = bytes[6] & 0x0f | 0x40;
+        bytes[8] = bytes[8] & 0x3f | 0x80;
+        Self(bytes)
     }
-    let _ = write!(name, "-{id}-{LATCH}");
-    name
+
+    /// The guid in the name of a record.
+    pub(crate) fn of(name: &str) -> Option<Self> {
+        Self::parse(name.strip_prefix(PROTECTED)?.get(..GUID_LEN)?)
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        u128::from_str_radix(&text.replace('-', ""), 16).ok().map(|number| Self(number.to_be_bytes()))
+    }
+}
+
+impl fmt::Display for Guid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (i, byte) in self.0.iter().enumerate() {
+            let separator = if matches!(i, 4 | 6 | 8 | 10) { "-" } else { "" };
+            write!(f, "{separator}{byte:02x}")?;
+        }
+        Ok(())
+    }
+}
+
+/// A record's name without the sequence, which the server appends.
+pub(crate) fn prefix(guid: Guid, id: &CandidateId, attributes: &str) -> String {
+    let separator = if attributes.is_empty() { "" } else { "," };
+    format!("{PROTECTED}{guid}-{id},{YIELDS}{separator}{attributes}-{LATCH}")
+}
+
+/// The guid and the attributes of a record whose owner receives requests to yield.
+pub(crate) fn receiver(name: &str) -> Option<(Guid, &str)> {
+    let mut fields = id_and_fields(name)?.splitn(3, ',').skip(1);
+    fields.next().filter(|field| *field == YIELDS)?;
+    Some((Guid::of(name)?, fields.next().unwrap_or_default()))
 }
 
 /// Strips the sequence from the path of a record in our layout. `None` for any other path.
@@ -213,13 +246,27 @@ mod tests {
     #[test]
     fn id_and_sequence_round_trip() {
         for candidate in ["worker-1", "latch-", "a-latch-9", "x"] {
-            let name = format!("{}0000000042", new_prefix(&id(candidate)));
+            let name = format!("{}0000000042", prefix(Guid::random(), &id(candidate), ""));
             assert_eq!(candidate_id(&name), candidate);
             assert_eq!(Sequence::of(&name), Some(Sequence(42)));
             // Curator sorts by what follows the last "latch-".
             assert_eq!(&name[name.rfind("latch-").unwrap() + 6..], "0000000042");
         }
-        assert_ne!(new_prefix(&id("a")), new_prefix(&id("a")));
+        assert_ne!(Guid::random(), Guid::random());
+    }
+
+    #[test]
+    fn only_a_marked_record_receives_requests() {
+        let guid = Guid::random();
+        for attributes in ["", "p=7", "p=7,y,latch"] {
+            let name = format!("{}0000000042", prefix(guid, &id("y"), attributes));
+            assert_eq!(receiver(&name), Some((guid, attributes)));
+            assert_eq!(candidate_id(&name), "y");
+        }
+        assert_eq!(receiver(CURATOR), None);
+        for id in ["y", "a,zone=eu"] {
+            assert_eq!(receiver(&format!("_c_{guid}-{id}-latch-0000000042")), None, "{id}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use common::{campaign, candidate, connect, elector, single, within};
-use election_core::{ElectorExt, Kind, LeadershipHandle, Loss};
+use election_core::{Coordinator, ElectorExt, Kind, LeadershipHandle, Loss};
 use futures::StreamExt;
 use futures::stream::iter;
 use testkit::need::{self, Tool};
@@ -48,6 +48,11 @@ async fn a_thousand_elections_share_one_session_and_its_renewals() {
     for leader in &leaders {
         leader.check().unwrap();
     }
+    let before = received(&zk).await;
+    assert_eq!(coordinator.leaders("many-").await.unwrap().len(), 1000);
+    let packets = received(&zk).await - before;
+    // Two requests, and two for each 128 elections. The slack is for pings and renewals.
+    assert!(packets <= 18 + 20, "TIMING: {packets} packets to list the leaders");
     let admin = zk.admin().await.unwrap();
     let record = admin.records(&format!("{}/many-17", common::ROOT)).await.unwrap().remove(0);
     assert!(admin.delete(&record.key).await.unwrap());
@@ -84,6 +89,25 @@ async fn a_campaign_is_one_request_and_a_resign_is_another() {
     println!("{least} packets for 100 cycles");
     // The slack is for pings and renewals.
     assert!((200..=220).contains(&least), "{least} packets for 100 cycles");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_save_is_one_request() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let coordinator = connect(&zk.authority(), 20_000).await;
+    let leader = campaign(&elector(&coordinator, "saved"), "a").await;
+    leader.save_checkpoint("warm-up").await.unwrap();
+    let before = received(&zk).await;
+    for _ in 0..100 {
+        leader.save_checkpoint("unchanged").await.unwrap();
+    }
+    let packets = received(&zk).await - before;
+    assert!(packets >= 100, "{packets} packets for 100 saves");
+    // The slack is for pings and renewals.
+    assert!(packets <= 120, "TIMING: {packets} packets for 100 saves");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

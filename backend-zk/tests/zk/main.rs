@@ -1,6 +1,7 @@
 //! Tests of the backend against real ZooKeeper servers. The load tests are a separate binary, `load`.
 
 mod cancel;
+mod checkpoint;
 #[path = "../common/mod.rs"]
 mod common;
 mod connect;
@@ -9,6 +10,7 @@ mod coordinator_lifetime;
 mod ensemble_identity;
 mod fence;
 mod foreign_znodes;
+mod listing;
 mod lost_records;
 mod observer_errors;
 mod observers;

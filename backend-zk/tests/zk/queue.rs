@@ -133,9 +133,10 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
         waiters.push(spawn_campaign(&elector(&waiting, &name), "waiter"));
         paths.extend(records(&admin, &name, 2).await.into_iter().map(|record| record.key));
     }
-    // Each leader watches its own record. Each waiter watches its own and the leader's.
+    // Each leader watches its own record. Each waiter watches its own and the leader's. Each of the two sessions
+    // watches its mailbox.
     within("the watches", async {
-        let all = format!("Total watches:{}", 3 * ELECTIONS);
+        let all = format!("Total watches:{}", 3 * ELECTIONS + 2);
         while !zk.four_letter_word(0, "wchs").await.unwrap().contains(&all) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -1,0 +1,263 @@
+//! An election's checkpoint: the persistent znode `<root>/.checkpoints/<election>`.
+//!
+//! Its data is the line `<format> <token>`, and then the value. A znode without data counts as never saved, so an
+//! administrator can create it beforehand, with an ACL of its own.
+
+use election_core::backend::Mutex;
+use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
+use zookeeper_client as zk;
+
+use crate::error::ClientError;
+use crate::listing;
+use crate::session::Session;
+use crate::znode_name::CHECKPOINTS;
+
+const FORMAT: &str = "1";
+
+/// What a record has last seen of its election's checkpoint.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) enum Seen {
+    #[default]
+    Nothing,
+    Absent,
+    Version(i32),
+}
+
+/// The checkpoint of one election, as one session reaches it.
+pub(crate) struct CheckpointNode<'a> {
+    session: &'a Session,
+    root: &'a str,
+    path: String,
+}
+
+impl<'a> CheckpointNode<'a> {
+    pub(crate) fn new(session: &'a Session, root: &'a str, election: &str) -> Self {
+        Self { session, root, path: format!("{root}/{CHECKPOINTS}/{election}") }
+    }
+
+    /// Reads it linearizably.
+    pub(crate) async fn load(&self) -> Result<(Checkpoint, Seen)> {
+        self.session.catch_up(Operation::Checkpoint).await?;
+        match self.session.client.get_data(&self.path).await {
+            Ok((data, stat)) => Ok((decode(&self.path, &data)?, Seen::Version(stat.version))),
+            Err(zk::Error::NoNode) => Ok((Checkpoint::default(), Seen::Absent)),
+            Err(error) => Err(self.failed(error)),
+        }
+    }
+
+    /// Writes it, in a transaction that checks that the leader's `record` exists, and that the version is the one `seen`.
+    ///
+    /// A record that has led leads for as long as it exists. Each save raises the version, so no request that was sent
+    /// before it takes effect after it. The sequence number of a save is therefore not needed.
+    pub(crate) async fn save(
+        &self,
+        record: &str,
+        seen: &Mutex<Seen>,
+        token: FencingToken,
+        value: &[u8],
+    ) -> Result<()> {
+        use zk::CheckWriteError::{CheckFailed, OperationFailed};
+        let data = [format!("{FORMAT} {token}\n").as_bytes(), value].concat();
+        loop {
+            // Forgotten until the response has come.
+            let last = std::mem::take(&mut *seen.lock());
+            let version = match last {
+                Seen::Nothing => self.version().await?,
+                Seen::Absent => None,
+                Seen::Version(version) => Some(version),
+            };
+            match self.write(record, version, &data).await {
+                Ok(version) => {
+                    *seen.lock() = Seen::Version(version);
+                    return Ok(());
+                }
+                Err(CheckFailed { source: zk::Error::NoNode }) => {
+                    return Err(Error::new(Kind::NotLeader, Operation::Checkpoint));
+                }
+                Err(OperationFailed { source: zk::Error::NoNode, .. }) if version.is_none() => {
+                    self.create_parent().await.map_err(|error| self.failed(error))?;
+                }
+                // A save that had no response has taken effect, or an administrator has changed the znode.
+                Err(OperationFailed {
+                    source: zk::Error::BadVersion | zk::Error::NodeExists | zk::Error::NoNode,
+                    ..
+                }) => {}
+                Err(error) => return Err(self.failed(error.into())),
+            }
+        }
+    }
+
+    /// Deletes it, unless the election with the znode `election` has candidates.
+    pub(crate) async fn remove(&self, election: &str) -> Result<bool> {
+        let client = &self.session.client;
+        self.session.catch_up(Operation::Checkpoint).await?;
+        loop {
+            let version = self.version().await?;
+            let before_listing = client.check_stat(election).await;
+            let before_listing = before_listing.map_err(|error| ClientError(Operation::Checkpoint, error))?;
+            if !listing::queue(self.session, election).await?.is_empty() {
+                return Ok(false);
+            }
+            if version.is_none() {
+                return Ok(true);
+            }
+            // Each join writes to the election's znode, so this fails if a candidate has joined since the listing.
+            let removed = async {
+                let mut write = client.new_multi_writer();
+                if let Some(stat) = before_listing {
+                    write.add_check_version(election, stat.version)?;
+                } else {
+                    // A transaction has no other way to check that a znode is absent.
+                    write.add_create(
+                        election,
+                        b"",
+                        &zk::CreateMode::Persistent.with_acls(self.session.acls()),
+                    )?;
+                    write.add_delete(election, None)?;
+                }
+                write.add_delete(&self.path, version)?;
+                write.commit().await.map_err(zk::Error::from)
+            };
+            match removed.await {
+                Ok(_) => return Ok(true),
+                Err(zk::Error::BadVersion | zk::Error::NodeExists | zk::Error::NoNode) => {}
+                Err(error) => return Err(self.failed(error)),
+            }
+        }
+    }
+
+    /// The version at our server, which may lag. `None` if the znode is absent.
+    async fn version(&self) -> Result<Option<i32>> {
+        let stat = self.session.client.check_stat(&self.path).await.map_err(|error| self.failed(error))?;
+        Ok(stat.map(|stat| stat.version))
+    }
+
+    /// Replaces `version`, or creates the znode. Returns the new version.
+    async fn write(
+        &self,
+        record: &str,
+        version: Option<i32>,
+        data: &[u8],
+    ) -> Result<i32, zk::CheckWriteError> {
+        let mut write = self.session.client.new_check_writer(record, None)?;
+        if version.is_some() {
+            write.add_set_data(&self.path, data, version)?;
+        } else {
+            write.add_create(&self.path, data, &zk::CreateMode::Persistent.with_acls(self.session.acls()))?;
+        }
+        Ok(match &write.commit().await?[..] {
+            [zk::MultiWriteResult::SetData { stat }] => stat.version,
+            _ => 0,
+        })
+    }
+
+    /// Creates `<root>/.checkpoints` with the ACL of the root. Our own would lock out the other users of a shared root,
+    /// and an open one would let any client delete checkpoints.
+    async fn create_parent(&self) -> Result<(), zk::Error> {
+        let client = &self.session.client;
+        let of_root = match client.get_acl(self.root).await {
+            Err(zk::Error::NoAuth) => Vec::new(),
+            read => read?.0,
+        };
+        // Without the permission `admin`, servers show an `x` in place of each digest.
+        let is_masked = |acl: &zk::Acl| acl.scheme() == "digest" && acl.id().ends_with(":x");
+        let is_known = !of_root.is_empty() && !of_root.iter().any(is_masked);
+        let acls = if is_known { zk::Acls::new(&of_root) } else { self.session.acls() };
+        client
+            .mkdir(&format!("{}/{CHECKPOINTS}", self.root), &zk::CreateMode::Persistent.with_acls(acls))
+            .await
+    }
+
+    fn failed(&self, error: zk::Error) -> Error {
+        failed(self.root, &self.path, error)
+    }
+}
+
+/// Lists the elections that have a checkpoint.
+pub(crate) async fn elections(session: &Session, root: &str) -> Result<Vec<ElectionName>> {
+    session.catch_up(Operation::Checkpoint).await?;
+    let parent = format!("{root}/{CHECKPOINTS}");
+    match session.client.list_children(&parent).await {
+        Ok(names) => Ok(names.iter().filter_map(|name| ElectionName::new(name).ok()).collect()),
+        Err(zk::Error::NoNode) => Ok(Vec::new()),
+        Err(error) => Err(failed(root, &parent, error)),
+    }
+}
+
+fn failed(root: &str, path: &str, error: zk::Error) -> Error {
+    let is_denied = error == zk::Error::NoAuth;
+    let error = Error::from(ClientError(Operation::Checkpoint, error));
+    if !is_denied {
+        return error;
+    }
+    error.with_message(format!(
+        "these credentials are denied access to {path}, and nothing was changed: create {root}/{CHECKPOINTS} if it is \
+         missing, and let them create, read, write and delete there and in its children"
+    ))
+}
+
+fn decode(path: &str, data: &[u8]) -> Result<Checkpoint> {
+    if data.is_empty() {
+        return Ok(Checkpoint::default());
+    }
+    let parse = || {
+        let end = data.iter().position(|byte| *byte == b'\n')?;
+        let mut fields = str::from_utf8(&data[..end]).ok()?.split(' ');
+        fields.next().filter(|format| *format == FORMAT)?;
+        // A later version may add fields.
+        let token = FencingToken::new(fields.next()?.parse().ok()?);
+        Some(Checkpoint::new(data[end + 1..].to_vec(), token))
+    };
+    parse().ok_or_else(|| {
+        Error::new(Kind::Unexpected, Operation::Checkpoint).with_message(format!(
+            "{path} does not begin with the line `{FORMAT} TOKEN`, as a checkpoint of format {FORMAT} does: upgrade this \
+             process if a later version saved it, and otherwise correct or delete the znode"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::Context;
+    use election_core::backend::leader_record;
+    use election_core::{Candidate, Coordinator};
+    use testkit::need::{self, Tool};
+    use testkit::zk::Zk;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_late_duplicate_of_a_save_changes_nothing() -> anyhow::Result<()> {
+        if !need::has(Tool::ZooKeeper) {
+            return Ok(());
+        }
+        let server = Zk::single().await?;
+        let coordinator =
+            crate::ZkCoordinator::connect(format!("zk://{}?ttl=40s", server.authority()).parse()?).await?;
+        let leadership = coordinator.elector("e")?.campaign(Candidate::new("a")?).await?;
+        let record = leader_record::<crate::Zk>(&leadership)?;
+        let session = record.session.upgrade().context("no session")?;
+        let own = record.own().context("no record")?;
+        for value in ["first", "second", "third"] {
+            leadership.save_checkpoint(value).await?;
+        }
+        let node = CheckpointNode::new(&session, "/election", "e");
+        // The requests of the first two saves.
+        for version in [None, Some(0)] {
+            node.write(&own.path, version, b"1 1\nlate").await.unwrap_err();
+        }
+        assert_eq!(leadership.load_checkpoint().await?.value, "third");
+        Ok(())
+    }
+
+    #[test]
+    fn unknown_fields_are_ignored_and_another_format_is_an_error() {
+        let saved = Checkpoint::new(&b"a\nb"[..], FencingToken::new(7));
+        assert_eq!(decode("/c", b"1 7\na\nb").unwrap(), saved);
+        assert_eq!(decode("/c", b"1 7 later\na\nb").unwrap(), saved);
+        assert_eq!(decode("/c", b"").unwrap(), Checkpoint::default());
+        for data in ["2 7\na", "1\na", "1 7", "by hand"] {
+            assert_eq!(decode("/c", data.as_bytes()).unwrap_err().kind(), Kind::Unexpected, "{data}");
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Reads of more than one leader: an election's queue, a watch of it, and the leaders of many elections.
+
+use std::collections::BTreeMap;
+
+use election_core::backend::RequestLimiter;
+use election_core::{CandidateStatus, ElectionName, Error, FencingToken, Kind, Leader, Operation, Result};
+use futures::{StreamExt, stream};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use zookeeper_client as zk;
+
+use crate::config::Config;
+use crate::election_watch::{self, ElectionWatch};
+use crate::error::ClientError;
+use crate::session::{Session, request_retry};
+use crate::{mailbox, znode_name};
+
+/// How many znodes one request reads. With the longest names it has about 60 KiB, and servers drop the connection at a
+/// request above `jute.maxbuffer`, by default 1 MiB. Neither they nor this client limit the response.
+const BATCH: usize = 128;
+
+/// Lists the queue, then reads each record. Fails with a retryable error if all of them were deleted in between.
+pub(crate) async fn queue(session: &Session, path: &str) -> Result<Vec<CandidateStatus>> {
+    session.catch_up(Operation::Observe).await?;
+    let queue = znode_name::queue(session.candidates(path).await?);
+    let reads = queue.into_iter().map(|name| read(session, path, name));
+    let mut reads = stream::iter(reads).buffered(RequestLimiter::DEFAULT);
+    let mut candidates = Vec::new();
+    let mut gone = false;
+    while let Some(read) = reads.next().await {
+        match read {
+            Ok(Some(mut candidate)) => {
+                // The first record that still exists is the leader's.
+                candidate.token.take_if(|_| !candidates.is_empty());
+                candidates.push(candidate);
+            }
+            Ok(None) => {}
+            Err(zk::Error::NoNode) => gone = true,
+            Err(error) => return Err(failed(error)),
+        }
+    }
+    if gone && candidates.is_empty() {
+        Err(Error::new(Kind::Unavailable, Operation::Observe))
+    } else {
+        Ok(candidates)
+    }
+}
+
+async fn read(session: &Session, path: &str, name: String) -> Result<Option<CandidateStatus>, zk::Error> {
+    let permit = session.permit(&session.observing).await;
+    let read = session.client.get_data(&format!("{path}/{name}")).await;
+    permit.answered();
+    let (value, stat) = read?;
+    Ok(status(&name, value, &stat))
+}
+
+/// A record, with the token that it has if it leads. `None` if the znode is not a candidate.
+fn status(name: &str, value: Vec<u8>, stat: &zk::Stat) -> Option<CandidateStatus> {
+    // A persistent sequential znode is not a candidate.
+    if znode_name::is_foreign(name) && stat.ephemeral_owner == 0 {
+        return None;
+    }
+    let token = FencingToken::new(stat.czxid.unsigned_abs());
+    let status = CandidateStatus::new(znode_name::candidate_id(name), value, Some(token));
+    Some(match znode_name::receiver(name) {
+        Some((guid, attributes)) => status.with_key(mailbox::key(stat.ephemeral_owner, guid), attributes),
+        None => status,
+    })
+}
+
+/// Notifies `changed` of each change to the records of an election, until the connection breaks.
+pub(crate) async fn watch_queue(
+    config: &Config,
+    session: &Session,
+    path: &str,
+    changed: &Notify,
+) -> Result<()> {
+    let _budget = session.watch_budget.for_observers(path)?;
+    let established = async {
+        // A request that the client has queued would keep the session open.
+        let mut states = session.client.state_watcher();
+        while states.state() != zk::SessionState::SyncConnected {
+            states.changed().await;
+        }
+        let permit = session.permit(&session.observing).await;
+        let mut watch = ElectionWatch::new(session, path).await;
+        watch.set().await.map_err(failed)?;
+        permit.answered();
+        Ok::<_, Error>(watch)
+    };
+    let established = timeout(config.session.timeout, established).await;
+    let mut watch = established.map_err(|_| config.unanswered(Operation::Observe))??;
+    let watcher = watch.set().await.map_err(failed)?;
+    changed.notify_one();
+    loop {
+        match timeout(session.timing.ttl * 3, watcher.changed()).await {
+            Ok(event) if event.event_type == zk::EventType::Session => return Ok(()),
+            Ok(event) if election_watch::child(path, &event).is_some() => changed.notify_one(),
+            Ok(_) => {}
+            // Poll for permission errors: servers silently stop sending events to a client that loses read access.
+            Err(_) => match session.client.list_children(path).await {
+                Ok(_) | Err(zk::Error::NoNode) => {}
+                Err(error) => return Err(failed(error)),
+            },
+        }
+    }
+}
+
+/// Reads the leaders of the elections whose names begin with `prefix`: two requests, and two more for each [`BATCH`].
+/// Elections that these credentials may not read are left out, because users can share a root.
+pub(crate) async fn leaders(
+    session: &Session,
+    root: &str,
+    prefix: &str,
+) -> Result<BTreeMap<ElectionName, Leader>> {
+    session.catch_up(Operation::Observe).await?;
+    let mut elections = session.candidates(root).await?;
+    elections.retain(|name| name.starts_with(prefix));
+    let elections: Vec<_> = elections.iter().filter_map(|name| ElectionName::new(name).ok()).collect();
+    let mut leaders = BTreeMap::new();
+    for batch in elections.chunks(BATCH) {
+        let firsts = first_records(session, root, batch).await?;
+        let mut reader = session.client.new_multi_reader();
+        for (election, name) in &firsts {
+            reader.add_get_data(&format!("{root}/{election}/{name}")).map_err(failed)?;
+        }
+        for ((election, name), read) in firsts.into_iter().zip(commit(session, reader).await?) {
+            let first = match read {
+                zk::MultiReadResult::Data { data, stat } => status(&name, data, &stat),
+                zk::MultiReadResult::Error { err: zk::Error::NoAuth } => continue,
+                _ => None,
+            };
+            let first = match first {
+                Some(first) => Some(first),
+                // It has just been deleted, or is not a candidate. Another record may lead.
+                None => {
+                    let path = format!("{root}/{election}");
+                    request_retry().run(|| queue(session, &path)).await?.into_iter().next()
+                }
+            };
+            if let Some(CandidateStatus { id, value, token: Some(token), .. }) = first {
+                leaders.insert(election.clone(), Leader::new(id, value, token));
+            }
+        }
+    }
+    Ok(leaders)
+}
+
+/// The name of the first record of each election that has one.
+async fn first_records<'a>(
+    session: &Session,
+    root: &str,
+    elections: &'a [ElectionName],
+) -> Result<Vec<(&'a ElectionName, String)>> {
+    let mut reader = session.client.new_multi_reader();
+    for election in elections {
+        reader.add_get_children(&format!("{root}/{election}")).map_err(failed)?;
+    }
+    let mut firsts = Vec::new();
+    for (election, read) in elections.iter().zip(commit(session, reader).await?) {
+        match read {
+            zk::MultiReadResult::Children { children } => {
+                firsts.extend(znode_name::first(&children).map(|name| (election, name.to_owned())));
+            }
+            zk::MultiReadResult::Error { err } if !matches!(err, zk::Error::NoNode | zk::Error::NoAuth) => {
+                return Err(failed(err));
+            }
+            _ => {}
+        }
+    }
+    Ok(firsts)
+}
+
+async fn commit(session: &Session, mut reader: zk::MultiReader<'_>) -> Result<Vec<zk::MultiReadResult>> {
+    let permit = session.permit(&session.observing).await;
+    let read = reader.commit().await;
+    permit.answered();
+    read.map_err(failed)
+}
+
+fn failed(error: zk::Error) -> Error {
+    ClientError(Operation::Observe, error).into()
+}

@@ -1,0 +1,175 @@
+//! Checkpoints: their znodes and ACLs, lost responses, and what only the servers can refuse.
+
+use crate::common::{ROOT, campaign, connect, elector, open, records, single, successor, within};
+use election_core::{Checkpoint, Coordinator, Kind};
+use election_zk::{Config, ZkCoordinator};
+use testkit::need::{self, Tool};
+use testkit::proxy::{Direction, Proxy};
+use testkit::zk::ZkAdmin;
+use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
+
+const CHECKPOINTS: &str = "/election/.checkpoints";
+
+async fn stored(admin: &ZkAdmin, path: &str) -> String {
+    String::from_utf8(admin.client().get_data(path).await.unwrap().0).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let admin = zk.admin().await.unwrap();
+    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
+    let coordinator = connect(&proxy.endpoint(), 40_000).await;
+    let leader = campaign(&elector(&coordinator, "e"), "a").await;
+    leader.save_checkpoint("kept").await.unwrap();
+    let record = records(&admin, "e", 1).await.remove(0);
+
+    // The leader hears neither of the deletion nor of the outcome, so wait for the transaction at the server.
+    proxy.sever_one_way(Direction::ToClient);
+    admin.delete(&record.key).await.unwrap();
+    let transactions = async || {
+        let status = zk.four_letter_word(0, "srvr").await.unwrap();
+        status.lines().find(|line| line.starts_with("Zxid")).unwrap().to_owned()
+    };
+    let before = transactions().await;
+    let arrived = async {
+        while transactions().await == before {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    };
+    tokio::select! {
+        saved = leader.save_checkpoint("deposed") => assert!(saved.is_err()),
+        () = within("the save", arrived) => {}
+    }
+    let found = stored(&admin, &format!("{CHECKPOINTS}/e")).await;
+    assert_eq!(found, format!("1 {}\nkept", leader.token()), "SAFETY BROKEN: a deposed leader has saved");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn saves_go_on_after_a_lost_response_and_after_a_deletion() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let admin = zk.admin().await.unwrap();
+    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
+    let coordinator = connect(&proxy.endpoint(), 40_000).await;
+    let leader = campaign(&elector(&coordinator, "e"), "a").await;
+    let path = format!("{CHECKPOINTS}/e");
+    leader.save_checkpoint("first").await.unwrap();
+
+    proxy.sever_one_way(Direction::ToClient);
+    let lose_the_response = within("the save", async {
+        while !stored(&admin, &path).await.ends_with("second") {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+        proxy.cut().await.unwrap();
+        proxy.heal().await.unwrap();
+    });
+    let (saved, ()) = tokio::join!(leader.save_checkpoint("second"), lose_the_response);
+    saved.unwrap();
+
+    admin.delete_all(CHECKPOINTS).await.unwrap();
+    leader.save_checkpoint("third").await.unwrap();
+    assert_eq!(coordinator.checkpoint("e").await.unwrap(), Checkpoint::new("third", leader.token()));
+    // ZooKeeper cannot know that it has forgotten a save.
+    admin.delete(&path).await.unwrap();
+    assert_eq!(leader.load_checkpoint().await.unwrap(), Checkpoint::default());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let admin = zk.admin_as("admin", "secret").await.unwrap();
+    admin.create(CHECKPOINTS, b"").await.unwrap();
+    admin.protect(CHECKPOINTS).await.unwrap();
+    let coordinator = connect(&zk.authority(), 20_000).await;
+    let elector = elector(&coordinator, "e");
+    let leader = campaign(&elector, "a").await;
+    let denied = leader.save_checkpoint("first").await.unwrap_err();
+    assert_eq!(denied.kind(), Kind::PermissionDenied, "{denied}");
+    assert!(denied.to_string().contains(&format!("create {CHECKPOINTS} if it is missing")), "{denied}");
+
+    let remedy = Permission::CREATE | Permission::READ | Permission::WRITE | Permission::DELETE;
+    admin.client().set_acl(CHECKPOINTS, &[Acl::new(remedy, AuthId::anyone())], None).await.unwrap();
+    leader.save_checkpoint("first").await.unwrap();
+
+    // An unreadable checkpoint is not an empty one.
+    let path = format!("{CHECKPOINTS}/e");
+    admin.protect(&path).await.unwrap();
+    let waiting = successor(&elector, "b");
+    leader.resign().await.unwrap();
+    let leader = within("its turn", waiting).await.unwrap();
+    assert_eq!(leader.load_checkpoint().await.unwrap_err().kind(), Kind::PermissionDenied);
+    assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), Kind::PermissionDenied);
+    admin.client().set_acl(&path, &Acls::anyone_all(), None).await.unwrap();
+    assert_eq!(leader.load_checkpoint().await.unwrap().value, "first");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn checkpoints_are_as_open_as_their_root() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let stranger = zk.admin().await.unwrap();
+    let save = async |user: &str, root: &str| {
+        let coordinator = open(&format!("zk://{user}:secret@{}?ttl=20s&root={root}", zk.authority())).await;
+        let leader = campaign(&elector(&coordinator, user), "a").await;
+        leader.save_checkpoint(user.to_owned()).await.unwrap();
+        assert_eq!(leader.load_checkpoint().await.unwrap().value, user);
+        coordinator
+    };
+    stranger.create(ROOT, b"").await.unwrap();
+    save("alice", ROOT).await;
+    let bob = save("bob", ROOT).await;
+    assert_eq!(bob.checkpoint("alice").await.unwrap_err().kind(), Kind::PermissionDenied);
+
+    // With and without the permission to read the digests in the root's ACL.
+    let bob = zk.admin_as("bob", "secret").await.unwrap();
+    let ordinary = Permission::CREATE | Permission::READ | Permission::WRITE | Permission::DELETE;
+    for (root, permission) in [("/owned", Permission::ALL), ("/granted", ordinary)] {
+        let acl = [Acl::new(permission, AuthId::authed())];
+        bob.client().create(root, b"", &CreateMode::Persistent.with_acls(Acls::new(&acl))).await.unwrap();
+        save("bob", root).await;
+        stranger.delete(&format!("{root}/.checkpoints/bob")).await.unwrap_err();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_checkpoint_is_saved_listed_and_removed_under_a_chroot() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let admin = zk.admin().await.unwrap();
+    admin.create("/chroot", b"").await.unwrap();
+    let config: Config = format!("zk://{}?ttl=20s", zk.authority()).parse().unwrap();
+    let ttl = config.session.ttl;
+    let config = config.with_clients(move |servers| async move {
+        Client::connector().with_session_timeout(ttl).connect(&format!("{servers}/chroot")).await
+    });
+    let coordinator = ZkCoordinator::connect(config).await.unwrap();
+    // Servers delete an empty election that Curator has created.
+    for is_deleted in [false, true] {
+        let leader = campaign(&elector(&coordinator, "e"), "a").await;
+        leader.save_checkpoint("value").await.unwrap();
+        assert!(stored(&admin, &format!("/chroot{CHECKPOINTS}/e")).await.ends_with("value"));
+        assert_eq!(coordinator.leaders("").await.unwrap()["e"].token, leader.token());
+        assert_eq!(coordinator.remove_checkpoint("e").await.unwrap_err().kind(), Kind::Refused);
+        leader.resign().await.unwrap();
+        if is_deleted {
+            admin.delete("/chroot/election/e").await.unwrap();
+        }
+        assert_eq!(coordinator.elections().await.unwrap().len(), 1);
+        coordinator.remove_checkpoint("e").await.unwrap();
+        assert!(admin.records(&format!("/chroot{CHECKPOINTS}")).await.unwrap().is_empty());
+        assert_eq!(admin.client().check_stat("/chroot/election/e").await.unwrap().is_none(), is_deleted);
+    }
+}
