@@ -1,0 +1,477 @@
+-- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 2.
+-- Run this in one transaction. It creates the schema, or migrates one of format 1, also while processes of either
+-- format use it, and can be run again. The database's clock never decides who leads.
+
+-- The tables of format 1.
+DO $$ BEGIN
+    -- CREATE SCHEMA IF NOT EXISTS would need the right to create schemas even if this one exists.
+    IF to_regnamespace('@schema@') IS NULL THEN CREATE SCHEMA @schema@; END IF;
+    IF to_regclass('@schema@.cluster') IS NOT NULL THEN RETURN; END IF;
+    -- They may be an application's, and would be replaced below.
+    IF coalesce(to_regproc('@schema@.timeline'), to_regproc('@schema@.epoch'), to_regproc('@schema@.notify')) IS NOT NULL THEN
+        RAISE 'the schema @schema@ has a function named timeline, epoch or notify' USING ERRCODE = '42723';
+    END IF;
+
+    -- One row. The epoch is epoch_offset + timeline. After restoring a backup, raise epoch_offset.
+    CREATE TABLE @schema@.cluster (
+        singleton    boolean PRIMARY KEY DEFAULT true CHECK (singleton),
+        system_id    bigint NOT NULL,  -- system_id and timeline: as of the last session that was opened
+        timeline     bigint NOT NULL,
+        epoch_offset bigint NOT NULL,
+        open_epoch   bigint NOT NULL,  -- leaders are elected only while this is the current epoch
+        -- The longest TTL of any session, and so the wait before a new epoch is opened. It can be raised at any time.
+        -- Lower it only while no process is connected: a wait that is shorter than a session's TTL allows two leaders.
+        max_ttl_ms   bigint NOT NULL
+    );
+
+    -- A session is live if it has not ended and belongs to the current epoch.
+    CREATE TABLE @schema@.sessions (
+        id       bigint PRIMARY KEY,  -- random: a sequence could repeat after a failover
+        epoch    bigint NOT NULL,
+        ttl_ms   bigint NOT NULL,
+        renewals bigint NOT NULL DEFAULT 0,
+        ended    boolean NOT NULL DEFAULT false
+    ) WITH (fillfactor = 50);
+
+    -- The queues, in token order. A row without a token is a tombstone: see withdraw().
+    CREATE TABLE @schema@.candidates (
+        session  bigint NOT NULL REFERENCES @schema@.sessions ON DELETE CASCADE,
+        serial   bigint NOT NULL,
+        election text COLLATE "C",
+        token    bigint,
+        id       text,
+        value    bytea,
+        version  bigint NOT NULL DEFAULT 0,  -- of the value
+        ended    boolean NOT NULL DEFAULT false,
+        PRIMARY KEY (session, serial)
+    );
+    CREATE INDEX ON @schema@.candidates (election, token);
+
+    -- The low 44 bits of a token; the epoch is above them. With a cache, the numbers would not be in order.
+    CREATE SEQUENCE @schema@.numbers MAXVALUE 17592186044415 CACHE 1;
+END $$;
+
+-- Renewals queue behind a request for these locks, so it does not wait for a long fenced transaction.
+DO $$
+DECLARE
+    _lock_timeout text := current_setting('lock_timeout');
+BEGIN
+    IF NOT (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = '@schema@.cluster'::regclass) THEN
+        RAISE 'only the owner of the tables of the schema @schema@ can migrate it' USING ERRCODE = 'EL007';
+    END IF;
+    FOR attempt IN 1..4 LOOP
+        BEGIN
+            PERFORM set_config('lock_timeout', '100ms', true);
+            LOCK @schema@.cluster, @schema@.sessions;
+            PERFORM set_config('lock_timeout', _lock_timeout, true);
+            RETURN;
+        EXCEPTION WHEN lock_not_available THEN
+            PERFORM pg_sleep(0.05);
+        END;
+    END LOOP;
+    RAISE 'open transactions hold the tables of the schema @schema@' USING ERRCODE = 'EL006';
+END $$;
+
+-- The columns of format 2. It has no new table, which would need new grants.
+ALTER TABLE @schema@.cluster
+    ADD IF NOT EXISTS sequence_file bigint,  -- of `numbers`, as of the last session that was opened
+    ADD IF NOT EXISTS started timestamptz,   -- of the server that got the last request; NULL before the first
+    ADD IF NOT EXISTS addresses text[] NOT NULL DEFAULT '{}',  -- of that server, at which sessions were opened
+    ADD IF NOT EXISTS timed_epoch bigint,    -- this epoch may be opened after left_ms: see save_timers()
+    ADD IF NOT EXISTS left_ms bigint;
+ALTER TABLE @schema@.sessions
+    ADD IF NOT EXISTS renewed timestamptz NOT NULL DEFAULT now(),  -- see is_overdue()
+    ADD IF NOT EXISTS timed_renewals bigint,  -- with this counter, the session expires after left_ms: see save_timers()
+    ADD IF NOT EXISTS left_ms bigint,
+    ADD IF NOT EXISTS listens boolean NOT NULL DEFAULT true,  -- listens and observes: see subscribe()
+    ADD IF NOT EXISTS observes text[];
+
+-- Returns 0 if a primary does not tell its timeline, as is reported of Amazon Aurora. Fails on a standby.
+CREATE OR REPLACE FUNCTION @schema@.timeline() RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+    -- Not pg_control_checkpoint(), which still shows the old timeline after a promotion.
+    RETURN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint;
+EXCEPTION WHEN object_not_in_prerequisite_state OR feature_not_supported THEN
+    IF pg_is_in_recovery() THEN RAISE; END IF;
+    RETURN 0;
+END $$;
+
+-- If the row is missing although tokens were issued, the table was emptied, and a leader may still be valid.
+INSERT INTO @schema@.cluster (system_id, timeline, epoch_offset, open_epoch, max_ttl_ms)
+SELECT s.system_identifier, t, greatest(t, 1) - t, CASE WHEN n.is_called THEN 0 ELSE greatest(t, 1) END,
+       @max_ttl_ms@ FROM pg_control_system() s, @schema@.timeline() t, @schema@.numbers n
+ON CONFLICT DO NOTHING;
+UPDATE @schema@.cluster SET sequence_file = pg_relation_filenode('@schema@.numbers') WHERE sequence_file IS NULL;
+
+-- A notification only saves its receiver the wait for the next poll. But PostgreSQL commits the transactions that notify
+-- one at a time, and fails them if the queue is full, which all databases share. So few are sent.
+CREATE OR REPLACE FUNCTION @schema@.notify() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    _election text := coalesce(OLD.election, NEW.election);
+    _is_awaited boolean;
+BEGIN
+    IF coalesce(OLD.token, NEW.token) IS NULL THEN
+        RETURN NULL;
+    ELSIF TG_OP = 'INSERT' OR current_setting('election.queue_is_locked', true) = 'on' THEN
+        -- The row's owner knows, and no join or subscription is under way.
+        _is_awaited := EXISTS (
+            SELECT FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
+            WHERE c.election = _election AND c.token > OLD.token AND s.listens
+        ) OR EXISTS (
+            SELECT FROM @schema@.sessions s WHERE s.listens AND coalesce(_election = ANY (s.observes), true));
+    ELSE
+        _is_awaited := EXISTS (SELECT FROM @schema@.sessions s WHERE s.listens);
+    END IF;
+    IF _is_awaited AND pg_notification_queue_usage() < 0.5 THEN
+        PERFORM pg_notify(TG_TABLE_SCHEMA, _election || ' ' || coalesce(OLD.token, 0));
+    END IF;
+    RETURN NULL;
+END $$;
+DO $$ BEGIN
+    IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = '@schema@.candidates'::regclass AND tgname = 'notify') THEN
+        CREATE TRIGGER notify AFTER INSERT OR UPDATE OR DELETE ON @schema@.candidates
+            FOR EACH ROW EXECUTE FUNCTION @schema@.notify();
+    END IF;
+END $$;
+
+-- The recorded epoch, or a later one if the data may be from another time. open_session() then records that.
+CREATE OR REPLACE FUNCTION @schema@.epoch() RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    _timeline bigint := @schema@.timeline();
+    _epoch bigint;
+BEGIN
+    SELECT c.epoch_offset + c.timeline + CASE
+        -- pg_upgrade and the restore of a dump into a new cluster start the timelines again.
+        WHEN c.system_id <> s.system_identifier OR c.timeline > _timeline THEN greatest(_timeline, 1)
+        -- A promotion skips the epochs that the old primary may have begun without the standby's knowledge.
+        ELSE 16 * (_timeline - c.timeline)
+            -- The sequence gets a new file when it is restarted, or restored from a dump.
+            + (c.sequence_file IS DISTINCT FROM pg_relation_filenode('@schema@.numbers')::bigint)::int
+    END INTO STRICT _epoch FROM @schema@.cluster c, pg_control_system() s WHERE c.singleton;
+    RETURN _epoch;
+END $$;
+
+-- Whether this epoch may have leaders. Call it in the statement that reads the queue, whose snapshot it shares: once
+-- a later epoch has begun, the rows of this one are deleted without waiting for their TTL.
+CREATE OR REPLACE FUNCTION @schema@.epoch_is_open(_epoch bigint) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN @schema@.epoch() = _epoch
+        AND EXISTS (SELECT FROM @schema@.cluster c WHERE c.singleton AND c.open_epoch = _epoch);
+END $$;
+
+-- Begins every request. Returns the current epoch, which must be at least the highest that the client knows.
+CREATE OR REPLACE FUNCTION @schema@.prepare(_known_epoch bigint) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+    _epoch bigint;
+    -- Not a new function, which the processes that run during the migration might have no right to call.
+    _address text := format('%s port %s', inet_server_addr(), current_setting('port'));
+BEGIN
+    -- The timestamps differ inside a transaction that began earlier, where a response would not imply a commit.
+    IF current_setting('transaction_isolation') <> 'read committed' OR now() <> statement_timestamp() THEN
+        RAISE 'an election request must be a READ COMMITTED transaction of its own' USING ERRCODE = 'EL005';
+    END IF;
+    PERFORM set_config('synchronous_commit', 'on', true),
+            -- The client must get the warning that the wait for a synchronous standby was cancelled.
+            set_config('client_min_messages', 'warning', true),
+            -- A policy that hid other candidates would make two leaders. With this, it fails the request.
+            set_config('row_security', 'off', true),
+            -- Plans are cached while the tables are nearly empty, and must still be good when they are not.
+            set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true);
+    -- The first request after a start of the server. At an unknown address it may be a copy that lacks commits, such as
+    -- a standby that was started without standby.signal. Without a timeline, any start may be a failover.
+    IF EXISTS (SELECT FROM @schema@.cluster c WHERE c.singleton AND c.started IS DISTINCT FROM pg_postmaster_start_time()) THEN
+        UPDATE @schema@.cluster c SET (started, epoch_offset, addresses) = (
+            SELECT pg_postmaster_start_time(), c.epoch_offset + (same_epoch AND NOT same_server)::int,
+                   CASE WHEN same_epoch AND same_server THEN c.addresses ELSE ARRAY[_address] END
+            FROM (SELECT c.started IS NOT NULL AND c.epoch_offset + c.timeline = @schema@.epoch(),
+                         c.timeline <> 0 AND _address = ANY (c.addresses)) seen (same_epoch, same_server))
+        WHERE c.singleton AND c.started IS DISTINCT FROM pg_postmaster_start_time();
+    END IF;
+    _epoch := @schema@.epoch();
+    IF _epoch < _known_epoch THEN
+        RAISE 'this server is in epoch %, but epoch % has begun', _epoch, _known_epoch USING ERRCODE = 'EL002';
+    END IF;
+    RETURN _epoch;
+END $$;
+
+-- Begins every request of a session, and fails unless the session is live.
+CREATE OR REPLACE FUNCTION @schema@.enter(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF @schema@.prepare(_epoch) = _epoch THEN
+        PERFORM FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended;
+        IF FOUND THEN RETURN; END IF;
+    END IF;
+    RAISE 'the session has ended' USING ERRCODE = 'EL001';
+END $$;
+
+CREATE OR REPLACE FUNCTION @schema@.open_session(_format int, _session bigint, _known_epoch bigint, _ttl_ms bigint,
+                                      _known_system bigint DEFAULT 0,
+                                      OUT epoch bigint, OUT is_open boolean, OUT wait_ms bigint, OUT system bigint)
+LANGUAGE plpgsql AS $$
+DECLARE
+    _address text := format('%s port %s', inet_server_addr(), current_setting('port'));  -- as in prepare()
+BEGIN
+    PERFORM @schema@.prepare(_known_epoch);
+    -- With this lock only one attempt at a time waits for a missing synchronous standby. The others fail with
+    -- lock_timeout, and so do not use up the server's connections.
+    SELECT c.max_ttl_ms INTO STRICT wait_ms FROM @schema@.cluster c WHERE c.singleton FOR UPDATE;
+    IF _format NOT IN (1, 2) THEN
+        RAISE 'the schema has format 2, and the client needs format %', _format USING ERRCODE = 'EL004';
+    ELSIF _ttl_ms > wait_ms THEN
+        RAISE 'ttl is % ms, above the schema''s max_ttl of % ms', _ttl_ms, wait_ms USING ERRCODE = 'EL004';
+    END IF;
+    UPDATE @schema@.cluster c
+    SET system_id = s.system_identifier, timeline = t, sequence_file = f, epoch_offset = @schema@.epoch() - t
+    FROM pg_control_system() s, @schema@.timeline() t, CAST(pg_relation_filenode('@schema@.numbers') AS bigint) f
+    WHERE c.singleton AND (c.system_id, c.timeline, c.sequence_file) IS DISTINCT FROM (s.system_identifier, t, f);
+    UPDATE @schema@.cluster c SET addresses = c.addresses || _address WHERE c.singleton AND _address <> ALL (c.addresses);
+    SELECT c.epoch_offset + c.timeline INTO epoch FROM @schema@.cluster c WHERE c.singleton;
+    system := (pg_control_system()).system_identifier;
+    -- Only a later epoch may be on another system, as after pg_upgrade.
+    IF epoch = _known_epoch AND system <> _known_system THEN
+        RAISE 'epoch % belongs to another PostgreSQL cluster than this server''s', epoch USING ERRCODE = 'EL002';
+    END IF;
+    -- A process of format 1 does not say what it observes.
+    INSERT INTO @schema@.sessions (id, epoch, ttl_ms, observes)
+    VALUES (_session, epoch, _ttl_ms, CASE WHEN _format > 1 THEN '{}'::text[] END);
+    -- It also counts the wait from its first session in this epoch, so it must get all of it.
+    SELECT c.open_epoch = epoch, CASE WHEN _format > 1 AND c.timed_epoch = epoch THEN c.left_ms ELSE wait_ms END
+    INTO is_open, wait_ms FROM @schema@.cluster c WHERE c.singleton;
+END $$;
+
+-- This epoch has been known for max_ttl, so every session of an earlier one is past its deadline.
+CREATE OR REPLACE FUNCTION @schema@.open_epoch(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    UPDATE @schema@.cluster c SET open_epoch = _epoch WHERE c.singleton AND c.open_epoch < _epoch;
+END $$;
+
+CREATE OR REPLACE FUNCTION @schema@.renew(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    UPDATE @schema@.sessions s SET renewals = s.renewals + 1, renewed = now() WHERE s.id = _session AND NOT s.ended;
+    IF NOT FOUND THEN RAISE 'the session has ended' USING ERRCODE = 'EL001'; END IF;
+END $$;
+
+-- Whether the database's clock says that a session should have expired. That clock can be stepped, so this is only a
+-- reason to time the session, never one to end it.
+CREATE OR REPLACE FUNCTION @schema@.is_overdue(_renewed timestamptz, _ttl_ms bigint) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT abs(extract(epoch FROM now() - _renewed)) * 1000 > _ttl_ms
+$$;
+
+-- Stores how much is left of the caller's timers, so that the next process continues them, and no process has to outlive
+-- a whole wait. What was left when the request was sent is still an upper bound at any later time. It writes nothing
+-- while all sessions are renewed, and waits for no lock.
+CREATE OR REPLACE PROCEDURE @schema@.save_timers(_epoch bigint, _epoch_left_ms bigint,
+                                      _sessions bigint[], _counters bigint[], _left_ms bigint[]) LANGUAGE plpgsql AS $$
+BEGIN
+    IF _epoch_left_ms IS NOT NULL THEN
+        UPDATE @schema@.cluster c SET timed_epoch = _epoch, left_ms = _epoch_left_ms WHERE c.singleton IN (
+            SELECT d.singleton FROM @schema@.cluster d
+            WHERE d.open_epoch < _epoch AND (d.timed_epoch IS DISTINCT FROM _epoch OR d.left_ms > _epoch_left_ms)
+            FOR NO KEY UPDATE SKIP LOCKED);
+    END IF;
+    UPDATE @schema@.sessions s SET timed_renewals = shorter.counter, left_ms = shorter.left_ms FROM (
+        SELECT t.* FROM unnest(_sessions, _counters, _left_ms) t (id, counter, left_ms) JOIN @schema@.sessions o USING (id)
+        WHERE o.renewals = t.counter AND @schema@.is_overdue(o.renewed, o.ttl_ms)
+          AND (o.timed_renewals IS DISTINCT FROM t.counter OR o.left_ms > t.left_ms)
+        FOR NO KEY UPDATE OF o SKIP LOCKED) shorter
+    WHERE s.id = shorter.id;
+END $$;
+
+-- Says whether the session's process listens for notifications, and adds to the elections that it observes. NULL means
+-- all of them, and takes the place of a long list.
+CREATE OR REPLACE FUNCTION @schema@.subscribe(_session bigint, _epoch bigint, _listens boolean, _elections text[]) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    -- Wait for the joins and withdrawals that have decided not to notify.
+    PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, k)
+    FROM (SELECT hashtext(e) FROM unnest(_elections) e ORDER BY 1) keys (k);
+    PERFORM @schema@.enter(_session, _epoch);
+    UPDATE @schema@.sessions s
+    SET listens = _listens, observes = CASE WHEN s.observes IS NOT NULL AND _elections IS NOT NULL THEN s.observes || _elections END
+    WHERE s.id = _session;
+END $$;
+
+-- Deletes what has ended of a session, and returns whether any candidate was deleted. It skips the rows that a
+-- fence has locked, and so never waits: `ended` is committed, no new fence succeeds, and a later call deletes them.
+CREATE OR REPLACE FUNCTION @schema@.purge(_target bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    _ended boolean := (SELECT s.ended FROM @schema@.sessions s WHERE s.id = _target);
+    _deleted boolean;
+BEGIN
+    DELETE FROM @schema@.candidates c WHERE c.session = _target AND c.serial = ANY (ARRAY(
+        SELECT d.serial FROM @schema@.candidates d
+        WHERE d.session = _target AND (_ended OR d.ended AND d.token IS NOT NULL) FOR UPDATE SKIP LOCKED));
+    _deleted := FOUND;
+    PERFORM FROM @schema@.sessions s WHERE s.id = _target AND s.ended FOR UPDATE SKIP LOCKED;
+    IF FOUND THEN
+        DELETE FROM @schema@.sessions s
+        WHERE s.id = _target AND NOT EXISTS (SELECT FROM @schema@.candidates c WHERE c.session = _target);
+    END IF;
+    RETURN _deleted;
+END $$;
+
+-- Ends another session if it belongs to an earlier epoch, or if its counter is still _renewals, which the caller
+-- has timed for that session's TTL, or for what was left of it.
+CREATE OR REPLACE FUNCTION @schema@.expire(_session bigint, _epoch bigint, _target bigint, _renewals bigint) RETURNS boolean
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    UPDATE @schema@.sessions s SET ended = true
+    WHERE s.id = _target AND NOT s.ended AND (s.renewals = _renewals OR s.epoch < _epoch);
+    RETURN @schema@.purge(_target);
+END $$;
+
+CREATE OR REPLACE FUNCTION @schema@.close_session(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.prepare(_epoch);
+    UPDATE @schema@.sessions s SET ended = true WHERE s.id = _session AND NOT s.ended;
+    PERFORM @schema@.purge(_session);
+END $$;
+
+-- Appends a candidate to a queue. Returns no token if the candidate was withdrawn before.
+CREATE OR REPLACE FUNCTION @schema@.join_queue(_session bigint, _epoch bigint, _serial bigint, _election text, _id text,
+                                    _value bytea, OUT new_token bigint, OUT leads boolean) LANGUAGE plpgsql AS $$
+BEGIN
+    -- Lock first, read later: each statement below takes its snapshot after the previous join has committed.
+    -- This advisory lock ends with the transaction, so it is safe behind a pooler.
+    PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, hashtext(_election));
+    PERFORM FROM @schema@.sessions s WHERE s.id = _session FOR KEY SHARE;
+    PERFORM @schema@.enter(_session, _epoch);
+    INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value)
+    VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value)
+    ON CONFLICT DO NOTHING RETURNING c.token INTO new_token;
+    -- The sequence was set back, and this row would overtake a leader. Only a new epoch ends that one in time.
+    IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token >= new_token
+                                                   AND (c.session, c.serial) <> (_session, _serial)) THEN
+        UPDATE @schema@.cluster c SET epoch_offset = c.epoch_offset + 1
+        WHERE c.singleton AND c.epoch_offset + c.timeline = _epoch;
+        RAISE LOG 'the sequence @schema@.numbers was set back: epoch % ends', _epoch;
+    END IF;
+    leads := new_token IS NOT NULL
+        AND NOT EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token < new_token)
+        AND @schema@.epoch_is_open(_epoch);
+END $$;
+
+-- Removes a candidate. Returns 'removed', 'absent', or 'fenced' if a fence still holds the row. _join_pending says
+-- that the join may still be on its way. A tombstone then makes it fail, and stays until the session ends.
+CREATE OR REPLACE FUNCTION @schema@.withdraw(_session bigint, _epoch bigint, _serial bigint, _join_pending boolean)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    _election text;
+BEGIN
+    PERFORM FROM @schema@.sessions s WHERE s.id = _session AND _join_pending FOR KEY SHARE;
+    PERFORM @schema@.enter(_session, _epoch);
+    IF _join_pending THEN
+        INSERT INTO @schema@.candidates (session, serial, ended) VALUES (_session, _serial, true)
+        ON CONFLICT (session, serial) DO UPDATE SET ended = true;
+    END IF;
+    SELECT c.election INTO _election FROM @schema@.candidates c
+    WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL FOR UPDATE SKIP LOCKED;
+    IF FOUND THEN
+        -- For notify(). A join that has not committed yet sees this row, and is not seen.
+        IF pg_try_advisory_xact_lock_shared('@schema@.candidates'::regclass::oid::int, hashtext(_election)) THEN
+            PERFORM set_config('election.queue_is_locked', 'on', true);
+        END IF;
+        DELETE FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial;
+        RETURN 'removed';
+    END IF;
+    UPDATE @schema@.candidates c SET ended = true WHERE c.session = _session AND c.serial = _serial AND NOT c.ended;
+    PERFORM FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL;
+    RETURN CASE WHEN FOUND THEN 'fenced' ELSE 'absent' END;
+END $$;
+
+-- Returns whether the candidate still exists. The version keeps a delayed request from overwriting a later one.
+CREATE OR REPLACE FUNCTION @schema@.set_value(_session bigint, _epoch bigint, _serial bigint, _version bigint, _value bytea)
+RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    UPDATE @schema@.candidates c
+    SET value = CASE WHEN c.version < _version THEN _value ELSE c.value END, version = greatest(c.version, _version)
+    WHERE c.session = _session AND c.serial = _serial AND NOT c.ended;
+    RETURN FOUND;
+END $$;
+
+-- The live candidates among the first _limit rows of a queue, and a row of NULLs if the epoch is not open.
+CREATE OR REPLACE FUNCTION @schema@.list(_session bigint, _epoch bigint, _election text, _limit bigint)
+RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text) LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    RETURN QUERY
+    SELECT q.token, q.version, q.place = 1, q.id, encode(q.value, 'hex')
+    FROM (SELECT c.*, row_number() OVER (ORDER BY c.token) AS place FROM @schema@.candidates c
+          WHERE c.election = _election ORDER BY c.token LIMIT _limit) q
+    JOIN @schema@.sessions s ON s.id = q.session
+    WHERE NOT q.ended AND NOT s.ended AND s.epoch = _epoch
+    UNION ALL SELECT NULL, NULL, NULL, NULL, NULL WHERE NOT (SELECT @schema@.epoch_is_open(_epoch))
+    ORDER BY 1;
+END $$;
+
+-- The same, and for the leader whether its session is overdue.
+CREATE OR REPLACE FUNCTION @schema@.list_checked(_session bigint, _epoch bigint, _election text, _limit bigint)
+RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text, is_overdue boolean) LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.*, CASE WHEN l.leads THEN EXISTS (
+        SELECT FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
+        WHERE c.election = _election AND c.token = l.token AND @schema@.is_overdue(s.renewed, s.ttl_ms)) ELSE false END
+    FROM @schema@.list(_session, _epoch, _election, _limit) l;
+END $$;
+
+-- Reads everything that a process watches, in one snapshot. For the n-th election it returns whether the candidate
+-- with the n-th token is present, and its predecessor; if that token is NULL, the first row of the queue. Rows
+-- with n = 0 are the sessions that follow the caller's in id order, so that every session is watched by some other.
+-- ttl_ms is what is left of a session's TTL, as far as is known.
+CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int)
+RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
+               session bigint, renewals bigint, ttl_ms bigint, ended boolean) LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    RETURN QUERY
+    SELECT w.n,
+           coalesce((SELECT NOT c.ended AND c.session = _session FROM @schema@.candidates c
+                     WHERE c.election = w.election AND c.token = w.token), false)
+               AND (SELECT count(*) = 1 FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended),
+           (SELECT @schema@.epoch_is_open(_epoch)),
+           a.token, a.version, s.id, s.renewals, CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END,
+           a.ended OR s.ended OR s.epoch < _epoch
+    FROM unnest(_elections, _tokens) WITH ORDINALITY w (election, token, n)
+    LEFT JOIN LATERAL (
+        (SELECT c.token, c.version, c.session, c.ended FROM @schema@.candidates c
+         WHERE c.election = w.election AND c.token < w.token ORDER BY c.token DESC LIMIT 1)
+        UNION ALL
+        (SELECT c.token, c.version, c.session, c.ended FROM @schema@.candidates c
+         WHERE c.election = w.election AND w.token IS NULL ORDER BY c.token LIMIT 1)) a ON true
+    LEFT JOIN LATERAL (SELECT * FROM @schema@.sessions s WHERE s.id = a.session LIMIT 1) s ON true
+    UNION ALL
+    (SELECT 0, false, false, NULL, NULL, s.id, s.renewals,
+            CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END, s.ended OR s.epoch < _epoch
+     FROM ((SELECT * FROM @schema@.sessions s WHERE s.id > _session ORDER BY s.id LIMIT _neighbours)
+           UNION ALL
+           (SELECT * FROM @schema@.sessions s WHERE s.id < _session ORDER BY s.id LIMIT _neighbours)) s
+     ORDER BY s.id < _session, s.id LIMIT _neighbours);
+END $$;
+
+-- Call this first in each transaction of a leader. It fails, which aborts the transaction, unless the candidate with
+-- this token leads. Otherwise it locks the candidate's row, and no successor is elected until the transaction ends.
+CREATE OR REPLACE FUNCTION @schema@.fence(_election text, _token bigint) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET jit = off SET row_security = off AS $$
+DECLARE
+    _idle interval := current_setting('idle_in_transaction_session_timeout');
+    _ttl_ms bigint;
+BEGIN
+    SELECT s.ttl_ms INTO _ttl_ms
+    FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
+    WHERE c.election = _election AND c.token = _token AND NOT c.ended AND NOT s.ended
+      AND (SELECT @schema@.epoch_is_open(_token / 17592186044416))
+      AND NOT EXISTS (SELECT FROM @schema@.candidates a WHERE a.election = _election AND a.token < _token)
+    FOR KEY SHARE OF c;
+    IF NOT FOUND THEN
+        RAISE 'token % does not lead the election %', _token, _election USING ERRCODE = 'EL003';
+    END IF;
+    -- A leader that is paused or cut off inside its transaction must not block its successor for ever.
+    IF _idle = '0' OR _idle > _ttl_ms * interval '1 ms' THEN
+        PERFORM set_config('idle_in_transaction_session_timeout', _ttl_ms::text, true);
+    END IF;
+END $$;
