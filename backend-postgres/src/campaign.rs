@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, RequestLimiter};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter};
 use election_core::{
-    Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
 use tokio::sync::watch;
 
 use crate::database::{Row, bytea};
-use crate::session_row::Session;
-use crate::watches::{Status, WatchGuard};
+use crate::error::invalid;
+use crate::session_row::{Format, MIGRATE, Session};
+use crate::watches::{Status, Subject, WatchGuard};
+use crate::{checkpoint, requests};
 
 /// A candidate's row.
 pub struct Record {
@@ -23,6 +25,7 @@ pub struct Record {
     /// Identifies the row within the session.
     serial: u64,
     watch: WatchGuard,
+    mailbox: Mailbox,
     /// Whether the join has not been answered, so that it may still take effect.
     join_pending: AtomicBool,
     /// Whether an earlier attempt may have removed the row.
@@ -37,6 +40,13 @@ impl Record {
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Self> {
+        if session.format < Format::V3 && !candidate.attributes().is_empty() {
+            return Err(invalid(format!(
+                "transfers, priorities and shards need format 3 of the schema, and this process has format {}: {MIGRATE}; grant this \
+                 role EXECUTE ON ALL ROUTINES again, if it needed that before; and restart this process",
+                session.format as u8
+            )));
+        }
         // Connect first: a join that cannot be sent needs no withdrawal, whose tombstone would stay as long as the session.
         session.database.connect(Operation::Campaign).await?;
         let serial = session.next_serial();
@@ -45,7 +55,8 @@ impl Record {
             election: election.clone(),
             candidate: candidate.clone(),
             serial,
-            watch: session.watches.guard(election, serial),
+            watch: session.watches.guard(election.as_str(), serial),
+            mailbox: Mailbox::default(),
             join_pending: true.into(),
             withdrawn: false.into(),
             version: 0.into(),
@@ -55,6 +66,11 @@ impl Record {
     async fn insert(&self) -> Result<Joined<(FencingToken, watch::Receiver<Status>)>> {
         let Self { session, election, candidate, serial, .. } = self;
         let arguments = format!("{serial}, '{election}', '{}', {}", candidate.id(), bytea(candidate.value()));
+        let arguments = if session.format >= Format::V3 {
+            format!("{arguments}, '{}'", candidate.attributes())
+        } else {
+            arguments
+        };
         let highest = session.known.token.load(Ordering::SeqCst);
         let joined = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
         self.join_pending.store(false, Ordering::SeqCst);
@@ -65,7 +81,8 @@ impl Record {
         }
         session.known.token.fetch_max(token.get(), Ordering::SeqCst);
         let status = if joined.flag(1)? { Status::Leading } else { Status::Waiting };
-        let polls = session.watches.add(election, *serial, Some(token.get()), status);
+        let subject = Subject::Candidate { token: token.get(), mailbox: self.mailbox.clone(), delivered: 0 };
+        let polls = session.watches.add(election.as_str(), *serial, subject, status);
         Ok(if status == Status::Leading { Joined::First(token) } else { Joined::Behind((token, polls)) })
     }
 }
@@ -96,6 +113,22 @@ impl CandidateRecord for Record {
         let exists =
             Row::only(self.session.call(Operation::SetValue, "set_value", &arguments).await?)?.flag(0)?;
         if exists { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::SetValue)) }
+    }
+
+    async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        checkpoint::load(&self.session, &self.election).await
+    }
+
+    async fn save_checkpoint(&self, token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
+        checkpoint::save(&self.session, &self.election, token, sequence, &value).await
+    }
+
+    fn key(&self) -> String {
+        requests::key(self.session.id, self.serial)
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {

@@ -1,17 +1,20 @@
 //! [`PostgresCoordinator`]: core's coordinator on this backend.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Sessions};
-use election_core::{Candidate, CandidateStatus, ElectionName, Operation, Result, SessionOptions};
+use election_core::{
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
+};
+use tokio::sync::Notify;
 
 use crate::backend::Postgres;
 use crate::campaign::Record;
 use crate::config::Config;
 use crate::database::Database;
-use crate::observe;
-use crate::session;
 use crate::session_row::Session;
+use crate::{checkpoint, observe, requests, session};
 
 /// The coordinator on PostgreSQL: `PostgresCoordinator::connect(config)`.
 ///
@@ -55,6 +58,45 @@ impl Backend for Postgres {
         feed: &mut LeaderFeed,
     ) -> Result<()> {
         observe::follow(sessions, self.options().timeout, election, feed).await
+    }
+
+    async fn watch_queue(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        changed: &Notify,
+    ) -> Result<()> {
+        observe::watch_queue(sessions, self.options().timeout, election, changed).await
+    }
+
+    async fn leaders(
+        &self,
+        sessions: &Sessions<Self>,
+        prefix: &str,
+    ) -> Result<BTreeMap<ElectionName, Leader>> {
+        observe::leaders(&*sessions.current(Operation::Observe).await?, prefix).await
+    }
+
+    async fn checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
+        checkpoint::read(&*sessions.current(Operation::Checkpoint).await?, election).await
+    }
+
+    async fn checkpoints(&self, sessions: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        checkpoint::names(&*sessions.current(Operation::Checkpoint).await?).await
+    }
+
+    async fn remove_checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        checkpoint::remove(&*sessions.current(Operation::Checkpoint).await?, election).await
+    }
+
+    async fn send(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        to: &str,
+        request: &str,
+    ) -> Result<()> {
+        requests::send(&*sessions.current(Operation::Transfer).await?, election, to, request).await
     }
 
     async fn end_session(mut config: Config, handle: &str) -> Result<()> {

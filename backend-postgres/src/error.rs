@@ -15,9 +15,12 @@ pub(crate) const REJECTED_SETTING: &str = "EL004";
 const FOREIGN_TRANSACTION: &str = "EL005";
 const TABLES_IN_USE: &str = "EL006";
 const NOT_OWNER: &str = "EL007";
+const SUPERSEDED: &str = "EL008";
+
+pub(crate) const NO_FUNCTION: &str = "42883";
 
 /// The SQLSTATEs for a missing schema, function or table, and for a `cluster` without its row.
-pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", "42883", "42P01", "P0002"];
+pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", NO_FUNCTION, "42P01", "P0002"];
 
 /// An error of a client library or of a [`Pool`](crate::Pool).
 pub type ClientError = Box<dyn StdError + Send + Sync>;
@@ -122,6 +125,7 @@ fn classify(code: &str) -> (Kind, &'static str) {
             (Kind::Unavailable, "it is a former primary, an unrelated server, or was restored")
         }
         (NOT_LEADER, _) => (Kind::NotLeader, "roll back, stop the work, and campaign again"),
+        (SUPERSEDED, _) => (Kind::Refused, "a later save has committed: roll back, and go on from that one"),
         (REJECTED_SETTING, _) => {
             (Kind::InvalidConfig, "use the version of the library that migrated the schema")
         }
@@ -134,7 +138,8 @@ fn classify(code: &str) -> (Kind, &'static str) {
         }
         _ if NO_SCHEMA.contains(&code) => (
             Kind::InvalidConfig,
-            "unless a restore is under way, start a process with create=yes in its URL, or apply Config::migration",
+            "unless a restore is under way, start a process with create=yes in its URL, or apply Config::migration; \
+             only its owner can migrate a schema of an earlier format",
         ),
         // A table or function of the same name exists, or lacks a column.
         ("42P07" | "42723" | "42703", _) => (
@@ -146,8 +151,8 @@ fn classify(code: &str) -> (Kind, &'static str) {
         (NOT_OWNER, _) => (Kind::PermissionDenied, "start a process with create=yes as that role"),
         ("42501", _) => (
             Kind::PermissionDenied,
-            "check the role's grants: it needs USAGE on the schema and its sequences, to read and write its tables, \
-             and, again after each migration, EXECUTE ON ALL ROUTINES in it",
+            "check the role's grants: it needs USAGE on the schema and its sequences and, again after each migration, \
+             SELECT, INSERT, UPDATE, DELETE ON ALL TABLES and EXECUTE ON ALL ROUTINES in it",
         ),
         (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
         // lock_timeout, a cancelled statement, a deadlock or a serialization failure.
@@ -169,6 +174,7 @@ mod tests {
         for (kind, codes) in [
             (Kind::SessionLost, &["EL001"][..]),
             (Kind::NotLeader, &["EL003"]),
+            (Kind::Refused, &["EL008"]),
             (Kind::InvalidConfig, &["EL004", "EL006", "3F000", "42883", "42P01", "P0002", "3D000"]),
             (Kind::InvalidConfig, &["42P07", "42723", "42703", "0A000"]),
             (Kind::Unavailable, &["53100", "54000"]),

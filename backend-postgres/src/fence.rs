@@ -1,10 +1,11 @@
 //! [`RecordFence`]: makes a transaction and the election of the next leader exclude each other.
 
-use election_core::backend::leader_record;
-use election_core::{ElectionName, LeadershipHandle, Operation, Result};
+use election_core::backend::{leader_record, next_save};
+use election_core::{Error, LeadershipHandle, Operation, Result};
 
 use crate::backend::Postgres;
-use crate::error::from_client;
+use crate::database::bytea;
+use crate::error::{ClientError, from_client};
 
 /// Ties a transaction to a leadership: it commits before the next leader is elected, or not at all.
 ///
@@ -32,9 +33,12 @@ use crate::error::from_client;
 ///   transaction (two-phase commit) holds the lock until it is finished.
 /// - Only the database decides. The fence still succeeds after [`check`](LeadershipHandle::check) has begun to fail,
 ///   until the resignation or the expiry is committed.
+/// - [`save_checkpoint`](Self::save_checkpoint) puts the election's checkpoint into the transaction too.
 #[derive(Debug, Clone)]
 pub struct RecordFence {
-    election: ElectionName,
+    leadership: LeadershipHandle,
+    /// As an SQL identifier.
+    schema: String,
     sql: String,
 }
 
@@ -45,11 +49,9 @@ impl RecordFence {
     /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended; a graceful shutdown does not count.
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if it was not won on PostgreSQL.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
-        let record = leader_record::<Postgres>(leadership)?;
-        let election = leadership.election().clone();
-        let sql =
-            format!("SELECT {}.fence('{election}', {})", record.session.database.schema, leadership.token());
-        Ok(Self { election, sql })
+        let schema = leader_record::<Postgres>(leadership)?.session.database.schema.clone();
+        let sql = format!("SELECT {schema}.fence('{}', {})", leadership.election(), leadership.token());
+        Ok(Self { leadership: leadership.clone(), schema, sql })
     }
 
     /// Returns the fence as a statement for any client: `SELECT "election".fence('billing', 17592186044417)`. It fails
@@ -68,8 +70,7 @@ impl RecordFence {
     /// # Cancel safety
     /// If the future is dropped, roll the transaction back.
     pub async fn lock(&self, transaction: &tokio_postgres::Transaction<'_>) -> Result<()> {
-        let locked = transaction.batch_execute(&self.sql).await;
-        locked.map_err(|error| from_client(error.into(), Operation::Fence).with_election(&self.election))
+        transaction.batch_execute(&self.sql).await.map_err(|error| self.failed(error, Operation::Fence))
     }
 
     /// Fences a transaction of sqlx.
@@ -81,10 +82,80 @@ impl RecordFence {
     /// As [`lock`](Self::lock).
     #[cfg(feature = "sqlx")]
     pub async fn lock_sqlx(&self, transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>) -> Result<()> {
-        use sqlx::Executor;
-
-        let locked = transaction.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(self.sql.clone()))).await;
-        let failed = |error: sqlx::Error| from_client(error.into(), Operation::Fence);
-        locked.map(drop).map_err(|error| failed(error).with_election(&self.election))
+        execute(transaction, self.sql.clone()).await.map_err(|error| self.failed(error, Operation::Fence))
     }
+
+    /// Saves the election's [checkpoint](election_core::Checkpoint) in a transaction of tokio-postgres, so that the
+    /// cursor and the data commit together or not at all. It also fences the transaction, as [`lock`](Self::lock) does.
+    ///
+    /// ```no_run
+    /// use election_postgres::{RecordFence, tokio_postgres::Client};
+    ///
+    /// async fn bill(client: &mut Client, fence: &RecordFence, id: i64) -> Result<(), Box<dyn std::error::Error>> {
+    ///     let transaction = client.transaction().await?;
+    ///     fence.save_checkpoint(&transaction, id.to_string().as_bytes()).await?;
+    ///     transaction.execute("UPDATE invoices SET paid = true WHERE id = $1", &[&id]).await?;
+    ///     Ok(transaction.commit().await?)
+    /// }
+    /// ```
+    ///
+    /// The leadership's other saves wait until the transaction has ended, so do not await one inside it. The commit is as
+    /// durable as the transaction's `synchronous_commit` makes it.
+    ///
+    /// # Errors
+    /// As [`lock`](Self::lock) and [`save_checkpoint_sql`](Self::save_checkpoint_sql).
+    /// [`Refused`](election_core::Kind::Refused) if a later save of this leadership has committed, which aborts the transaction.
+    ///
+    /// # Cancel safety
+    /// As [`lock`](Self::lock).
+    pub async fn save_checkpoint(
+        &self,
+        transaction: &tokio_postgres::Transaction<'_>,
+        value: &[u8],
+    ) -> Result<()> {
+        let sql = self.save_checkpoint_sql(value)?;
+        transaction.batch_execute(&sql).await.map_err(|error| self.failed(error, Operation::Checkpoint))
+    }
+
+    /// Saves the checkpoint in a transaction of sqlx.
+    ///
+    /// # Errors
+    /// As [`save_checkpoint`](Self::save_checkpoint).
+    ///
+    /// # Cancel safety
+    /// As [`lock`](Self::lock).
+    #[cfg(feature = "sqlx")]
+    pub async fn save_checkpoint_sqlx(
+        &self,
+        transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>,
+        value: &[u8],
+    ) -> Result<()> {
+        let sql = self.save_checkpoint_sql(value)?;
+        execute(transaction, sql).await.map_err(|error| self.failed(error, Operation::Checkpoint))
+    }
+
+    /// Returns the leadership's next save as a statement for any client:
+    /// `SELECT "election".save_checkpoint('billing', 17592186044417, 1, decode('37', 'hex'))`. It fails with SQLSTATE
+    /// `EL003` if that token does not lead, and with `EL008` if this save or a later one has committed.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if the value has more than 4 KiB. That and
+    /// [`NotLeader`](election_core::Kind::NotLeader) are found without a request, so roll the transaction back.
+    pub fn save_checkpoint_sql(&self, value: &[u8]) -> Result<String> {
+        let Self { leadership, schema, .. } = self;
+        let (election, token, sequence) =
+            (leadership.election(), leadership.token(), next_save(leadership, value)?);
+        Ok(format!("SELECT {schema}.save_checkpoint('{election}', {token}, {sequence}, {})", bytea(value)))
+    }
+
+    fn failed(&self, error: impl Into<ClientError>, operation: Operation) -> Error {
+        from_client(error.into(), operation).with_election(self.leadership.election())
+    }
+}
+
+#[cfg(feature = "sqlx")]
+async fn execute(transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>, sql: String) -> sqlx::Result<()> {
+    use sqlx::Executor;
+
+    transaction.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(sql))).await.map(drop)
 }

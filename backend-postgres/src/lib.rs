@@ -11,6 +11,8 @@
 //! | epoch | a number that grows with every failover, and every restore that is noticed |
 //! | fence | a lock on the leader's row: [`RecordFence`] |
 //! | observe | `LISTEN`, and one poll for all elections of the process |
+//! | checkpoint | a row of `checkpoints`, written under the fence; also [in your own transaction](RecordFence::save_checkpoint) |
+//! | request to yield | a column of the candidate's row, which the poll returns |
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
@@ -47,10 +49,16 @@
 //! ```
 //!
 //! The last one matters where `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one is a procedure.
-//! Repeat it after a migration, which adds routines. A role to which row-level security applies in these tables is refused.
+//! A role to which row-level security applies in these tables is refused.
 //!
-//! The same SQL migrates a schema of format 1, while processes of either version run; `create=yes` does so if the role owns
-//! the schema. Until then this version works as the previous one did, and logs a warning.
+//! The same SQL migrates a schema of format 1 or 2 to format 3, while processes of any version run; `create=yes` does so if
+//! the role owns the schema. It grants nothing, so **repeat the grants after a migration**. Until then a role with the
+//! grants of format 2 still campaigns and observes, but gets an error for the checkpoint.
+//!
+//! On a schema of an earlier format, or without the right to execute the new routines, a process logs a warning and works as
+//! earlier versions did. Loading or saving a checkpoint, listing all elections, a transfer and a campaign with a priority then fail with
+//! an error that names the remedy. The first two work once the schema is migrated and the rights are granted. Priorities and
+//! requests to yield work from the process's next session on, so restart it.
 //!
 //! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. To raise that limit to
 //! 50 s, at any time: `UPDATE election.cluster SET max_ttl_ms = 50000`. Let the change reach the standbys before you use it.
@@ -59,7 +67,9 @@
 //!
 //! A promotion starts a new epoch. It ends all sessions, and no leader is elected for [`Config::max_ttl`]. Meanwhile
 //! observers report `Disconnected`, because the old leader may still be valid. Tokens of the
-//! new epoch are higher than all before, even if commits were lost.
+//! new epoch are higher than all before, even if commits were lost. A save may be among those, so each checkpoint, also an
+//! absent one, [may be stale](election_core::Checkpoint::may_be_stale) until it is saved in the new epoch. Only a failover or
+//! a restore that undoes the migration to format 3 loses checkpoints without that sign.
 //!
 //! **There is at most one leader only if the old primary acknowledges no commit after the promotion.** Either stop it
 //! first, or use synchronous replication in which it needs the promoted standby for every commit. `ANY 1 (b, c)` does
@@ -90,6 +100,7 @@
 
 mod backend;
 mod campaign;
+mod checkpoint;
 mod config;
 mod connection;
 mod connector;
@@ -102,6 +113,7 @@ mod observe;
 mod passfile;
 mod poller;
 mod pool;
+mod requests;
 mod session;
 mod session_row;
 mod timers;

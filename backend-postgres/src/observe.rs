@@ -1,60 +1,62 @@
-//! Observers, and the list of candidates.
+//! Observers, and the lists of candidates and leaders.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::{LeaderFeed, Sessions};
 use election_core::clock::Instant;
 use election_core::{CandidateStatus, ElectionName, Error, FencingToken, Kind, Leader, Operation, Result};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::backend::Postgres;
-use crate::database::{Row, literal};
+use crate::database::Row;
+use crate::requests;
 use crate::session_row::{Format, Session};
-use crate::watches::{Status, WatchGuard};
+use crate::watches::{Place, Status, Subject, WatchGuard};
 
-/// Calls a function when the limiter allows it, unless the session ends first.
-async fn call(session: &Session, function: &str, arguments: &str) -> Result<Vec<Row>> {
-    let call = session.state.campaign(async {
-        let permit = session.database.limiter.acquire(session.database.config.session.timeout).await?;
-        let rows = session.call(Operation::Observe, function, arguments).await?;
-        permit.answered();
-        Ok(rows)
-    });
-    call.await
+/// What to read.
+#[derive(Clone, Copy)]
+enum Scope {
+    /// The first row of an election.
+    Leader,
+    /// All rows of an election.
+    Queue,
+    /// The first rows of all elections with a prefix.
+    Leaders,
 }
 
-/// Reads the first `limit` rows of a queue.
-///
-/// A former primary still answers reads. But a newer epoch elects no leader while a session of an older one is valid,
-/// so the response is current if the session is valid after it.
+/// Reads the live candidates of the election or prefix `name`.
 ///
 /// It waits until an overdue leader has renewed or expired, and up to `patience` for a closed epoch. Otherwise
 /// processes that only read and exit would report a dead leader, or none, for ever.
-async fn read(
-    session: &Session,
-    election: &ElectionName,
-    limit: Option<u32>,
-    patience: Duration,
-) -> Result<Vec<Row>> {
+async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -> Result<Vec<Row>> {
     let gives_up_at = Instant::now() + patience;
-    let function = if session.format == Format::Current { "list_checked" } else { "list" };
-    let mut watch = None;
+    let list = if session.format >= Format::V2 { "list_checked" } else { "list" };
+    let (function, arguments) = match scope {
+        Scope::Leader => (list, format!("'{name}', 1")),
+        Scope::Queue if session.format < Format::V3 => (list, format!("'{name}', NULL")),
+        Scope::Queue => ("list_queues", format!("'{name}', '{name}', false")),
+        // The tilde sorts after all characters of a name.
+        Scope::Leaders => ("list_queues", format!("'{name}', '{name}~', true")),
+    };
+    let mut watches = HashMap::new();
     loop {
-        let rows = call(session, function, &format!("'{election}', {}", literal(limit))).await?;
-        session.state.valid().map_err(|loss| loss.during(Operation::Observe))?;
+        let rows = session.call_limited(Operation::Observe, function, &arguments).await?;
         // Not a vacancy: a leader of the previous epoch may still be valid, and its row may be lost.
         let is_closed = rows.last().is_some_and(|row| matches!(row.optional::<u64>(0), Ok(None)));
         if is_closed && Instant::now() >= gives_up_at {
             let why = "the leader is unknown until max_ttl has passed since the failover";
             return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
         }
-        let is_overdue = rows.first().is_some_and(|row| matches!(row.flag(5), Ok(true)));
-        if !is_closed && !is_overdue {
+        let overdue = rows.iter().find(|row| matches!(row.flag(5), Ok(true)));
+        if !is_closed && overdue.is_none() {
             return Ok(rows);
         }
-        let (_, polls) = watch.get_or_insert_with(|| watch_leader(session, election));
+        let election = overdue.and_then(|row| row.get(6).ok()).unwrap_or_else(|| name.to_owned());
+        let (_, polls) =
+            watches.entry(election).or_insert_with_key(|election| watch(session, election, Subject::Leader));
         tokio::select! {
             _ = polls.changed() => {}
             () = sleep(gives_up_at.saturating_duration_since(Instant::now())), if is_closed => {}
@@ -63,33 +65,51 @@ async fn read(
     }
 }
 
-/// While this watch exists, the poller times the leader's session, ends it if it is dead, and reports every poll.
-fn watch_leader(session: &Session, election: &ElectionName) -> (WatchGuard, watch::Receiver<Status>) {
+/// While this watch exists, the poller times the subject's sessions, ends the dead ones, and reports every poll.
+fn watch(session: &Session, election: &str, subject: Subject) -> (WatchGuard, watch::Receiver<Status>) {
     let serial = session.next_serial();
-    (session.watches.guard(election, serial), session.watches.add(election, serial, None, Status::Waiting))
+    (session.watches.guard(election, serial), session.watches.add(election, serial, subject, Status::Waiting))
 }
 
 fn candidate(row: &Row) -> Result<CandidateStatus> {
     let token = row.flag(2)?.then_some(FencingToken::new(row.get(0)?));
-    Ok(CandidateStatus::new(row.get::<String>(3)?, row.bytes(4)?, token))
+    let status = CandidateStatus::new(row.get::<String>(3)?, row.bytes(4)?, token);
+    // Only `list_queues` returns that column.
+    Ok(match row.get::<String>(9) {
+        Ok(attributes) => status.with_key(requests::key(row.get(7)?, row.get(8)?), &attributes),
+        Err(_) => status,
+    })
 }
 
 pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-    read(session, election, None, session.database.config.session.timeout)
-        .await?
-        .iter()
-        .map(candidate)
-        .collect()
+    let rows =
+        read(session, election.as_str(), Scope::Queue, session.database.config.session.timeout).await?;
+    let place = |row: &Row| Ok(Place { token: row.get(0)?, version: row.get(1)?, leads: row.flag(2)? });
+    session.watches.saw_queue(election.as_str(), &rows.iter().map(place).collect::<Result<Vec<_>>>()?);
+    rows.iter().map(candidate).collect()
+}
+
+pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+    let mut leaders = BTreeMap::new();
+    for row in read(session, prefix, Scope::Leaders, session.database.config.session.timeout).await? {
+        if let Ok(election) = ElectionName::new(row.get::<String>(6)?) {
+            let token = FencingToken::new(row.get(0)?);
+            leaders.insert(election, Leader::new(row.get::<String>(3)?, row.bytes(4)?, token));
+        }
+    }
+    Ok(leaders)
 }
 
 /// Waits until the first row of the queue is of a session that has renewed or joined since the call, or there is none.
 pub(crate) async fn confirm_leader(session: &Session, election: &ElectionName) -> Result<bool> {
-    let queue = read(session, election, None, session.database.config.session.timeout).await?;
+    let queue =
+        read(session, election.as_str(), Scope::Queue, session.database.config.session.timeout).await?;
     let Some(last) = queue.last().map(|row| row.get::<u64>(0)).transpose()? else { return Ok(false) };
-    let (_guard, mut polls) = watch_leader(session, election);
+    let (_guard, mut polls) = watch(session, election.as_str(), Subject::Leader);
     let mut counters = HashMap::new();
     loop {
-        let first = Row::only(call(session, "poll", &format!("'{{\"{election}\"}}', '{{NULL}}', 0")).await?)?;
+        let arguments = format!("'{{\"{election}\"}}', '{{NULL}}', 0");
+        let first = Row::only(session.call_limited(Operation::Observe, "poll", &arguments).await?)?;
         let Some(owner) = first.optional::<i64>(5)? else { return Ok(false) };
         let has_ended = first.flag(8)?;
         let renewals = first.get::<i64>(6)?;
@@ -110,7 +130,7 @@ async fn leader(
     election: &ElectionName,
     patience: Duration,
 ) -> Result<(Option<Leader>, Status)> {
-    if let Some(row) = read(session, election, Some(1), patience).await?.first()
+    if let Some(row) = read(session, election.as_str(), Scope::Leader, patience).await?.first()
         && let CandidateStatus { id, value, token: Some(token), .. } = candidate(row)?
     {
         return Ok((Some(Leader::new(id, value, token)), Status::Leader(Some((token.get(), row.get(1)?)))));
@@ -125,9 +145,8 @@ pub(crate) async fn follow(
     election: &ElectionName,
     feed: &mut LeaderFeed,
 ) -> Result<()> {
-    let session = timeout(patience, sessions.current(Operation::Observe)).await;
-    let session = session.map_err(|_| Error::new(Kind::Unavailable, Operation::Observe))??;
-    let (_guard, mut polls) = watch_leader(&session, election);
+    let session = current(sessions, patience).await?;
+    let (_guard, mut polls) = watch(&session, election.as_str(), Subject::Leader);
     // After an earlier session, observers may still show a leader of its epoch, and are told at once that it is unknown.
     let patience = if session.is_first { patience } else { Duration::ZERO };
     loop {
@@ -145,4 +164,38 @@ pub(crate) async fn follow(
             _ = session.state.ended() => return Ok(()),
         }
     }
+}
+
+/// Watches a queue for as long as one session lasts. It waits at most `patience` for that session.
+pub(crate) async fn watch_queue(
+    sessions: &Sessions<Postgres>,
+    patience: Duration,
+    election: &ElectionName,
+    changed: &Notify,
+) -> Result<()> {
+    let session = current(sessions, patience).await?;
+    let (seen, mut queues) = watch::channel(None);
+    let (_guard, mut polls) = watch(&session, election.as_str(), Subject::Queue(seen));
+    loop {
+        tokio::select! {
+            biased;
+            _ = session.state.ended() => return Ok(()),
+            _ = queues.changed() => changed.notify_one(),
+            _ = polls.changed() => {
+                if *polls.borrow() == Status::Unreachable {
+                    let why = "the queue cannot be polled: the log says why";
+                    return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
+                }
+                // The polls of an earlier format show only the first row.
+                if session.format < Format::V3 {
+                    changed.notify_one();
+                }
+            }
+        }
+    }
+}
+
+async fn current(sessions: &Sessions<Postgres>, patience: Duration) -> Result<Arc<Session>> {
+    let session = timeout(patience, sessions.current(Operation::Observe)).await;
+    session.map_err(|_| Error::new(Kind::Unavailable, Operation::Observe))?
 }

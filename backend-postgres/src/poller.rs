@@ -1,7 +1,7 @@
 //! The task that polls all watches of a session in one statement, and ends the sessions that have expired.
 //!
-//! The database expires nothing by itself. A process times the sessions of its predecessors, of the leaders that it
-//! observes, and of its neighbours in id order. Notifications only make a poll happen sooner.
+//! The database expires nothing by itself. A process times the sessions of its predecessors, of the leaders and queues
+//! that it observes, and of its neighbours in id order. Notifications only make a poll happen sooner.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use crate::database::{Row, literal};
 use crate::error::{NO_SCHEMA, has_code};
 use crate::session_row::{Format, Session};
-use crate::watches::{Key, Status};
+use crate::watches::{Key, Place, Status};
 
 /// How many neighbours a session times. So many dead sessions in a row expire together, not one TTL after another.
 const NEIGHBOURS: usize = 32;
@@ -31,7 +31,7 @@ pub(crate) async fn run(session: &Session) {
     let mut notifications = session.database.notifications.subscribe();
     let mut poller = Poller {
         session,
-        subscribed: (session.format == Format::Current).then(BTreeSet::new),
+        subscribed: (session.format >= Format::V2).then(BTreeSet::new),
         next: Instant::now(),
         retry: Backoff::new(interval / 64, interval),
     };
@@ -98,6 +98,13 @@ impl Poller<'_> {
         let tokens: Vec<_> = watches.iter().map(|(_, token)| literal(*token)).collect();
         let neighbours = if all { NEIGHBOURS } else { 0 };
         let arguments = format!("'{{{}}}', '{{{}}}', {neighbours}", elections.join(","), tokens.join(","));
+        let queues = session.watches.queues(&watches);
+        let arguments = if session.format >= Format::V3 {
+            let names: Vec<_> = queues.iter().map(|election| format!("\"{election}\"")).collect();
+            format!("{arguments}, '{{{}}}'", names.join(","))
+        } else {
+            arguments
+        };
         let rows = session.call_saving_timers(Operation::Observe, "poll", &arguments).await?;
         // Not when the request was sent: it may show a renewal that was sent after that.
         let received = Instant::now();
@@ -136,7 +143,37 @@ impl Poller<'_> {
                 format!("the leader of {election} has a row ahead of its own, or its epoch is closed");
             return Err(session.end_epoch(Operation::Observe, &evidence).await);
         }
+        if session.format >= Format::V3 {
+            self.publish(&rows, &queues)?;
+        }
         self.expire(dead, all).await
+    }
+
+    /// Passes on the rows that name an election: the requests to yield, and the `queues`.
+    fn publish(&self, rows: &[Row], queues: &BTreeSet<&str>) -> Result<()> {
+        let watches = &self.session.watches;
+        let mut found: HashMap<String, Vec<&Row>> = HashMap::new();
+        for row in rows {
+            let Some(election) = row.optional::<String>(9)? else { continue };
+            match row.optional::<String>(10)? {
+                Some(request) => watches.deliver(&election, row.get(3)?, row.get(4)?, &request),
+                None => found.entry(election).or_default().push(row),
+            }
+        }
+        for election in queues {
+            let mut places = Vec::new();
+            for (i, row) in found.get(*election).into_iter().flatten().enumerate() {
+                if !row.flag(8)? {
+                    places.push(Place {
+                        token: row.get(3)?,
+                        version: row.get(4)?,
+                        leads: i == 0 && row.flag(2)?,
+                    });
+                }
+            }
+            watches.saw_queue(election, &places);
+        }
+        Ok(())
     }
 
     /// Tells the server which notifications are of use, before the poll that they are to follow.

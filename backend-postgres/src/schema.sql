@@ -1,6 +1,7 @@
--- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 2.
--- Run this in one transaction. It creates the schema, or migrates one of format 1, also while processes of either
+-- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 3.
+-- Run this in one transaction. It creates the schema, or migrates one of format 1 or 2, also while processes of any
 -- format use it, and can be run again. The database's clock never decides who leads.
+-- A routine of an earlier format never uses a routine or table of a later one, to which its caller may have no right.
 
 -- The tables of format 1.
 DO $$ BEGIN
@@ -62,7 +63,7 @@ BEGIN
     FOR attempt IN 1..4 LOOP
         BEGIN
             PERFORM set_config('lock_timeout', '100ms', true);
-            LOCK @schema@.cluster, @schema@.sessions;
+            LOCK @schema@.cluster, @schema@.sessions, @schema@.candidates;
             PERFORM set_config('lock_timeout', _lock_timeout, true);
             RETURN;
         EXCEPTION WHEN lock_not_available THEN
@@ -72,7 +73,7 @@ BEGIN
     RAISE 'open transactions hold the tables of the schema @schema@' USING ERRCODE = 'EL006';
 END $$;
 
--- The columns of format 2. It has no new table, which would need new grants.
+-- The columns of format 2. It had no new table.
 ALTER TABLE @schema@.cluster
     ADD IF NOT EXISTS sequence_file bigint,  -- of `numbers`, as of the last session that was opened
     ADD IF NOT EXISTS started timestamptz,   -- of the server that got the last request; NULL before the first
@@ -85,6 +86,27 @@ ALTER TABLE @schema@.sessions
     ADD IF NOT EXISTS left_ms bigint,
     ADD IF NOT EXISTS listens boolean NOT NULL DEFAULT true,  -- listens and observes: see subscribe()
     ADD IF NOT EXISTS observes text[];
+
+-- The columns and the table of format 3. Only checkpoints need new grants on a table.
+ALTER TABLE @schema@.cluster
+    ADD IF NOT EXISTS first_epoch bigint;  -- no checkpoint was saved before it
+ALTER TABLE @schema@.candidates
+    ADD IF NOT EXISTS attributes text,  -- NULL unless the row's owner receives requests to yield
+    ADD IF NOT EXISTS request text,     -- the latest of them
+    ADD IF NOT EXISTS requests bigint;  -- their number, so that one that repeats the last is delivered too
+CREATE INDEX IF NOT EXISTS candidates_with_request ON @schema@.candidates (session) WHERE request IS NOT NULL;
+DO $$ BEGIN
+    -- CREATE TABLE IF NOT EXISTS would adopt an application's table of that name.
+    IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('@schema@.checkpoints') AND attname = 'election') THEN
+        RETURN;
+    END IF;
+    CREATE TABLE @schema@.checkpoints (
+        election text COLLATE "C" PRIMARY KEY,
+        token    bigint NOT NULL,
+        sequence bigint NOT NULL,  -- counts the saves of that token
+        value    bytea NOT NULL
+    ) WITH (fillfactor = 50);
+END $$;
 
 -- Returns 0 if a primary does not tell its timeline, as is reported of Amazon Aurora. Fails on a standby.
 CREATE OR REPLACE FUNCTION @schema@.timeline() RETURNS bigint LANGUAGE plpgsql AS $$
@@ -102,6 +124,7 @@ SELECT s.system_identifier, t, greatest(t, 1) - t, CASE WHEN n.is_called THEN 0 
        @max_ttl_ms@ FROM pg_control_system() s, @schema@.timeline() t, @schema@.numbers n
 ON CONFLICT DO NOTHING;
 UPDATE @schema@.cluster SET sequence_file = pg_relation_filenode('@schema@.numbers') WHERE sequence_file IS NULL;
+UPDATE @schema@.cluster SET first_epoch = open_epoch WHERE first_epoch IS NULL;
 
 -- A notification only saves its receiver the wait for the next poll. But PostgreSQL commits the transactions that notify
 -- one at a time, and fails them if the queue is full, which all databases share. So few are sent.
@@ -215,8 +238,12 @@ BEGIN
     -- With this lock only one attempt at a time waits for a missing synchronous standby. The others fail with
     -- lock_timeout, and so do not use up the server's connections.
     SELECT c.max_ttl_ms INTO STRICT wait_ms FROM @schema@.cluster c WHERE c.singleton FOR UPDATE;
-    IF _format NOT IN (1, 2) THEN
-        RAISE 'the schema has format 2, and the client needs format %', _format USING ERRCODE = 'EL004';
+    IF _format NOT IN (1, 2, 3) THEN
+        RAISE 'the schema has format 3, and the client needs format %', _format USING ERRCODE = 'EL004';
+    ELSIF _format = 3 AND EXISTS (
+        SELECT FROM pg_proc p WHERE p.proname IN ('join_queue', 'poll', 'list_queues')
+           AND p.pronamespace = '@schema@'::regnamespace AND NOT has_function_privilege(p.oid, 'EXECUTE')) THEN
+        RAISE 'the role may not execute the routines of format 3' USING ERRCODE = 'EL004';
     ELSIF _ttl_ms > wait_ms THEN
         RAISE 'ttl is % ms, above the schema''s max_ttl of % ms', _ttl_ms, wait_ms USING ERRCODE = 'EL004';
     END IF;
@@ -339,8 +366,9 @@ BEGIN
     PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, hashtext(_election));
     PERFORM FROM @schema@.sessions s WHERE s.id = _session FOR KEY SHARE;
     PERFORM @schema@.enter(_session, _epoch);
-    INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value)
-    VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value)
+    INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value, attributes)
+    VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value,
+            substr(nullif(current_setting('election.attributes', true), ''), 2))
     ON CONFLICT DO NOTHING RETURNING c.token INTO new_token;
     -- The sequence was set back, and this row would overtake a leader. Only a new epoch ends that one in time.
     IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token >= new_token
@@ -352,6 +380,25 @@ BEGIN
     leads := new_token IS NOT NULL
         AND NOT EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token < new_token)
         AND @schema@.epoch_is_open(_epoch);
+END $$;
+
+-- The same, for a candidate that receives requests to yield.
+CREATE OR REPLACE FUNCTION @schema@.join_queue(_session bigint, _epoch bigint, _serial bigint, _election text, _id text,
+                                    _value bytea, _attributes text, OUT new_token bigint, OUT leads boolean)
+LANGUAGE plpgsql AS $$
+BEGIN
+    -- A later UPDATE would notify. The prefix tells empty attributes from a setting that was reset.
+    PERFORM set_config('election.attributes', '+' || _attributes, true);
+    SELECT * INTO new_token, leads FROM @schema@.join_queue(_session, _epoch, _serial, _election, _id, _value);
+END $$;
+
+-- Leaves a request to yield in a candidate's row, for its owner's next poll.
+CREATE OR REPLACE FUNCTION @schema@.send_request(_session bigint, _epoch bigint, _election text, _target bigint,
+                                      _serial bigint, _request bytea) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    UPDATE @schema@.candidates c SET request = convert_from(_request, 'UTF8'), requests = coalesce(c.requests, 0) + 1
+    WHERE c.session = _target AND c.serial = _serial AND c.election = _election AND NOT c.ended;
 END $$;
 
 -- Removes a candidate. Returns 'removed', 'absent', or 'fenced' if a fence still holds the row. _join_pending says
@@ -419,6 +466,24 @@ BEGIN
     FROM @schema@.list(_session, _epoch, _election, _limit) l;
 END $$;
 
+-- The same, for all elections from _from to _to, and with what it takes to send a request.
+CREATE OR REPLACE FUNCTION @schema@.list_queues(_session bigint, _epoch bigint, _from text, _to text, _only_leaders boolean)
+RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text, is_overdue boolean,
+               election text, session bigint, serial bigint, attributes text) LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    RETURN QUERY
+    SELECT q.token, q.version, q.place = 1, q.id, encode(q.value, 'hex'),
+           q.place = 1 AND @schema@.is_overdue(s.renewed, s.ttl_ms), q.election, q.session, q.serial, q.attributes
+    FROM (SELECT c.*, row_number() OVER (PARTITION BY c.election ORDER BY c.token) AS place FROM @schema@.candidates c
+          WHERE c.election BETWEEN _from AND _to) q
+    JOIN LATERAL (SELECT * FROM @schema@.sessions s WHERE s.id = q.session LIMIT 1) s ON true
+    WHERE (q.place = 1 OR NOT _only_leaders) AND NOT q.ended AND NOT s.ended AND s.epoch = _epoch
+    UNION ALL SELECT NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+    WHERE NOT (SELECT @schema@.epoch_is_open(_epoch))
+    ORDER BY 1;
+END $$;
+
 -- Reads everything that a process watches, in one snapshot. For the n-th election it returns whether the candidate
 -- with the n-th token is present, and its predecessor; if that token is NULL, the first row of the queue. Rows
 -- with n = 0 are the sessions that follow the caller's in id order, so that every session is watched by some other.
@@ -453,6 +518,28 @@ BEGIN
      ORDER BY s.id < _session, s.id LIMIT _neighbours);
 END $$;
 
+-- The same, and more rows with n = 0, which name an election: all rows of the _queues, in order; and the latest request
+-- to each of the session's candidates, with its number as the version.
+CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int,
+                              _queues text[])
+RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
+               session bigint, renewals bigint, ttl_ms bigint, ended boolean, election text, request text)
+LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN QUERY SELECT p.*, NULL::text, NULL::text FROM @schema@.poll(_session, _epoch, _elections, _tokens, _neighbours) p;
+    IF _queues <> '{}' THEN
+        RETURN QUERY
+        SELECT 0::bigint, false, (SELECT @schema@.epoch_is_open(_epoch)), c.token, c.version, s.id, s.renewals,
+               CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END,
+               c.ended OR s.ended OR s.epoch < _epoch, c.election, NULL::text
+        FROM @schema@.candidates c JOIN LATERAL (SELECT * FROM @schema@.sessions s WHERE s.id = c.session LIMIT 1) s ON true
+        WHERE c.election = ANY (_queues) ORDER BY c.token;
+    END IF;
+    RETURN QUERY
+    SELECT 0::bigint, false, false, c.token, c.requests, NULL::bigint, NULL::bigint, NULL::bigint, false, c.election, c.request
+    FROM @schema@.candidates c WHERE c.session = _session AND c.request IS NOT NULL;
+END $$;
+
 -- Call this first in each transaction of a leader. It fails, which aborts the transaction, unless the candidate with
 -- this token leads. Otherwise it locks the candidate's row, and no successor is elected until the transaction ends.
 CREATE OR REPLACE FUNCTION @schema@.fence(_election text, _token bigint) RETURNS void LANGUAGE plpgsql
@@ -474,4 +561,92 @@ BEGIN
     IF _idle = '0' OR _idle > _ttl_ms * interval '1 ms' THEN
         PERFORM set_config('idle_in_transaction_session_timeout', _ttl_ms::text, true);
     END IF;
+END $$;
+
+-- Saves an election's checkpoint in the caller's transaction, and fences that. So the next leader is elected, and loads,
+-- only after the transaction has ended. It fails unless _sequence is above that of the token's last save.
+CREATE OR REPLACE FUNCTION @schema@.save_checkpoint(_election text, _token bigint, _sequence bigint, _value bytea,
+                                         _may_repeat boolean DEFAULT false) RETURNS void LANGUAGE plpgsql
+SET row_security = off AS $$
+BEGIN
+    IF length(_value) > 4096 THEN
+        RAISE 'the value has % bytes, the limit is 4096: store the data elsewhere and save its address', length(_value)
+        USING ERRCODE = '22001';
+    END IF;
+    PERFORM @schema@.fence(_election, _token);
+    -- Under the fence, any other token is of a leadership that has ended.
+    INSERT INTO @schema@.checkpoints AS c (election, token, sequence, value) VALUES (_election, _token, _sequence, _value)
+    ON CONFLICT (election) DO UPDATE SET token = _token, sequence = _sequence, value = _value
+    WHERE c.token <> _token OR c.sequence < _sequence OR _may_repeat AND c.sequence = _sequence;
+    IF NOT FOUND THEN
+        RAISE 'save % of token % in the election % is superseded', _sequence, _token, _election USING ERRCODE = 'EL008';
+    END IF;
+END $$;
+
+-- The same as a request of a session, which can be repeated. Returns false if another transaction holds the checkpoint's
+-- row: to wait for it would hold up the polls on the same connection, and on an application's client the renewals.
+CREATE OR REPLACE FUNCTION @schema@.try_save_checkpoint(_session bigint, _epoch bigint, _election text, _token bigint,
+                                             _sequence bigint, _value bytea) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    BEGIN
+        PERFORM set_config('lock_timeout', '2ms', true);
+        PERFORM @schema@.save_checkpoint(_election, _token, _sequence, _value, true);
+        -- The commit must not fail for a lock.
+        PERFORM set_config('lock_timeout', '0', true);
+        RETURN true;
+    EXCEPTION WHEN lock_not_available THEN
+        RETURN false;
+    END;
+END $$;
+
+-- An epoch begins whenever commits may have been lost. So only a save of this epoch is known to be the last, and only
+-- in the first epoch is it known that there was none.
+CREATE OR REPLACE FUNCTION @schema@.read_checkpoint(_session bigint, _epoch bigint, _election text,
+                                         OUT token bigint, OUT value text, OUT may_be_stale boolean) LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    SELECT p.token, encode(p.value, 'hex'), coalesce(p.token >> 44, c.first_epoch) IS DISTINCT FROM _epoch
+    INTO STRICT token, value, may_be_stale
+    FROM @schema@.cluster c LEFT JOIN @schema@.checkpoints p ON p.election = _election WHERE c.singleton;
+END $$;
+
+CREATE OR REPLACE FUNCTION @schema@.list_checkpoints(_session bigint, _epoch bigint) RETURNS SETOF text LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    RETURN QUERY SELECT p.election FROM @schema@.checkpoints p;
+END $$;
+
+-- Returns false if the queue has a row. One that has ended counts too, because a transaction with a save may hold it.
+CREATE OR REPLACE FUNCTION @schema@.remove_checkpoint(_session bigint, _epoch bigint, _election text) RETURNS boolean
+LANGUAGE plpgsql AS $$
+BEGIN
+    -- No candidate joins until this has committed.
+    PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, hashtext(_election));
+    PERFORM @schema@.enter(_session, _epoch);
+    IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election) THEN RETURN false; END IF;
+    DELETE FROM @schema@.checkpoints p WHERE p.election = _election;
+    RETURN true;
+END $$;
+
+-- If an administrator migrates, what is new goes to the owner of the rest, which must be able to use and migrate it.
+DO $$
+DECLARE
+    _owner regrole := (SELECT relowner FROM pg_class WHERE oid = '@schema@.cluster'::regclass);
+    _object text;
+BEGIN
+    FOR _object IN
+        SELECT 'TABLE ' || oid::regclass FROM pg_class WHERE oid = '@schema@.checkpoints'::regclass AND relowner <> _owner
+        UNION ALL
+        SELECT 'ROUTINE ' || p.oid::regprocedure FROM unnest(ARRAY[
+            'is_overdue(timestamptz, int8)', 'save_timers(int8, int8, int8[], int8[], int8[])',
+            'subscribe(int8, int8, bool, text[])', 'list_checked(int8, int8, text, int8)',
+            'join_queue(int8, int8, int8, text, text, bytea, text)', 'send_request(int8, int8, text, int8, int8, bytea)',
+            'list_queues(int8, int8, text, text, bool)', 'poll(int8, int8, text[], int8[], int4, text[])',
+            'save_checkpoint(text, int8, int8, bytea, bool)', 'try_save_checkpoint(int8, int8, text, int8, int8, bytea)',
+            'read_checkpoint(int8, int8, text)', 'list_checkpoints(int8, int8)', 'remove_checkpoint(int8, int8, text)'
+        ]) signature JOIN pg_proc p ON p.oid = ('@schema@.' || signature)::regprocedure WHERE p.proowner <> _owner
+    LOOP
+        EXECUTE format('ALTER %s OWNER TO %s', _object, _owner);
+    END LOOP;
 END $$;

@@ -37,12 +37,37 @@ use crate::config::millis;
 use crate::database::{Database, Row};
 use crate::error::{BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, message_with_code};
 use crate::poller;
-use crate::session_row::{Format, Session};
+use crate::session_row::{Format, MIGRATE, Session};
 use crate::timers::Timers;
 
+/// Returns the schema's format, if it has refused a session because it is an earlier one.
+fn earlier_format(error: &Error) -> Option<Format> {
+    let why = message_with_code(error, &[REJECTED_SETTING])?;
+    let is_named = |format: &Format| why.starts_with(&format!("the schema has format {},", *format as u8));
+    [Format::V1, Format::V2].into_iter().find(is_named)
+}
+
 fn needs_migration(error: &Error) -> bool {
-    message_with_code(error, &[REJECTED_SETTING])
-        .is_some_and(|why| why.starts_with("the schema has format 1,"))
+    earlier_format(error).is_some()
+}
+
+/// Returns the format to use after a session of the latest was refused, and a warning that says what is then missing.
+fn fallback(error: &Error) -> Option<(Format, String)> {
+    let lacks = "this process has no checkpoints and takes no part in transfers";
+    Some(match earlier_format(error) {
+        Some(Format::V1) => (
+            Format::V1,
+            format!(
+                "the schema has format 1, which notices fewer restores and needs long-lived processes; {lacks}: {MIGRATE}"
+            ),
+        ),
+        Some(format) => (format, format!("the schema has format 2, so {lacks}: {MIGRATE}")),
+        None => {
+            let why = message_with_code(error, &[REJECTED_SETTING])
+                .filter(|why| why.starts_with("the role may not"))?;
+            (Format::V2, format!("{why}, so {lacks}: grant it EXECUTE ON ALL ROUTINES in the schema again"))
+        }
+    })
 }
 
 impl Postgres {
@@ -84,7 +109,7 @@ impl Postgres {
     async fn migrate_and_open(&self) -> Result<Session> {
         let migrated = self.database.run(Operation::Connect, &self.database.config.migration()?).await;
         // The migration also fails if another process was faster, so try the session in any case.
-        match (self.try_open(Format::Current).await, migrated) {
+        match (self.try_open(Format::V3).await, migrated) {
             (Err(error), Err(cause)) if needs_migration(&error) => {
                 tracing::warn!(error = %cause, "cannot migrate the schema");
                 Err(error)
@@ -144,7 +169,7 @@ impl SessionService for Postgres {
             self.database.check_servers().await?;
         }
         let may_create = self.database.config.create && is_first;
-        let mut opened = self.try_open(Format::Current).await;
+        let mut opened = self.try_open(Format::V3).await;
         if is_first && opened.as_ref().is_err_and(|error| has_code(error, &NO_SCHEMA)) {
             self.database.check_schema_is_ours().await?;
         }
@@ -153,14 +178,11 @@ impl SessionService for Postgres {
         {
             opened = self.migrate_and_open().await;
         }
-        if opened.as_ref().is_err_and(needs_migration) {
+        if let Some((format, warning)) = opened.as_ref().err().and_then(fallback) {
             if is_first {
-                tracing::warn!(
-                    "the schema has format 1, which notices fewer restores and needs long-lived processes: \
-                     as its owner, apply Config::migration, or start a process with create=yes in its URL"
-                );
+                tracing::warn!("{warning}; then restart this process");
             }
-            opened = self.try_open(Format::Previous).await;
+            opened = self.try_open(format).await;
         }
         opened.map_err(|error| self.advise(error))
     }

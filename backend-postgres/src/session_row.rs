@@ -12,13 +12,18 @@ use crate::timers::Timers;
 use crate::watches::Watches;
 
 /// The formats of the schema that this version can use.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Format {
-    /// It lacks `save_timers`, `subscribe` and `list_checked`.
-    Previous = 1,
-    /// That of `schema.sql`.
-    Current = 2,
+    V1 = 1,
+    /// Adds `save_timers`, `subscribe` and `list_checked`.
+    V2 = 2,
+    /// That of `schema.sql`. Adds checkpoints, requests to yield, and `list_queues`.
+    V3 = 3,
 }
+
+/// How to get the latest format.
+pub(crate) const MIGRATE: &str =
+    "as the schema's owner, apply Config::migration, or start a process with create=yes in its URL";
 
 /// A session's row.
 pub struct Session {
@@ -49,14 +54,34 @@ impl Session {
         self.call_after(operation, None, function, more).await
     }
 
-    /// The same, and leaves what remains of the session's timers to other processes.
+    /// The same when the limiter allows it, unless the session ends first.
+    ///
+    /// A former primary still answers reads. But a newer epoch elects no leader while a session of an older one is valid,
+    /// so the response is current if the session is valid after it.
+    pub(crate) async fn call_limited(
+        &self,
+        operation: Operation,
+        function: &str,
+        more: &str,
+    ) -> Result<Vec<Row>> {
+        let call = self.state.campaign(async {
+            let permit = self.database.limiter.acquire(self.database.config.session.timeout).await?;
+            let rows = self.call(operation, function, more).await?;
+            permit.answered();
+            Ok(rows)
+        });
+        let rows = call.await?;
+        self.state.valid().map(|_| rows).map_err(|loss| loss.during(operation))
+    }
+
+    /// The same as [`call`](Self::call), and leaves what remains of the session's timers to other processes.
     pub(crate) async fn call_saving_timers(
         &self,
         operation: Operation,
         function: &str,
         more: &str,
     ) -> Result<Vec<Row>> {
-        let save = self.timers.lock().save(self.epoch).filter(|_| self.format == Format::Current);
+        let save = self.timers.lock().save(self.epoch).filter(|_| self.format >= Format::V2);
         self.call_after(operation, save.as_deref(), function, more).await
     }
 

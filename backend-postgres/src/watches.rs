@@ -1,11 +1,13 @@
 //! [`Watches`]: the candidacies and observations of a session, and their status as of the last poll.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use election_core::backend::{Mutex, depose};
-use election_core::{ElectionName, LeadershipHandle};
+use election_core::LeadershipHandle;
+use election_core::backend::{Mailbox, Mutex, depose};
 use tokio::sync::{Notify, watch};
 
 /// An election, and the serial number of a watch on it.
@@ -41,27 +43,58 @@ struct State {
 }
 
 struct Entry {
-    /// The candidate's token; `None` for an observer.
-    token: Option<u64>,
     /// The token of the candidate's predecessor or, for an observer, of the first row.
     ahead: Option<u64>,
     status: watch::Sender<Status>,
     leader: Option<LeadershipHandle>,
+    subject: Subject,
+}
+
+/// What a watch is about.
+pub(crate) enum Subject {
+    /// A candidate of the session, with the number of the last request that its mailbox was given.
+    Candidate {
+        token: u64,
+        mailbox: Mailbox,
+        delivered: u64,
+    },
+    Leader,
+    /// The leader and the rest of the queue, with a hash of what was last seen of it.
+    Queue(watch::Sender<Option<u64>>),
+}
+
+/// A live candidate, as far as it takes to tell whether a queue has changed.
+#[derive(Hash)]
+pub(crate) struct Place {
+    pub(crate) token: u64,
+    pub(crate) version: u64,
+    pub(crate) leads: bool,
+}
+
+/// The keys of all watches on an election.
+fn of(election: &str) -> RangeInclusive<Key> {
+    (election.to_owned(), 0)..=(election.to_owned(), u64::MAX)
+}
+
+impl Subject {
+    /// The candidate's token; `None` for an observer.
+    fn token(&self) -> Option<u64> {
+        if let Self::Candidate { token, .. } = self { Some(*token) } else { None }
+    }
 }
 
 impl Watches {
-    /// Watches the candidate with this token or, without a token, the election's leader.
     pub(crate) fn add(
         &self,
-        election: &ElectionName,
+        election: &str,
         serial: u64,
-        token: Option<u64>,
+        subject: Subject,
         status: Status,
     ) -> watch::Receiver<Status> {
-        let key = (election.to_string(), serial);
+        let key = (election.to_owned(), serial);
         let (sender, receiver) = watch::channel(status);
         let mut state = self.state.lock();
-        state.entries.insert(key.clone(), Entry { token, ahead: None, status: sender, leader: None });
+        state.entries.insert(key.clone(), Entry { ahead: None, status: sender, leader: None, subject });
         if status != Status::Leading {
             state.due.insert(key);
             self.added.notify_one();
@@ -83,8 +116,10 @@ impl Watches {
         let Some((election, token)) = payload.split_once(' ') else { return false };
         let changed = token.parse().ok();
         let State { entries, due } = &mut *self.state.lock();
-        for (key, entry) in entries.range((election.to_owned(), 0)..=(election.to_owned(), u64::MAX)) {
-            if changed == entry.token || changed == entry.ahead || entry.token.or(entry.ahead).is_none() {
+        for (key, entry) in entries.range(of(election)) {
+            let token = entry.subject.token();
+            let wants_all = matches!(entry.subject, Subject::Queue(_)) || token.or(entry.ahead).is_none();
+            if wants_all || changed == token || changed == entry.ahead {
                 due.insert(key.clone());
             }
         }
@@ -96,9 +131,47 @@ impl Watches {
         let State { entries, due } = &mut *self.state.lock();
         let due = mem::take(due);
         if all {
-            return entries.iter().map(|(key, entry)| (key.clone(), entry.token)).collect();
+            return entries.iter().map(|(key, entry)| (key.clone(), entry.subject.token())).collect();
         }
-        due.into_iter().filter_map(|key| entries.get(&key).map(|entry| (key, entry.token))).collect()
+        due.into_iter()
+            .filter_map(|key| entries.get(&key).map(|entry| (key, entry.subject.token())))
+            .collect()
+    }
+
+    /// Returns the elections whose whole queue one of these watches is about.
+    pub(crate) fn queues<'a>(&self, watches: &'a [(Key, Option<u64>)]) -> BTreeSet<&'a str> {
+        let entries = &self.state.lock().entries;
+        let is_queue = |key| entries.get(key).is_some_and(|entry| matches!(entry.subject, Subject::Queue(_)));
+        watches
+            .iter()
+            .filter(|(key, token)| token.is_none() && is_queue(key))
+            .map(|((election, _), _)| &**election)
+            .collect()
+    }
+
+    /// Publishes a queue that a poll or a list has shown. A list counts, because it may have seen a state between two
+    /// equal polls.
+    pub(crate) fn saw_queue(&self, election: &str, places: &[Place]) {
+        let mut hasher = DefaultHasher::new();
+        places.hash(&mut hasher);
+        let hash = hasher.finish();
+        for (_, entry) in self.state.lock().entries.range(of(election)) {
+            if let Subject::Queue(seen) = &entry.subject {
+                seen.send_if_modified(|seen| seen.replace(hash) != Some(hash));
+            }
+        }
+    }
+
+    /// Delivers the request with this number to the candidate with the token `to`, unless an earlier poll has.
+    pub(crate) fn deliver(&self, election: &str, to: u64, number: u64, request: &str) {
+        for (_, entry) in self.state.lock().entries.range_mut(of(election)) {
+            if let Subject::Candidate { token, mailbox, delivered } = &mut entry.subject
+                && *token == to
+                && mem::replace(delivered, number) != number
+            {
+                mailbox.deliver(request);
+            }
+        }
     }
 
     /// Publishes the result of a poll. Returns whether it shows a leader as waiting, which the protocol rules out. That
@@ -111,7 +184,8 @@ impl Watches {
         let is_overtaken = before == Status::Leading && status == Status::Waiting;
         let status = if is_overtaken || before == Status::Gone { Status::Gone } else { status };
         // An observer hears of every poll, because its own reads may have seen a state between two equal polls.
-        entry.status.send_if_modified(|old| mem::replace(old, status) != status || entry.token.is_none());
+        let is_observer = entry.subject.token().is_none();
+        entry.status.send_if_modified(|old| mem::replace(old, status) != status || is_observer);
         if let (Status::Gone, Some(leader)) = (status, &entry.leader) {
             depose(leader);
         }
@@ -120,14 +194,14 @@ impl Watches {
 
     /// Tells the observers that a poll failed.
     pub(crate) fn unreachable(&self) {
-        for entry in self.state.lock().entries.values().filter(|entry| entry.token.is_none()) {
+        for entry in self.state.lock().entries.values().filter(|entry| entry.subject.token().is_none()) {
             entry.status.send_replace(Status::Unreachable);
         }
     }
 
     /// Returns a guard that removes the watch with this serial number, if there is one by then.
-    pub(crate) fn guard(self: &Arc<Self>, election: &ElectionName, serial: u64) -> WatchGuard {
-        WatchGuard(self.clone(), (election.to_string(), serial))
+    pub(crate) fn guard(self: &Arc<Self>, election: &str, serial: u64) -> WatchGuard {
+        WatchGuard(self.clone(), (election.to_owned(), serial))
     }
 }
 

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod advisory_locks;
+mod checkpoints;
 mod cost;
 mod failover;
 mod fence;
@@ -10,6 +11,7 @@ mod migration;
 mod notifications;
 mod pgbouncer;
 mod pool_faults;
+mod queues;
 mod races;
 mod restores;
 mod server_faults;

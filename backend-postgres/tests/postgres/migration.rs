@@ -1,13 +1,15 @@
-//! A schema of the previous format, and what the errors about the schema advise.
+//! Schemas of earlier formats, and what the errors about the schema advise.
 
 use anyhow::{Result, ensure};
-use election_core::{Coordinator, Kind};
+use election_core::{Candidate, Coordinator, Kind};
 use election_postgres::{Config, RecordFence};
+use futures::TryStreamExt;
 use testkit::postgres::Postgres;
+use testkit::within;
 
 use crate::support::{
-    Campaign, client, connect, connect_to, create_format_1, first_process, follow_advice, lead, make_fail,
-    renewed, shows, start, ttl,
+    Campaign, HANG, client, connect, connect_to, create_format_1, first_process, follow_advice, format_2,
+    lead, make_fail, renewed, shows, start, ttl,
 };
 
 const IS_MIGRATED: &str = "SELECT to_regproc('election.subscribe') IS NOT NULL";
@@ -19,7 +21,7 @@ async fn grant_as_documented(postgres: &Postgres) -> Result<()> {
     Ok(())
 }
 
-/// On a schema of format 1, this version sends the requests of the previous one.
+/// On a schema of an earlier format, this version sends the requests of that format.
 #[tokio::test]
 async fn the_schema_is_migrated_under_processes_of_the_previous_format() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -56,6 +58,76 @@ async fn the_schema_is_migrated_under_processes_of_the_previous_format() -> Resu
 }
 
 #[tokio::test]
+async fn format_2_is_migrated_under_a_role_that_gets_no_right_to_what_is_new() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    postgres
+        .sql(0, "CREATE ROLE app LOGIN; ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC")
+        .await?;
+    postgres.sql(0, &format_2()).await?;
+    grant_as_documented(&postgres).await?;
+    let (server, millis) = (&postgres.endpoints()[0], ttl().as_millis() * 2);
+    let url = format!("postgres://app@{server}/postgres?create=yes&ttl={millis}ms&poll=100ms");
+    // It may not migrate the schema, and is told so only when it needs more than format 2 has.
+    let first = connect_to(&url).await?;
+    let mut lists = first.observe_candidates("e");
+    ensure!(lists.try_next().await?.is_some_and(|list| list.is_empty()));
+    let leader = lead(&first, "e").await?;
+    ensure!(within("the next list", HANG, lists.try_next()).await??.is_some_and(|list| list.len() == 1));
+    ensure!(first.checkpoint("e").await?.token.is_none());
+    let preferred = Candidate::new("a")?.with_priority(1);
+    for error in [
+        leader.load_checkpoint().await.unwrap_err(),
+        leader.save_checkpoint("1").await.unwrap_err(),
+        first.leaders("").await.unwrap_err(),
+        first.elector("e")?.campaign(preferred.clone()).await.unwrap_err(),
+    ] {
+        ensure!(error.kind() == Kind::InvalidConfig && error.to_string().contains("create=yes"), "{error}");
+    }
+
+    let owner = first_process(&postgres.endpoints()).await?;
+    let second = connect_to(&url).await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    let last = Campaign::queued(&owner, "e").await?;
+    ensure!(owner.candidates("e").await?.iter().map(|candidate| candidate.yields()).eq([false, false, true]));
+    renewed(&leader).await?;
+    client(&url[..url.find('?').unwrap()]).await?.batch_execute(RecordFence::new(&leader)?.sql()).await?;
+    first.close().await?;
+    let successor = waiting.succeeds(&leader).await?;
+
+    for missing in ["EXECUTE ON ALL ROUTINES", "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES"] {
+        let error = successor.save_checkpoint("2").await.unwrap_err();
+        ensure!(error.kind() == Kind::PermissionDenied && error.to_string().contains(missing), "{error}");
+        postgres.sql(0, &format!("GRANT {missing} IN SCHEMA election TO app")).await?;
+        // Requests to yield need no right to the new table.
+        connect_to(&url).await?.elector("other")?.campaign(preferred.clone()).await?.resign().await?;
+    }
+    successor.save_checkpoint("2").await?;
+    // A process of format 2 that applies its own migration at startup breaks nothing that runs.
+    postgres.sql(0, &format_2()).await?;
+    second.close().await?;
+    let loaded = last.succeeds(&successor).await?.load_checkpoint().await?;
+    ensure!(loaded.value == "2" && !loaded.may_be_stale, "{loaded:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn what_an_administrator_adds_belongs_to_the_owner_of_the_schema() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    postgres.sql(0, "CREATE ROLE app LOGIN; CREATE SCHEMA election AUTHORIZATION app").await?;
+    let url = format!("postgres://app@{}/postgres", postgres.endpoints()[0]);
+    let app = client(&url).await?;
+    app.batch_execute(&format_2()).await?;
+    // A failover before the migration cannot have lost a checkpoint.
+    postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 16, open_epoch = 17").await?;
+    postgres.sql(0, &Config::default().migration()?).await?;
+    app.batch_execute(&Config::default().migration()?).await?;
+    let coordinator = connect_to(&url).await?;
+    let leader = lead(&coordinator, "e").await?;
+    ensure!(!leader.load_checkpoint().await?.may_be_stale);
+    Ok(leader.save_checkpoint("1").await?)
+}
+
+#[tokio::test]
 async fn the_advice_for_a_ttl_above_the_limit_helps_while_a_leader_runs() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let leader = lead(&first_process(&postgres.endpoints()).await?, "e").await?;
@@ -68,7 +140,11 @@ async fn the_advice_for_a_ttl_above_the_limit_helps_while_a_leader_runs() -> Res
 #[tokio::test]
 async fn an_applications_table_or_function_of_the_same_name_is_left_alone() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    for object in ["TABLE election.sessions (id int)", "FUNCTION election.epoch() RETURNS bigint RETURN 7"] {
+    for object in [
+        "TABLE election.sessions (id int)",
+        "TABLE election.checkpoints (id int)",
+        "FUNCTION election.epoch() RETURNS bigint RETURN 7",
+    ] {
         postgres.sql(0, &format!("CREATE SCHEMA election; CREATE {object}")).await?;
         let error = connect_to(&format!("{}?create=yes", postgres.url())).await.unwrap_err();
         ensure!(
@@ -131,7 +207,7 @@ async fn a_role_from_which_a_policy_hides_the_leader_is_refused() -> Result<()> 
                   CREATE POLICY own ON election.candidates USING (id = current_user)";
     postgres.sql(0, policy).await?;
     let app = connect_to(&format!("postgres://app@{}/postgres", postgres.endpoints()[0])).await?;
-    let won = app.elector("e")?.campaign(election_core::Candidate::new("app")?).await;
+    let won = app.elector("e")?.campaign(Candidate::new("app")?).await;
     let Err(error) = won else { anyhow::bail!("SAFETY BROKEN: it leads beside {leader:?}") };
     ensure!(error.to_string().contains("DISABLE ROW LEVEL SECURITY"), "{error}");
     postgres.sql(0, "ALTER TABLE election.candidates DISABLE ROW LEVEL SECURITY").await?;
@@ -160,7 +236,7 @@ async fn the_advice_for_an_altered_function_helps() -> Result<()> {
     let coordinator = first_process(&postgres.endpoints()).await?;
     let alter = "CREATE OR REPLACE FUNCTION election.epoch_is_open(_epoch bigint) RETURNS boolean RETURN NULL::boolean";
     postgres.sql(0, alter).await?;
-    let error = coordinator.elector("e")?.campaign(election_core::Candidate::new("a")?).await.unwrap_err();
+    let error = coordinator.elector("e")?.campaign(Candidate::new("a")?).await.unwrap_err();
     ensure!(error.to_string().contains("drop the one named prepare"), "{error}");
     postgres.sql(0, "DROP FUNCTION election.prepare").await?;
     lead(&first_process(&postgres.endpoints()).await?, "other").await.map(drop)

@@ -28,6 +28,9 @@ laws! {
     tokens::tokens_are_unique_under_contention
     observe::a_takeover_is_seen
     values::a_changed_value_is_seen_under_the_same_token
+    checkpoint::a_deposed_leader_saves_nothing
+    yielding::a_transfer_elects_the_named_candidate
+    listing::every_change_of_a_queue_is_seen
     close::close_ends_everything
 }
 

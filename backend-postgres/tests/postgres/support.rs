@@ -126,10 +126,17 @@ pub(crate) async fn first_process(servers: &[String]) -> Result<Arc<PostgresCoor
     connect(servers, &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await
 }
 
-/// Creates the schema as the previous version did, with the `max_ttl` of [`first_process`].
+/// Completes the SQL of an earlier version, with the `max_ttl` of [`first_process`].
+fn migration(sql: &str) -> String {
+    sql.replace("@schema@", "election").replace("@max_ttl_ms@", &(ttl().as_millis() * 2).to_string())
+}
+
 pub(crate) async fn create_format_1(postgres: &Postgres) -> Result<()> {
-    let sql = include_str!("schema_format_1.sql").replace("@schema@", "election");
-    postgres.sql(0, &sql.replace("@max_ttl_ms@", &(ttl().as_millis() * 2).to_string())).await.map(drop)
+    postgres.sql(0, &migration(include_str!("schema_format_1.sql"))).await.map(drop)
+}
+
+pub(crate) fn format_2() -> String {
+    migration(include_str!("schema_format_2.sql"))
 }
 
 /// Makes a function of the server raise an error. `signature` is such as `pg_notify(text, text) RETURNS void`.

@@ -1,0 +1,70 @@
+//! Checkpoints: the rows of `checkpoints`.
+//!
+//! A save holds the fence's lock on the leader's row, and the next leader is elected only once that row is deleted. So
+//! every save of a leadership has ended before its successor can load, and a load needs no lock.
+//!
+//! These requests do not depend on the session's format: they succeed as soon as the schema is migrated.
+
+use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
+
+use crate::database::{Row, bytea};
+use crate::error::{NO_FUNCTION, has_code};
+use crate::observe;
+use crate::session_row::{Format, Session};
+
+const OPERATION: Operation = Operation::Checkpoint;
+
+/// Reads the checkpoint for the leader, which holds a permit of the limiter.
+pub(crate) async fn load(session: &Session, election: &ElectionName) -> Result<Checkpoint> {
+    let rows = session.call(OPERATION, "read_checkpoint", &format!("'{election}'")).await?;
+    session.state.valid().map_err(|loss| loss.during(OPERATION))?;
+    parse(rows)
+}
+
+pub(crate) async fn save(
+    session: &Session,
+    election: &ElectionName,
+    token: FencingToken,
+    sequence: u64,
+    value: &[u8],
+) -> Result<()> {
+    let arguments = format!("'{election}', {token}, {sequence}, {}", bytea(value));
+    if Row::only(session.call(OPERATION, "try_save_checkpoint", &arguments).await?)?.flag(0)? {
+        return Ok(());
+    }
+    let why = "an open transaction holds the checkpoint's row: commit it or roll it back, and save again";
+    Err(Error::new(Kind::Timeout, OPERATION).with_message(why))
+}
+
+pub(crate) async fn read(session: &Session, election: &ElectionName) -> Result<Checkpoint> {
+    let rows = session.call_limited(OPERATION, "read_checkpoint", &format!("'{election}'")).await;
+    none_before_migration(session, rows.and_then(parse))
+}
+
+pub(crate) async fn names(session: &Session) -> Result<Vec<ElectionName>> {
+    let rows = none_before_migration(session, session.call_limited(OPERATION, "list_checkpoints", "").await)?;
+    Ok(rows.iter().filter_map(|row| ElectionName::new(row.get::<String>(0).ok()?).ok()).collect())
+}
+
+pub(crate) async fn remove(session: &Session, election: &ElectionName) -> Result<bool> {
+    // The last candidates of a retired election may have crashed. A list waits until they have expired.
+    observe::list(session, election).await?;
+    Row::only(session.call_limited(OPERATION, "remove_checkpoint", &format!("'{election}'")).await?)?.flag(0)
+}
+
+fn parse(rows: Vec<Row>) -> Result<Checkpoint> {
+    let row = Row::only(rows)?;
+    let checkpoint = match row.optional(0)? {
+        Some(token) => Checkpoint::new(row.bytes(1)?, FencingToken::new(token)),
+        None => Checkpoint::default(),
+    };
+    Ok(checkpoint.stale_if(row.flag(2)?))
+}
+
+/// A schema of an earlier format has no checkpoints. Only a leader, which is about to save one, gets an error for that.
+fn none_before_migration<T: Default>(session: &Session, read: Result<T>) -> Result<T> {
+    match read {
+        Err(error) if session.format < Format::V3 && has_code(&error, &[NO_FUNCTION]) => Ok(T::default()),
+        read => read,
+    }
+}

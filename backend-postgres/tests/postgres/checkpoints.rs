@@ -1,0 +1,179 @@
+//! Checkpoints in the application's transactions, behind row locks, and across epochs.
+
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Result, ensure};
+use async_trait::async_trait;
+use election_core::{Candidate, Coordinator, ElectorExt, Kind};
+use election_postgres::{ClientError, Config, Pool, PostgresCoordinator, RecordFence, Rows};
+use testkit::postgres::PostgresOptions;
+use tokio::sync::Notify;
+use tokio_postgres::Client;
+
+use crate::support::{
+    Campaign, LONG, client, connect, first_process, lead, renewed, shows, start, start_with, ttl,
+};
+
+/// A client that keeps a copy of each request about a checkpoint.
+struct Recording {
+    client: Client,
+    sent: Arc<Mutex<Vec<String>>>,
+}
+
+#[async_trait]
+impl Pool for Recording {
+    async fn run(&self, sql: &str) -> Result<Rows, ClientError> {
+        if sql.contains("checkpoint(") && !sql.contains("CREATE") {
+            self.sent.lock().unwrap().push(sql.to_owned());
+        }
+        self.client.run(sql).await
+    }
+}
+
+#[tokio::test]
+async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let sent = Arc::<Mutex<Vec<String>>>::default();
+    let pool = Recording { client: client(&postgres.url()).await?, sent: sent.clone() };
+    let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
+    let coordinator = PostgresCoordinator::connect(config.with_client(pool)).await?;
+    let leader = lead(&coordinator, "e").await?;
+    leader.save_checkpoint("first").await?;
+    leader.save_checkpoint("second").await?;
+    let saves = sent.lock().unwrap().clone();
+    ensure!(saves.len() == 2, "{saves:?}");
+
+    // A retry of the last save succeeds.
+    ensure!(postgres.sql(0, &saves[1]).await? == "t");
+    ensure!(postgres.sql(0, &saves[0]).await.is_err(), "SAFETY BROKEN: an earlier save was accepted");
+    ensure!(leader.load_checkpoint().await?.value == "second");
+
+    leader.resign().await?;
+    let successor = lead(&coordinator, "e").await?;
+    successor.save_checkpoint("third").await?;
+    ensure!(postgres.sql(0, &saves[1]).await.is_err(), "SAFETY BROKEN: a past leader's save was accepted");
+    ensure!(successor.load_checkpoint().await?.value == "third");
+
+    successor.resign().await?;
+    coordinator.remove_checkpoint("e").await?;
+    shows(&postgres, "SELECT count(*) FROM election.checkpoints", "0").await
+}
+
+#[tokio::test]
+async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    postgres.sql(0, "CREATE TABLE writes (n int)").await?;
+    let coordinator = connect(&postgres.endpoints(), LONG).await?;
+    let (leader, mut connection) = (lead(&coordinator, "e").await?, client(&postgres.url()).await?);
+    let fence = RecordFence::new(&leader)?;
+    ensure!(fence.save_checkpoint_sql(&[0; 4097]).unwrap_err().kind() == Kind::InvalidConfig);
+
+    let transaction = connection.transaction().await?;
+    fence.save_checkpoint(&transaction, b"rolled back").await?;
+    transaction.rollback().await?;
+    ensure!(leader.load_checkpoint().await?.token.is_none());
+
+    // A superseded save aborts its transaction, and so does a second copy of one that has committed.
+    let (earlier, later) = (fence.save_checkpoint_sql(b"earlier")?, fence.save_checkpoint_sql(b"later")?);
+    postgres.sql(0, &later).await?;
+    for save in [earlier, later] {
+        let error =
+            connection.batch_execute(&format!("INSERT INTO writes VALUES (0); {save}")).await.unwrap_err();
+        ensure!(error.code().is_some_and(|code| code.code() == "EL008"), "{error:?}");
+    }
+    ensure!(leader.load_checkpoint().await?.value == "later");
+
+    let mut waiting = Campaign::queued(&coordinator, "e").await?;
+    let transaction = connection.transaction().await?;
+    fence.save_checkpoint(&transaction, b"1").await?;
+    let idle = transaction.query_one("SHOW idle_in_transaction_session_timeout", &[]).await?;
+    ensure!(idle.get::<_, &str>(0) == "1min", "a hung leader would block its successor for ever");
+    let late = fence.save_checkpoint_sql(b"late")?;
+    drop(leader);
+    shows(&postgres, "SELECT count(*) FROM election.candidates WHERE ended", "1").await?;
+    waiting.keeps_waiting(ttl() / 6).await?;
+    transaction.batch_execute("INSERT INTO writes VALUES (1)").await?;
+    transaction.commit().await?;
+    let successor = waiting.wins().await?;
+    ensure!(postgres.sql(0, &late).await.is_err(), "SAFETY BROKEN: a past leader has saved");
+    ensure!(successor.load_checkpoint().await?.value == "1");
+    shows(&postgres, "SELECT n FROM writes", "1").await
+}
+
+#[tokio::test]
+async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let (coordinator, shutdown) = (connect(&postgres.endpoints(), LONG).await?, Notify::new());
+    let (url, stop) = (&postgres.url(), &shutdown);
+    let elector = coordinator.elector("e")?;
+    let worker = elector.lead_until(shutdown.notified(), Candidate::new("a")?, |leader| async move {
+        stop.notify_one();
+        leader.lost().await;
+        let fence = RecordFence::new(&leader)?;
+        #[cfg(feature = "sqlx")]
+        {
+            let mut transaction = sqlx::PgPool::connect(url).await?.begin().await?;
+            fence.save_checkpoint_sqlx(&mut transaction, b"last").await?;
+            transaction.commit().await?;
+        }
+        #[cfg(not(feature = "sqlx"))]
+        client(url).await?.batch_execute(&fence.save_checkpoint_sql(b"last")?).await?;
+        anyhow::Ok(())
+    });
+    worker.await?;
+    ensure!(coordinator.checkpoint("e").await?.value == "last");
+    Ok(())
+}
+
+/// On the application's single client, saves and renewals share one connection.
+#[tokio::test]
+async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let url = format!("{}?create=yes&ttl={}ms&timeout=30s", postgres.url(), ttl().as_millis());
+    let config = url.parse::<Config>()?.with_client(client(&postgres.url()).await?);
+    let coordinator = PostgresCoordinator::connect(config).await?;
+    let leader = lead(&coordinator, "e").await?;
+    let mut connection = client(&postgres.url()).await?;
+    let transaction = connection.transaction().await?;
+    RecordFence::new(&leader)?.save_checkpoint(&transaction, b"first").await?;
+    transaction.batch_execute("SET LOCAL idle_in_transaction_session_timeout = 0").await?;
+    let mut save = std::pin::pin!(leader.save_checkpoint("second"));
+    tokio::select! {
+        saved = &mut save => anyhow::bail!("the save did not wait: {saved:?}"),
+        renewed = renewed(&leader) => renewed?,
+    }
+    transaction.commit().await?;
+    save.await?;
+    ensure!(leader.load_checkpoint().await?.value == "second");
+    Ok(())
+}
+
+#[tokio::test]
+async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
+        return Ok(());
+    };
+    let servers = postgres.endpoints();
+    let first = first_process(&servers[..1]).await?;
+    let (leader, other) = (lead(&first, "e").await?, lead(&first, "other").await?);
+    ensure!(!leader.load_checkpoint().await?.may_be_stale);
+    leader.save_checkpoint("replicated").await?;
+    ensure!(!leader.load_checkpoint().await?.may_be_stale);
+    shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
+    postgres.kill(1)?;
+    leader.save_checkpoint("lost").await?;
+    other.save_checkpoint("lost").await?;
+    postgres.kill(0)?;
+    postgres.restart(1).await?;
+    postgres.promote(1).await?;
+
+    let second = first_process(&servers[1..]).await?;
+    let successor = lead(&second, "e").await?;
+    let loaded = successor.load_checkpoint().await?;
+    ensure!(loaded.value == "replicated" && loaded.may_be_stale, "{loaded:?}");
+    successor.save_checkpoint("new").await?;
+    ensure!(!successor.load_checkpoint().await?.may_be_stale);
+    let absent = second.checkpoint("other").await?;
+    ensure!(absent.token.is_none() && absent.may_be_stale, "{absent:?}");
+    Ok(())
+}

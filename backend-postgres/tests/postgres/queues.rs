@@ -1,0 +1,133 @@
+//! Watches of a whole queue, lists of leaders, and requests to yield.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use election_core::{Candidate, CandidateLists, CandidateStatus, Coordinator, Kind, StepDown};
+use futures::TryStreamExt;
+use testkit::need::{self, Tool};
+use testkit::postgres::{PgBouncer, Postgres};
+use testkit::within;
+
+use crate::support::{Campaign, HANG, LONG, connect, lead, shows, start};
+
+/// Waits for a list with these ids.
+async fn sees(lists: &mut CandidateLists, ids: &[&str]) -> Result<Vec<CandidateStatus>> {
+    let wanted = async {
+        loop {
+            let list = lists.try_next().await?.context("the stream has ended")?;
+            if list.iter().map(|candidate| &candidate.id).eq(ids) {
+                return Ok(list);
+            }
+        }
+    };
+    within(format!("the queue {ids:?}"), HANG, wanted).await?
+}
+
+/// Joins as a process of format 2 does, which then never renews its session.
+async fn join_and_die(postgres: &Postgres, session: u8, election: &str, ttl: Duration) -> Result<()> {
+    let open = format!("election.open_session(2, {session}, 0, {})", ttl.as_millis());
+    let join = format!("election.join_queue({session}, 1, 0, '{election}', 'old', '')");
+    postgres.sql(0, &format!("SELECT {open}; SELECT {join}")).await.map(drop)
+}
+
+/// Without notifications, and with no other process to end the sessions.
+#[tokio::test]
+async fn behind_a_pooler_a_watcher_sees_candidates_join_and_die() -> Result<()> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let pooler = PgBouncer::start(&postgres, 2).await?;
+    let watcher = connect(&[pooler.endpoint()], LONG).await?;
+    let mut lists = watcher.observe_candidates("e");
+    sees(&mut lists, &[]).await?;
+    let minute = Duration::from_secs(60);
+    join_and_die(&postgres, 1, "e", minute).await?;
+    join_and_die(&postgres, 2, "e", minute).await?;
+    let list = sees(&mut lists, &["old", "old"]).await?;
+    ensure!(!list.iter().any(CandidateStatus::yields), "{list:?}");
+    for (session, left) in [(2, &["old"][..]), (1, &[])] {
+        postgres
+            .sql(
+                0,
+                &format!(
+                    "UPDATE election.sessions SET timed_renewals = 0, left_ms = 100 WHERE id = {session}"
+                ),
+            )
+            .await?;
+        sees(&mut lists, left).await?;
+    }
+    Ok(())
+}
+
+/// Otherwise a watcher would keep a state that it has listed between two equal polls.
+#[tokio::test]
+async fn what_a_list_shows_counts_as_a_poll_of_the_queue() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let watcher =
+        connect(&postgres.endpoints(), "ttl=10m&max_ttl=10m&poll=10m&timeout=20s&listen=no").await?;
+    let mut lists = watcher.observe_candidates("e");
+    sees(&mut lists, &[]).await?;
+    join_and_die(&postgres, 1, "e", Duration::from_secs(60)).await?;
+    watcher.candidates("e").await?;
+    sees(&mut lists, &["old"]).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_leader_receives_a_request_by_notification_or_by_its_poll() -> Result<()> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let pooler = PgBouncer::start(&postgres, 2).await?;
+    // No periodic poll of the first falls into the test.
+    for (server, parameters) in [
+        (postgres.endpoints().remove(0), "ttl=10m&max_ttl=10m&poll=10m&timeout=20s"),
+        (pooler.endpoint(), LONG),
+    ] {
+        let servers = [server];
+        let (first, second) = (connect(&servers, parameters).await?, connect(&servers, parameters).await?);
+        let leader = first.elector("e")?.campaign(Candidate::new("a")?).await?;
+        let waiting = Campaign::queued(&second, "e").await?;
+        let step_down = async {
+            ensure!(
+                within("the request", HANG, leader.step_down_requested()).await? == StepDown::Transferred
+            );
+            leader.resign().await?;
+            waiting.wins().await
+        };
+        let (next, successor) = tokio::join!(second.transfer("e", Some("candidate"), HANG), step_down);
+        ensure!(next?.token == successor?.token());
+        first.close().await?;
+        second.close().await?;
+        shows(&postgres, "SELECT count(*) FROM election.candidates", "0").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_transfer_past_a_candidate_of_format_2_is_refused() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let coordinator = connect(&postgres.endpoints(), LONG).await?;
+    let leader = coordinator.elector("e")?.campaign(Candidate::new("a")?).await?;
+    join_and_die(&postgres, 1, "e", Duration::from_secs(60)).await?;
+    let _waiting = Campaign::queued(&coordinator, "e").await?;
+    let error = coordinator.transfer("e", Some("candidate"), HANG).await.unwrap_err();
+    ensure!(error.kind() == Kind::Refused && error.to_string().contains("old"), "{error}");
+    leader.check()?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_dead_leader_is_not_listed_and_does_not_keep_a_checkpoint() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let coordinator = connect(&postgres.endpoints(), LONG).await?;
+    let _leader = lead(&coordinator, "shard_1").await?;
+    let _other = lead(&coordinator, "shards").await?;
+    let overdue =
+        "UPDATE election.sessions SET timed_renewals = 0, left_ms = 500, renewed = '2000-01-01' WHERE id < 9";
+    join_and_die(&postgres, 1, "shard_2", Duration::from_secs(60)).await?;
+    postgres.sql(0, overdue).await?;
+    let leaders = coordinator.leaders("shard_").await?;
+    ensure!(leaders.keys().map(|name| name.as_str()).eq(["shard_1"]), "{leaders:?}");
+
+    join_and_die(&postgres, 2, "retired", Duration::from_secs(60)).await?;
+    postgres.sql(0, overdue).await?;
+    coordinator.remove_checkpoint("retired").await?;
+    Ok(())
+}
