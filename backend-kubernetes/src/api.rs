@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use http::header::RETRY_AFTER;
 use k8s_openapi::List;
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::api::{DeleteParams, ListParams, PostParams, WatchEvent, WatchParams};
+use kube::api::{DeleteParams, ListParams, PostParams, Preconditions, WatchEvent, WatchParams};
 use kube::client::Body;
 use kube::core::request;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -96,6 +96,13 @@ impl Api {
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {
         let request = self.leases().delete(name, &DeleteParams::default());
         self.send_unless::<IgnoredAny>(&[404], &self.action("delete"), request).await.map(drop)
+    }
+
+    /// Deletes a Lease, unless it has changed since `version`.
+    pub(crate) async fn delete_version(&self, name: &str, version: u64) -> Result<()> {
+        let unchanged = Preconditions { resource_version: Some(version.to_string()), uid: None };
+        let request = self.leases().delete(name, &DeleteParams::default().preconditions(unchanged));
+        self.send_unless::<IgnoredAny>(&[404, 409], &self.action("delete"), request).await.map(drop)
     }
 
     /// Watches the changes after a revision. The stream ends with the watch, for whatever reason.

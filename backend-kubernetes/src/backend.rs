@@ -8,7 +8,7 @@ use election_core::{Result, SessionOptions, Timing};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use tokio::task::AbortHandle;
 
-use crate::api::Api;
+use crate::api::{Api, retry};
 use crate::pod_label::LeaderLabel;
 use crate::rights::Rights;
 use crate::watch::Elections;
@@ -34,6 +34,14 @@ impl Kubernetes {
     pub(crate) async fn limited<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         let permit = self.limiter.acquire(self.api.timeout).await?;
         request.await.inspect(|_| permit.answered())
+    }
+
+    /// Like `limited`, but repeats failed attempts until the timeout.
+    pub(crate) async fn retried<T, F: Future<Output = Result<T>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T> {
+        retry(self.api.timeout).run(|| self.limited(request())).await
     }
 }
 

@@ -5,36 +5,47 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mutex, RequestLimiter, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, log_waiting};
 use election_core::clock::Instant;
 use election_core::{
-    Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
+use k8s_openapi::ByteString;
 use tokio::task::JoinSet;
 
 use crate::api::retry;
 use crate::backend::Kubernetes;
+use crate::checkpoint::Pacer;
 use crate::clock::sleep_until;
 use crate::election::{Election, View, Written};
 use crate::error::{error, is_transient};
 use crate::lease::{ElectionLease, Holder, Position, Record};
+use crate::names::is_hidden;
+use crate::pod_label::LeaderLabel;
 use crate::session::Session;
-use crate::watch::LINGER;
-use crate::{session_leases, waiters};
+use crate::watch::Watched;
+use crate::{requests, session_leases, waiters};
 
 /// One candidacy of this process.
 pub struct Contender {
     backend: Arc<Kubernetes>,
     session: Arc<Session>,
     name: ElectionName,
-    election: Arc<Election>,
+    election: Watched,
     record: Record,
+    /// The value at the start of the campaign.
     value: Bytes,
+    /// The value that has been set since. It is in the record, whatever its size.
+    new_value: Mutex<Option<Bytes>>,
+    /// Whether a join has committed.
+    has_joined: AtomicBool,
+    mailbox: Mailbox,
+    pacer: Pacer,
     /// The holder that a claim has tried to replace. If the response is lost, the next attempt no longer sees it.
     expired: Mutex<Option<Record>>,
     /// Whether an attempt to remove the record has found it, and so may have removed it.
     removed: AtomicBool,
-    /// The task with a leader's duties other than renewals. It ends when this is dropped.
+    /// The tasks that receive requests, and do a leader's duties other than renewals. They end when this is dropped.
     duties: Mutex<JoinSet<()>>,
 }
 
@@ -62,7 +73,7 @@ impl CandidateRecord for Contender {
             let joined = match wait {
                 Wait::ToJoin => {
                     sleep_until(election.view().not_before).await;
-                    retry(backend.api.timeout).run(|| backend.limited(self.try_join())).await?
+                    backend.retried(|| self.try_join()).await?
                 }
                 Wait::ForTurn => {
                     sleep_until(election.view().not_before).await;
@@ -81,8 +92,8 @@ impl CandidateRecord for Contender {
 
     fn elected(&self, leadership: LeadershipHandle) {
         self.session.elected(self.record.serial, leadership.clone());
-        if let Some(label) = &self.backend.label {
-            tokio::spawn(label.clone().keep(self.election.name.clone(), leadership));
+        if let Some(label) = self.label() {
+            tokio::spawn(label.keep(self.election.name.clone(), leadership));
         }
         let duties =
             lead(self.backend.clone(), self.session.clone(), self.election.clone(), self.record.clone());
@@ -90,9 +101,41 @@ impl CandidateRecord for Contender {
     }
 
     async fn set_value(&self, value: Bytes) -> Result<()> {
-        let set =
-            self.election.update(|lease, _| Ok(holds(&self.record, lease).then(|| lease.set_value(&value))));
-        set.await?.map(drop).ok_or_else(|| Error::new(Kind::NotLeader, Operation::SetValue))
+        // For the claim, and for a join that still waits for `not_before`.
+        *self.new_value.lock() = Some(value.clone());
+        let has_joined = self.has_joined.load(Ordering::SeqCst);
+        let set = self.election.update(|lease, _| {
+            lease.edit(&self.record.key(), |record| record.value = Some(ByteString(value.to_vec())))
+        });
+        if set.await?.is_none() && has_joined {
+            return Err(Error::new(Kind::NotLeader, Operation::SetValue));
+        }
+        Ok(())
+    }
+
+    async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        self.backend.limited(self.election.read()).await?;
+        self.election.view().lease.checkpoint()
+    }
+
+    async fn save_checkpoint(&self, token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
+        let burst = self.pacer.admit().await;
+        let save = self.election.update(|lease, _| {
+            let leads = holds(&self.record, lease);
+            Ok(leads.then(|| lease.save_checkpoint(token, sequence, &value)))
+        });
+        let saved = self.backend.limited(save).await?;
+        let ((), sent) = saved.ok_or_else(|| Error::new(Kind::NotLeader, Operation::Checkpoint))?;
+        self.pacer.saved(burst, sent);
+        Ok(())
+    }
+
+    fn key(&self) -> String {
+        self.record.key()
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
@@ -116,12 +159,18 @@ impl CandidateRecord for Contender {
             // If this fails, the value is deleted with the session.
             let _ = session_leases::delete_value(&backend.api, record).await;
         }
+        let lease = election.view().lease;
+        if lease.is_temporary() && lease.holder.is_none() && lease.queue.is_empty() {
+            // If this fails, the election's next candidate deletes it.
+            let _ = backend.api.delete_version(&election.name, lease.version).await;
+        }
         let gone = || error(Kind::NotLeader, "the record was already gone");
         ControlFlow::Break(if self.removed.load(Ordering::SeqCst) { Ok(()) } else { Err(gone()) })
     }
 
-    fn limiter(&self, _: Operation) -> Option<&RequestLimiter> {
-        Some(&self.backend.limiter)
+    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
+        // A save takes its permit itself, so that it holds none during a gap.
+        (operation != Operation::Checkpoint).then_some(&self.backend.limiter)
     }
 }
 
@@ -130,20 +179,33 @@ impl Contender {
         backend: &Arc<Kubernetes>,
         session: &Arc<Session>,
         name: &ElectionName,
-        election: Arc<Election>,
+        election: Watched,
         candidate: &Candidate,
     ) -> Self {
+        let record = session.record(candidate);
+        let mailbox = Mailbox::default();
+        let mut duties = JoinSet::new();
+        duties.spawn(requests::receive(election.clone(), record.clone(), mailbox.clone()));
         Self {
             backend: backend.clone(),
             session: session.clone(),
             name: name.clone(),
             election,
-            record: session.record(candidate),
+            record,
             value: candidate.value().clone(),
+            new_value: Mutex::default(),
+            has_joined: false.into(),
+            mailbox,
+            pacer: Pacer::default(),
             expired: Mutex::default(),
             removed: false.into(),
-            duties: Mutex::default(),
+            duties: Mutex::new(duties),
         }
+    }
+
+    /// No Service routes to the leader of a hidden election.
+    fn label(&self) -> Option<Arc<LeaderLabel>> {
+        self.backend.label.clone().filter(|_| !is_hidden(self.name.as_str()))
     }
 
     /// Puts the record into the Lease. If it is free and no candidate waits, the same write claims it.
@@ -157,12 +219,20 @@ impl Contender {
                     if Instant::now() < view.not_before || must_wait && !may_wait {
                         return Ok(None);
                     }
-                    lease.enqueue(self.record.clone())?;
+                    let new_value = self.new_value.lock().as_deref().map(|value| ByteString(value.into()));
+                    lease.enqueue(Record {
+                        value: new_value.or(self.record.value.clone()),
+                        ..self.record.clone()
+                    })?;
+                    lease.set_election(&self.name);
                 }
                 Ok(Some(self.claim(lease, view)))
             };
             match self.election.update(join).await? {
-                Some((claim, sent)) => return Ok(self.lead_or_wait(claim.map(|token| (token, sent)))),
+                Some((claim, sent)) => {
+                    self.has_joined.store(true, Ordering::SeqCst);
+                    return Ok(self.lead_or_wait(claim.map(|token| (token, sent))));
+                }
                 None if may_wait || Instant::now() < self.election.view().not_before => {
                     return Ok(Joined::Behind(Wait::ToJoin));
                 }
@@ -182,8 +252,8 @@ impl Contender {
             if self.session.hold(self.record.serial, sent) {
                 return Joined::First(token);
             }
-        } else if let Some(label) = &self.backend.label {
-            tokio::spawn(label.clone().remove_stale(self.election.name.clone(), self.name.clone()));
+        } else if let Some(label) = self.label() {
+            tokio::spawn(label.remove_stale(self.election.name.clone(), self.name.clone()));
         }
         Joined::Behind(Wait::ForTurn)
     }
@@ -198,7 +268,7 @@ impl Contender {
             }
             Position::Waiting(_) => return None,
         }
-        lease.set_value(&self.value);
+        lease.set_value(self.new_value.lock().as_ref().unwrap_or(&self.value));
         lease.grant()
     }
 
@@ -209,11 +279,7 @@ impl Contender {
             loop {
                 let view = views.borrow_and_update().clone();
                 let is_next = match view.lease.position(&self.record) {
-                    None => {
-                        // The next campaign goes on timing the holder.
-                        self.election.keep_until(Instant::now() + LINGER);
-                        return Err(Loss::Deposed.during(Operation::Campaign));
-                    }
+                    None => return Err(Loss::Deposed.during(Operation::Campaign)),
                     Some(Position::Holder) => return Ok(()),
                     Some(Position::Waiting(0)) if view.is_free() => return Ok(()),
                     Some(Position::Waiting(index)) => index == 0,

@@ -1,20 +1,24 @@
 //! [`KubernetesCoordinator`]: core's coordinator on this backend.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, RequestLimiter, Sessions};
-use election_core::{Candidate, CandidateStatus, ElectionName, Operation, Result, SessionOptions};
+use election_core::{
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
+};
+use tokio::sync::Notify;
 
 use crate::api::Api;
 use crate::backend::Kubernetes;
 use crate::campaign::Contender;
 use crate::config::Config;
-use crate::observe;
 use crate::pod::Pod;
 use crate::pod_label::LeaderLabel;
 use crate::rights::Rights;
 use crate::session::{self, Session};
 use crate::watch::Elections;
+use crate::{checkpoint, observe, requests};
 
 /// How many requests other than renewals are in flight at most.
 const IN_FLIGHT: usize = 16;
@@ -65,7 +69,7 @@ impl Backend for Kubernetes {
         name: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Contender> {
-        let election = self.elections.get(name.as_str());
+        let election = self.elections.get(name);
         if let Some(label) = &self.label {
             label.check_name(&election.name)?;
         }
@@ -83,6 +87,30 @@ impl Backend for Kubernetes {
 
     async fn follow(&self, _: &Sessions<Self>, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
         observe::follow(self, name, feed).await
+    }
+
+    async fn watch_queue(&self, _: &Sessions<Self>, name: &ElectionName, changed: &Notify) -> Result<()> {
+        observe::watch_queue(self, name, changed).await
+    }
+
+    async fn leaders(&self, _: &Sessions<Self>, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+        observe::leaders(self, prefix).await
+    }
+
+    async fn checkpoint(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<Checkpoint> {
+        checkpoint::get(self, name).await
+    }
+
+    async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        checkpoint::names(self).await
+    }
+
+    async fn remove_checkpoint(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<bool> {
+        checkpoint::remove(self, name).await
+    }
+
+    async fn send(&self, _: &Sessions<Self>, name: &ElectionName, to: &str, request: &str) -> Result<()> {
+        requests::send(self, name, to, request).await
     }
 
     async fn end_session(config: Config, handle: &str) -> Result<()> {

@@ -1,9 +1,11 @@
 //! [`Election`]: what this process knows of one election's Lease, and the compare-and-swap that changes it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use election_core::backend;
 use election_core::clock::Instant;
 use election_core::{Backoff, Result, Timing};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -48,9 +50,14 @@ impl View {
 /// A write that has committed: what its change returned, and an instant before it was sent.
 pub(crate) type Written<T> = Option<(T, Instant)>;
 
+/// By waiting candidate: the version of its session's Lease, and when we first saw that.
+pub(crate) type Seen = HashMap<String, (Option<String>, Instant)>;
+
 pub(crate) struct Election {
     /// The name of the Lease.
     pub(crate) name: String,
+    /// What listing has seen of the waiting candidates.
+    pub(crate) listed: backend::Mutex<Seen>,
     api: Api,
     timing: Timing,
     view: watch::Sender<View>,
@@ -60,6 +67,8 @@ pub(crate) struct Election {
     renewing: Mutex<()>,
     /// The version that the last request tried to replace. While it is current, that request may still take effect.
     attempted: AtomicU64,
+    /// Whether the view is so likely out of date that a write should begin with a read.
+    is_stale: AtomicBool,
 }
 
 impl Election {
@@ -76,12 +85,14 @@ impl Election {
         };
         Arc::new(Self {
             name,
+            listed: backend::Mutex::default(),
             api,
             timing,
             view: watch::Sender::new(view),
             turn: Mutex::default(),
             renewing: Mutex::default(),
             attempted: 0.into(),
+            is_stale: true.into(),
         })
     }
 
@@ -94,12 +105,17 @@ impl Election {
         self.view.subscribe()
     }
 
+    /// Makes the next write begin with a read, unless a message arrives first. The timers go on.
+    pub(crate) fn mark_stale(&self) {
+        self.is_stale.store(true, Ordering::SeqCst);
+    }
+
     /// Updates the view with the Lease at `revision`, unless the view is already as recent.
     ///
     /// `read_sent` is the send time of a linearizable read. A read sent after the view's last update is accepted even
     /// with a lower revision, because restoring a cluster from a backup lowers revisions.
     pub(crate) fn learn(
-        self: &Arc<Self>,
+        &self,
         object: Option<Lease>,
         revision: u64,
         read_sent: Option<Instant>,
@@ -116,11 +132,10 @@ impl Election {
             if (old.uid(), old.version) == (lease.uid(), lease.version) {
                 return false;
             }
-            if !lease.descends_from(old) && old.holder.is_some() {
+            // A temporary Lease guards no work, and a read may skip the version in which its holder resigned.
+            if !lease.descends_from(old) && old.holder.is_some() && !old.is_temporary() {
                 // Its holder may have renewed until the deletion, and may not have heard of it.
                 view.not_before = view.not_before.max(now + self.outlast(old));
-                // A new campaign must respect that, even if all campaigns that saw the deletion have ended.
-                self.keep_until(view.not_before);
             }
             if !old.has_same_renewal(&lease) {
                 view.expires = now + self.outlast(&lease);
@@ -132,11 +147,12 @@ impl Election {
             view.lease = Arc::new(lease);
             true
         });
+        self.is_stale.store(false, Ordering::SeqCst);
         Ok(())
     }
 
     /// Brings the view up to date with a linearizable read.
-    pub(crate) async fn read(self: &Arc<Self>) -> Result<()> {
+    pub(crate) async fn read(&self) -> Result<()> {
         self.read_through(&self.api).await
     }
 
@@ -145,7 +161,7 @@ impl Election {
     ///
     /// On success, no earlier write of this process can still take effect.
     pub(crate) async fn update<T>(
-        self: &Arc<Self>,
+        &self,
         mut change: impl FnMut(&mut ElectionLease, &View) -> Result<Option<T>>,
     ) -> Result<Written<T>> {
         let mut turn = self.turn.lock().await;
@@ -175,10 +191,7 @@ impl Election {
     }
 
     /// Renews the Lease if `is_ours` holds for it. Returns an instant before the renewal that committed was sent.
-    pub(crate) async fn renew(
-        self: &Arc<Self>,
-        is_ours: impl Fn(&ElectionLease) -> bool,
-    ) -> Result<Option<Instant>> {
+    pub(crate) async fn renew(&self, is_ours: impl Fn(&ElectionLease) -> bool) -> Result<Option<Instant>> {
         let _renewing = self.renewing.lock().await;
         let api = self.api.with_timeout(self.timing.attempt_timeout);
         let mut renew = |lease: &mut ElectionLease, _: &View| Ok(is_ours(lease).then(|| lease.renew()));
@@ -191,11 +204,11 @@ impl Election {
 
     /// Tries to replace the version in the view. Returns `None` if the view has changed, and it is worth trying again.
     async fn attempt<T>(
-        self: &Arc<Self>,
+        &self,
         api: &Api,
         change: &mut impl FnMut(&mut ElectionLease, &View) -> Result<Option<T>>,
     ) -> Result<Option<Written<T>>> {
-        if self.view().revision == 0 {
+        if self.is_stale.load(Ordering::SeqCst) {
             self.read_through(api).await?;
         }
         let view = self.view();
@@ -209,7 +222,7 @@ impl Election {
         if changed.is_none() && !is_in_doubt {
             return Ok(Some(None));
         }
-        // A renewal, a claim or a resignation. The other writes change only the queue or the value.
+        // A renewal, a claim or a resignation. The other writes change only annotations.
         let is_urgent = !lease.has_same_renewal(&view.lease);
         let sent = Instant::now();
         let slow = sent + self.timing.ttl / SLOW_WRITES_PER_TTL;
@@ -254,7 +267,7 @@ impl Election {
         drop(timeout(self.timing.ttl / 2, renewed).await);
     }
 
-    async fn read_through(self: &Arc<Self>, api: &Api) -> Result<()> {
+    async fn read_through(&self, api: &Api) -> Result<()> {
         let sent = Instant::now();
         let (mut leases, revision) = api.list(Selector::Name(&self.name)).await?;
         self.learn(leases.pop(), revision, Some(sent))
@@ -263,14 +276,5 @@ impl Election {
     /// Returns how long to wait for a holder: its TTL, and an allowance for a clock that is slower than ours.
     fn outlast(&self, lease: &ElectionLease) -> Duration {
         lease.ttl().unwrap_or(self.timing.ttl).mul_f64(1.0 + self.timing.drift)
-    }
-
-    /// Keeps this `Election`, and so its view, alive until `instant`.
-    pub(crate) fn keep_until(self: &Arc<Self>, instant: Instant) {
-        let election = self.clone();
-        tokio::spawn(async move {
-            sleep_until(instant).await;
-            drop(election);
-        });
     }
 }

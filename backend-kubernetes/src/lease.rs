@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use election_core::{FencingToken, Kind, Result};
+use election_core::{Checkpoint, ElectionName, FencingToken, Kind, Result};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use kube::ResourceExt;
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::revision;
 use crate::clock::{renew_time, whole_seconds};
 use crate::error::error;
+use crate::names::{is_hidden, lease_name};
 
 /// The annotation with the holder's record. It counts only while `holderIdentity` is that record's.
 const HOLDER: &str = "election/holder";
@@ -19,8 +20,12 @@ const QUEUE: &str = "election/queue";
 /// The annotation with the `resourceVersion` that our last write replaced. It makes each write differ from what is
 /// stored: the server confirms an update that changes nothing without committing it.
 const REPLACES: &str = "election/replaces";
+/// The annotation with the election's name, if the Lease has another.
+const NAME: &str = "election/name";
+/// The annotation with the last save of the checkpoint.
+const CHECKPOINT: &str = "election/checkpoint";
 
-/// An object's annotations may have 256 KiB. This leaves room for the largest value of a holder.
+/// An object's annotations may have 256 KiB. This leaves room for the largest value of a holder, and the checkpoint.
 const MAX_QUEUE_BYTES: usize = 160 * 1024;
 
 /// A candidacy, as it is stored in an annotation.
@@ -38,15 +43,41 @@ pub(crate) struct Record {
     /// Set by the write that grants the leadership. A holder without it has only been named, and has never led.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<FencingToken>,
+    /// Present, even if empty, if the candidate receives requests to yield.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) attributes: Option<String>,
+    /// The latest request to yield.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) request: Option<Request>,
     /// The fields of later versions.
     #[serde(flatten)]
     pub(crate) unknown: serde_json::Map<String, serde_json::Value>,
 }
 
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub(crate) text: String,
+    /// The version that the sender replaced. It tells a repeated request from the one before.
+    pub(crate) replaces: u64,
+}
+
+/// A checkpoint, as it is stored in an annotation.
+#[derive(Serialize, Deserialize)]
+struct Save {
+    token: FencingToken,
+    sequence: u64,
+    value: ByteString,
+}
+
 impl Record {
+    /// Returns what identifies the candidacy among all that there ever are.
+    pub(crate) fn key(&self) -> String {
+        format!("{}-{}", self.session, self.serial)
+    }
+
     /// Returns the `holderIdentity`. It is unique to the candidacy: a restarted pod of the same name is not the holder.
     pub(crate) fn identity(&self) -> String {
-        format!("{}_{}-{}", self.id, self.session, self.serial)
+        format!("{}_{}", self.id, self.key())
     }
 
     pub(crate) fn is(&self, other: &Self) -> bool {
@@ -127,6 +158,15 @@ impl ElectionLease {
         self.uid() == other.uid() && self.object.spec == other.object.spec
     }
 
+    /// Returns whether both have the same candidates in the same order, with the same values and tokens.
+    pub(crate) fn has_same_candidates(&self, other: &Self) -> bool {
+        fn listed(record: &Record) -> impl PartialEq {
+            (&record.session, record.serial, &record.value, record.token)
+        }
+        let identity = |lease: &Self| lease.object.spec.as_ref()?.holder_identity.clone();
+        identity(self) == identity(other) && self.records().map(listed).eq(other.records().map(listed))
+    }
+
     /// Returns whether candidates can have made this version of `earlier`. They lower neither of two counters, whereas a
     /// manifest or an old copy that replaces the Lease does.
     pub(crate) fn descends_from(&self, earlier: &Self) -> bool {
@@ -168,12 +208,32 @@ impl ElectionLease {
 
     pub(crate) fn enqueue(&mut self, record: Record) -> Result<()> {
         self.queue.push(record);
+        self.check_queue_size()
+    }
+
+    /// Changes the record with this key. Returns `None` if there is none.
+    pub(crate) fn edit(&mut self, key: &str, edit: impl FnOnce(&mut Record)) -> Result<Option<()>> {
+        if let Some(Holder::Ours(holder)) = &mut self.holder
+            && holder.key() == key
+        {
+            edit(holder);
+            return Ok(Some(()));
+        }
+        let Some(waiting) = self.queue.iter_mut().find(|waiting| waiting.key() == key) else {
+            return Ok(None);
+        };
+        edit(waiting);
+        self.check_queue_size().map(Some)
+    }
+
+    fn check_queue_size(&self) -> Result<()> {
         if to_json(&self.queue).len() > MAX_QUEUE_BYTES {
-            let waiting = self.queue.len() - 1;
+            let waiting = self.queue.len();
             return Err(error(
                 Kind::Unavailable,
                 format!(
-                    "the queue is full: {waiting} candidates take up its {MAX_QUEUE_BYTES} bytes. Run fewer"
+                    "the queue is full: {waiting} candidates would exceed its {MAX_QUEUE_BYTES} bytes. Run fewer, or \
+                     give them smaller values"
                 ),
             ));
         }
@@ -226,6 +286,63 @@ impl ElectionLease {
     pub(crate) fn renew(&mut self) {
         let spec = self.spec();
         spec.renew_time = Some(renew_time(spec.renew_time.as_ref()));
+    }
+
+    /// Returns the election's name, unless it is hidden, or the Lease has one that no election can have.
+    ///
+    /// An earlier version does not store the name. The Lease's own is another name for the same election.
+    pub(crate) fn election(&self) -> Option<ElectionName> {
+        let own = self.object.metadata.name.as_ref()?;
+        let stored = self.object.annotations().get(NAME).filter(|stored| lease_name(stored) == *own);
+        ElectionName::new(stored.unwrap_or(own)).ok()
+    }
+
+    pub(crate) fn set_election(&mut self, name: &ElectionName) {
+        if self.object.metadata.name.as_deref() != Some(name.as_str()) {
+            self.object.annotations_mut().insert(NAME.into(), name.to_string());
+        }
+    }
+
+    /// Returns whether the last candidate deletes the Lease: the election is hidden, and has no checkpoint to keep.
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.object.annotations().get(NAME).is_some_and(|name| is_hidden(name)) && !self.has_checkpoint()
+    }
+
+    pub(crate) fn has_checkpoint(&self) -> bool {
+        self.object.annotations().contains_key(CHECKPOINT)
+    }
+
+    /// A damaged checkpoint is an error: a leader that took it for none would repeat its predecessors' work.
+    pub(crate) fn checkpoint(&self) -> Result<Checkpoint> {
+        match self.last_save() {
+            Some(save) => Ok(Checkpoint::new(save.value.0, save.token)),
+            None if !self.has_checkpoint() => Ok(Checkpoint::default()),
+            None => {
+                let lease = self.object.name_any();
+                let why = format!(
+                    "the annotation {CHECKPOINT} of the Lease {lease} is damaged: restore it, or remove it with \
+                     `kubectl annotate lease {lease} {CHECKPOINT}-`"
+                );
+                Err(error(Kind::Unexpected, why))
+            }
+        }
+    }
+
+    /// Replaces the checkpoint, unless it is from a later save of the same leadership.
+    pub(crate) fn save_checkpoint(&mut self, token: FencingToken, sequence: u64, value: &[u8]) {
+        if self.last_save().is_none_or(|last| last.token != token || last.sequence < sequence) {
+            let save = Save { token, sequence, value: ByteString(value.into()) };
+            self.object.annotations_mut().insert(CHECKPOINT.into(), to_json(&save));
+        }
+    }
+
+    /// Returns `None` if there was none.
+    pub(crate) fn remove_checkpoint(&mut self) -> Option<()> {
+        self.object.annotations_mut().remove(CHECKPOINT).map(drop)
+    }
+
+    fn last_save(&self) -> Option<Save> {
+        serde_json::from_str(self.object.annotations().get(CHECKPOINT)?).ok()
     }
 
     fn spec(&mut self) -> &mut LeaseSpec {

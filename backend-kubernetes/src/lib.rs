@@ -9,6 +9,9 @@
 //! | leadership | `holderIdentity`, from the holder's first write until its deadline |
 //! | fencing token | the `resourceVersion` that this write replaced |
 //! | observe | the watch |
+//! | checkpoint | the annotation `election/checkpoint`. A save is a compare-and-swap while the holder is this candidacy |
+//! | request to yield | a field of the receiver's record, which its watch delivers |
+//! | list of elections | one list of the namespace's Leases, other clients' too. `election/name` has a name that had to be simplified |
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
@@ -35,8 +38,12 @@
 //!   TTL, on its own clock. No wall clocks are compared. So a process that starts when no other is running waits one TTL
 //!   behind a dead leader, and observes it meanwhile, however long ago it died.
 //!   [`live_candidates`](election_core::Coordinator::live_candidates) waits to see whether it renews.
+//!   A process times every Lease that it watches or finds in a list of leaders, and remembers that for a TTL after its last
+//!   use. If it joins or requeues behind a holder that it has already seen silent for long enough, it takes over at once.
 //! - **Dead candidates** are removed from the queue by their neighbours, within two TTLs
-//!   (`dead_waiters_are_removed_with_their_leases_while_the_leader_leads`).
+//!   (`dead_waiters_are_removed_with_their_leases_while_the_leader_leads`). If none is left, a process that watches the queue
+//!   times them itself.
+//! - **A transfer** holds a Lease of its own, `transfer-NAME-HASH`, and deletes it at the end.
 //!
 //! # The smallest Role
 //!
@@ -72,6 +79,7 @@
 //! - **Our TTL, rounded up to whole seconds, must not exceed their `LeaseDuration`.** Older versions of client-go wait for
 //!   their own duration, not for the one in the Lease. Both defaults are 15 s.
 //! - They do not queue. They lead only when none of ours waits, or when they are first to find a holder expired.
+//! - They keep the checkpoint, but cannot be asked to yield.
 //! - They have no tokens, so only our leaders can be fenced. Observers report their holder with its `holderIdentity`, an
 //!   empty value, and a number between our tokens before and after it, which may differ between observers
 //!   (`another_clients_holder_is_observed_between_our_tokens_and_waited_out`). Their waiting candidates are invisible.
@@ -84,10 +92,14 @@
 //!   to another write waits for the leader's next renewal. A write must take less than a quarter of the TTL.
 //! - A process that waits needs room for one Lease in the namespace's quota. Without, it logs that, keeps what it leads,
 //!   and loses its places in the queues from time to time.
-//! - A process with several elections watches all Leases of the namespace, except those of sessions.
-//! - The queue has 160 KiB: at least 280 waiting candidates, and about 1,500 with short ids and values. A waiting
-//!   candidate's value above 256 bytes is kept in a Lease of its own. The leader's value is sent to every candidate with
-//!   each renewal, so keep it small.
+//! - A process with several elections, or one that watches a queue, watches all Leases of the namespace, except those of
+//!   sessions, and keeps those that have a holder in memory.
+//! - Each save of the checkpoint is sent to all that watch the Lease, and makes their concurrent writes fail. So after 2.5 s
+//!   of saves without a gap of 200 ms, the next save waits for one. Joins and requests to yield may wait that long.
+//! - The checkpoint goes with the Lease. A load cannot tell a deleted Lease from a new one, nor notice a restored backup.
+//! - The queue has 160 KiB: at least 250 waiting candidates, and about 1,500 with short ids and values. A value above
+//!   256 bytes that a candidate joins with is kept in a Lease of its own while it waits. The leader's value is sent to every
+//!   candidate with each renewal, so keep it small.
 //!
 //! # Versions of kube and k8s-openapi
 //!
@@ -99,6 +111,7 @@
 mod api;
 mod backend;
 mod campaign;
+mod checkpoint;
 mod clock;
 mod config;
 mod connection;
@@ -112,6 +125,7 @@ mod observe;
 mod pod;
 mod pod_label;
 mod proxy;
+mod requests;
 mod rights;
 mod session;
 mod session_leases;

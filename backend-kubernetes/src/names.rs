@@ -33,3 +33,8 @@ pub(crate) fn is_object_name(name: &str) -> bool {
     };
     name.len() <= 253 && name.split('.').all(is_part)
 }
+
+/// Returns whether an election is one of the library's own.
+pub(crate) fn is_hidden(election: &str) -> bool {
+    election.starts_with('.')
+}

@@ -1,6 +1,7 @@
 //! The Leases that belong to a session: one that shows that its waiting candidates are alive, and one for each large
 //! value. Safety depends on neither.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use base64::Engine;
@@ -56,6 +57,15 @@ pub(crate) async fn renew(
 /// Returns something that changes with each renewal of a session.
 pub(crate) async fn version(api: &Api, session: &str) -> Result<Option<String>> {
     Ok(api.read(&name(session)).await?.and_then(|lease| lease.metadata.resource_version))
+}
+
+/// Returns the [`version`] of all sessions that have one, in one request.
+pub(crate) async fn versions(api: &Api) -> Result<HashMap<String, String>> {
+    let version = |lease: Lease| {
+        let session = lease.labels().get(SESSION).filter(|session| lease.name_any() == name(session))?;
+        Some((session.clone(), lease.resource_version()?))
+    };
+    Ok(api.list(Selector::Labels(SESSION)).await?.0.into_iter().filter_map(version).collect())
 }
 
 pub(crate) async fn store_value(

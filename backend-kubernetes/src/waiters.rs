@@ -3,7 +3,6 @@
 //! Every waiting candidate checks the one ahead of it, and the leader checks the last. A mistake here is not unsafe: a
 //! candidate leads only through a write of its own, which fails once its record is gone.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +13,9 @@ use election_core::clock::Instant;
 use tokio::time::sleep;
 
 use crate::backend::Kubernetes;
-use crate::election::Election;
+use crate::election::{Election, Seen};
 use crate::lease::{ElectionLease, Position, Record};
 use crate::session_leases;
-
-/// The version of each checked session's Lease, and when we first saw it.
-type Seen = HashMap<String, (Option<String>, Instant)>;
 
 /// Checks the candidates that `own` is responsible for, twice in each TTL.
 pub(crate) async fn remove_dead(backend: &Kubernetes, election: &Arc<Election>, own: &Record) -> Infallible {
@@ -49,10 +45,7 @@ async fn check(backend: &Kubernetes, election: &Arc<Election>, own: &Record, see
         let read =
             async { Ok((Instant::now(), session_leases::version(&backend.api, &record.session).await?)) };
         let (sent, version) = backend.limited(read).await?;
-        // Keyed by record, not by session: a session renews its Lease only while it waits, so time observed for an
-        // earlier record must not count against a new one.
-        let unchanged = seen.get(&record.identity()).filter(|(before, _)| *before == version);
-        let since = unchanged.map_or_else(Instant::now, |(_, since)| *since);
+        let since = unchanged_since(seen, record, version.as_deref());
         is_suspicious |= sent >= since + record.ttl() / 2;
         if sent >= since + record.ttl() {
             // Never a holder with a token: only its Lease tells when its claim ends.
@@ -71,6 +64,37 @@ async fn check(backend: &Kubernetes, election: &Arc<Election>, own: &Record, see
     }
     *seen = checked;
     Ok(())
+}
+
+/// Returns the `waiting` candidates, without those whose session earlier calls have seen silent for its TTL. It removes
+/// nothing, because an observer may only read.
+pub(crate) async fn alive<'a>(
+    backend: &Kubernetes,
+    election: &Election,
+    waiting: &'a [Record],
+) -> Result<Vec<&'a Record>> {
+    let sent = Instant::now();
+    let versions = backend.retried(|| session_leases::versions(&backend.api)).await?;
+    let mut seen = election.listed.lock();
+    let before = std::mem::take(&mut *seen);
+    let mut alive = Vec::new();
+    for record in waiting {
+        let version = versions.get(&record.session).cloned();
+        let since = unchanged_since(&before, record, version.as_deref());
+        if sent < since + record.ttl() {
+            alive.push(record);
+        }
+        seen.insert(record.identity(), (version, since));
+    }
+    Ok(alive)
+}
+
+/// Returns when we first saw this version of the Lease of a record's session.
+fn unchanged_since(seen: &Seen, record: &Record, version: Option<&str>) -> Instant {
+    // Keyed by record, not by session: a session renews its Lease only while it waits, so time observed for an earlier
+    // record must not count against a new one.
+    let unchanged = seen.get(&record.identity()).filter(|(before, _)| before.as_deref() == version);
+    unchanged.map_or_else(Instant::now, |(_, since)| *since)
 }
 
 /// Returns the records without a token that are ahead of `own`, nearest first. For the holder: the queue from its end.

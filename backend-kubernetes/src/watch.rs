@@ -1,16 +1,23 @@
 //! [`Elections`]: the elections that a coordinator takes part in or observes, and the one watch that serves them all.
 //!
+//! Every Lease that the watch shows is timed, and a view outlives its last user by a TTL. So a candidate that joins or
+//! requeues behind a dead holder need not time it anew. An old view is safe: a takeover is a compare-and-swap, and a
+//! version with another renewal restarts the timer.
+//!
 //! A watch is never resumed. Each one starts with a list, so it does not matter why the last one ended: its timeout, a
 //! restart of the server, or an expired resource version.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use election_core::backend::{Mutex, log_due};
 use election_core::clock::Instant;
-use election_core::{Backoff, Error, Result, Timing};
+use election_core::{Backoff, ElectionName, Error, Result, Timing};
 use futures::StreamExt;
+use futures::future::join;
 use kube::ResourceExt;
 use kube::api::WatchEvent;
 use tokio::sync::{Notify, watch};
@@ -22,42 +29,131 @@ use crate::names::lease_name;
 use crate::session_leases::NOT_OF_A_SESSION;
 
 /// How long a watch may outlive its last user, so that the next campaign need not open another.
-pub(crate) const LINGER: Duration = Duration::from_secs(2);
+const LINGER: Duration = Duration::from_secs(2);
 
 pub(crate) struct Elections {
     api: Api,
     timing: Timing,
     /// By the name of the Lease.
-    used: Mutex<HashMap<String, Weak<Election>>>,
+    known: Mutex<HashMap<String, Known>>,
+    /// The users that need a watch on the namespace, even if there is only one election.
+    namespace_users: Users,
+    is_watching_namespace: AtomicBool,
     added: Notify,
     /// Why there is no watch, if there should be one.
     failure: watch::Sender<Option<Error>>,
 }
 
+struct Known {
+    election: Arc<Election>,
+    users: Users,
+    /// Whether it has been needed since the last sweep.
+    is_recent: bool,
+}
+
+/// Counts its clones.
+#[derive(Clone, Default)]
+pub(crate) struct Users(Arc<()>);
+
+impl Users {
+    fn any(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+}
+
+/// An election that is watched until this is dropped.
+pub(crate) struct Watched {
+    election: Arc<Election>,
+    _user: Users,
+}
+
+impl Deref for Watched {
+    type Target = Arc<Election>;
+
+    fn deref(&self) -> &Arc<Election> {
+        &self.election
+    }
+}
+
 impl Elections {
     pub(crate) fn new(api: Api, timing: Timing) -> Self {
-        Self { api, timing, used: Mutex::default(), added: Notify::new(), failure: watch::Sender::new(None) }
+        Self {
+            api,
+            timing,
+            known: Mutex::default(),
+            namespace_users: Users::default(),
+            is_watching_namespace: false.into(),
+            added: Notify::new(),
+            failure: watch::Sender::new(None),
+        }
     }
 
     /// Returns an election, which is watched until its last user drops it.
-    pub(crate) fn get(&self, election: &str) -> Arc<Election> {
-        let name = lease_name(election);
-        let mut used = self.used.lock();
-        used.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let election = Election::new(name.clone(), self.api.clone(), self.timing);
-            // Prune only before the map grows, to amortise the cost over thousands of elections.
-            if used.len() == used.capacity() {
-                used.retain(|_, election| election.strong_count() > 0);
+    pub(crate) fn get(&self, election: &ElectionName) -> Watched {
+        let watched = self.remember(lease_name(election.as_str()), |known| {
+            if !known.users.any() {
+                known.election.mark_stale();
             }
-            used.insert(name, Arc::downgrade(&election));
-            self.added.notify_one();
-            election
-        })
+            Watched { election: known.election.clone(), _user: known.users.clone() }
+        });
+        self.added.notify_one();
+        watched
     }
 
-    /// Returns an election if it is in use. This starts no watch.
-    pub(crate) fn find(&self, lease: &str) -> Option<Arc<Election>> {
-        self.used.lock().get(lease).and_then(Weak::upgrade)
+    /// Makes the watch cover the namespace, at least until the result is dropped.
+    pub(crate) fn widen(&self) -> Users {
+        let user = self.namespace_users.clone();
+        self.added.notify_one();
+        user
+    }
+
+    /// Returns an election for a single request, with its timers if it is known. This starts no watch.
+    pub(crate) fn peek(&self, election: &ElectionName) -> Arc<Election> {
+        let name = lease_name(election.as_str());
+        let mut all = self.known.lock();
+        let Some(known) = all.get_mut(&name) else {
+            return Election::new(name, self.api.clone(), self.timing);
+        };
+        known.is_recent = true;
+        known.election.clone()
+    }
+
+    /// Reads all Leases of the namespace in one request, and returns their elections. This starts no watch.
+    pub(crate) async fn read_all(&self) -> Result<Vec<Arc<Election>>> {
+        self.list(Selector::Labels(NOT_OF_A_SESSION)).await?;
+        Ok(self.all())
+    }
+
+    fn all(&self) -> Vec<Arc<Election>> {
+        self.known.lock().values().map(|known| known.election.clone()).collect()
+    }
+
+    /// Adds a Lease's election unless it is known, and keeps it for at least a TTL.
+    fn remember<T>(&self, lease: String, read: impl FnOnce(&Known) -> T) -> T {
+        let mut all = self.known.lock();
+        let known = all.entry(lease).or_insert_with_key(|name| Known {
+            election: Election::new(name.clone(), self.api.clone(), self.timing),
+            users: Users::default(),
+            is_recent: true,
+        });
+        known.is_recent = true;
+        read(known)
+    }
+
+    /// Forgets the elections that have not been needed for a TTL.
+    async fn sweep(&self) {
+        loop {
+            sleep(self.timing.ttl).await;
+            let is_watching_namespace = self.is_watching_namespace.load(Ordering::Relaxed);
+            self.known.lock().retain(|_, known| {
+                let view = known.election.view();
+                let is_needed = Arc::strong_count(&known.election) > 1
+                    || is_watching_namespace && view.lease.holder.is_some()
+                    // A new campaign must respect a deletion, even if all campaigns that saw it have ended.
+                    || Instant::now() < view.not_before;
+                std::mem::replace(&mut known.is_recent, is_needed) || is_needed
+            });
+        }
     }
 
     pub(crate) fn failures(&self) -> watch::Receiver<Option<Error>> {
@@ -76,10 +172,15 @@ impl Elections {
         }
     }
 
+    pub(crate) async fn run(self: Arc<Self>) {
+        join(self.watch_used(), self.sweep()).await;
+    }
+
     /// Keeps a watch open while any election is used: on its Lease if there is only one, otherwise on the namespace.
     /// A watch for each would cost a connection each, and the API server matches every event against every watch.
-    pub(crate) async fn run(self: Arc<Self>) {
+    async fn watch_used(&self) {
         loop {
+            self.is_watching_namespace.store(false, Ordering::Relaxed);
             let used = self.in_use();
             let selector = match used.as_slice() {
                 [] => {
@@ -87,9 +188,10 @@ impl Elections {
                     self.added.notified().await;
                     continue;
                 }
-                [name] => Selector::Name(name),
+                [name] if !self.namespace_users.any() => Selector::Name(name),
                 _ => Selector::Labels(NOT_OF_A_SESSION),
             };
+            self.is_watching_namespace.store(matches!(selector, Selector::Labels(_)), Ordering::Relaxed);
             tokio::select! {
                 () = self.keep_watching(selector) => {}
                 () = self.no_longer_fits(selector) => {}
@@ -100,8 +202,8 @@ impl Elections {
     async fn no_longer_fits(&self, selector: Selector<'_>) {
         loop {
             let is_quiet = timeout(LINGER, self.added.notified()).await.is_err();
-            let is_too_narrow =
-                matches!(selector, Selector::Name(name) if self.in_use().iter().any(|used| used != name));
+            let is_too_narrow = matches!(selector, Selector::Name(name)
+                if self.namespace_users.any() || self.in_use().iter().any(|used| used != name));
             if is_too_narrow || is_quiet && self.in_use().is_empty() {
                 return;
             }
@@ -145,9 +247,8 @@ impl Elections {
                 Err(_) => continue,
             };
             delivered = revision(lease.metadata.resource_version.as_deref())?;
-            if let Some(election) = self.find(&lease.name_any()) {
-                election.learn((!is_deleted).then_some(lease), delivered, None)?;
-            }
+            let election = self.remember(lease.name_any(), |known| known.election.clone());
+            election.learn((!is_deleted).then_some(lease), delivered, None)?;
         }
     }
 
@@ -158,8 +259,8 @@ impl Elections {
         let versions = leases.iter().filter_map(|lease| revision(lease.resource_version().as_deref()).ok());
         let newest = versions.max().unwrap_or(0);
         let mut leases: HashMap<_, _> = leases.into_iter().map(|lease| (lease.name_any(), lease)).collect();
-        let elections: Vec<_> = self.used.lock().values().filter_map(Weak::upgrade).collect();
-        for election in elections {
+        leases.keys().for_each(|name| self.remember(name.clone(), |_| ()));
+        for election in self.all() {
             if !matches!(selector, Selector::Name(name) if name != election.name) {
                 election.learn(leases.remove(&election.name), read_at, Some(sent))?;
             }
@@ -167,10 +268,9 @@ impl Elections {
         Ok((newest, read_at))
     }
 
-    /// Drops unused elections, and returns up to two of the remaining names.
+    /// Returns up to two names of Leases that have users.
     fn in_use(&self) -> Vec<String> {
-        let mut used = self.used.lock();
-        used.retain(|_, election| election.strong_count() > 0);
-        used.keys().take(2).cloned().collect()
+        let known = self.known.lock();
+        known.iter().filter(|(_, known)| known.users.any()).take(2).map(|(name, _)| name.clone()).collect()
     }
 }

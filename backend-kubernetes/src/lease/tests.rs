@@ -1,6 +1,7 @@
 use std::collections::HashSet;
 
-use election_core::{MAX_NAME_BYTES, MAX_VALUE_BYTES};
+use election_core::backend::MAX_REQUEST_BYTES;
+use election_core::{MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 use serde_json::{Value, json};
 
 use super::*;
@@ -72,7 +73,33 @@ fn a_full_queue_leaves_room_for_the_largest_value() {
     assert!(lease.queue.len() > 280, "{}", lease.queue.len());
     lease.name_next();
     lease.set_value(&[0; MAX_VALUE_BYTES]);
-    let bytes: usize =
-        lease.into_object().annotations().iter().map(|(key, value)| key.len() + value.len()).sum();
-    assert!(bytes < 250 * 1024, "{bytes}");
+    let bytes = |lease: ElectionLease| -> usize {
+        lease.into_object().annotations().iter().map(|(key, value)| key.len() + value.len()).sum()
+    };
+    assert!(bytes(lease.clone()) < 250 * 1024, "{}", bytes(lease));
+
+    let request = Request { text: "\"".repeat(MAX_REQUEST_BYTES), replaces: u64::MAX };
+    lease.edit("0123456789abcdef-0", |holder| holder.request = Some(request)).unwrap().unwrap();
+    lease.save_checkpoint(FencingToken::new(u64::MAX), u64::MAX, &[0; MAX_CHECKPOINT_BYTES]);
+    assert!(bytes(lease.clone()) < 254 * 1024, "{}", bytes(lease));
+}
+
+#[test]
+fn only_a_waiting_record_can_grow_too_large_for_the_queue() {
+    let mut lease = lease("", json!({ QUEUE: json!([record(1), record(2), record(3)]).to_string() }));
+    lease.name_next();
+    let mut grow = |key| lease.edit(key, |record| record.value = Some(ByteString(vec![0; MAX_VALUE_BYTES])));
+    assert_eq!([grow("s-2").unwrap(), grow("s-4").unwrap()], [Some(()), None]);
+    assert!(grow("s-3").unwrap_err().to_string().contains("the queue is full"));
+    assert_eq!(grow("s-1").unwrap(), Some(()));
+}
+
+#[test]
+fn a_save_replaces_all_but_the_later_ones_of_its_leadership() {
+    let mut lease = lease("", json!({}));
+    let mut save = |token, sequence, value: &str| {
+        lease.save_checkpoint(FencingToken::new(token), sequence, value.as_bytes());
+        lease.checkpoint().unwrap().value
+    };
+    assert_eq!([save(5, 2, "a"), save(5, 1, "b"), save(5, 3, ""), save(6, 1, "c")], ["a", "a", "", "c"]);
 }
