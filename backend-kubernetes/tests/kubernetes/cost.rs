@@ -7,10 +7,6 @@ use election_core::clock::Instant;
 use crate::support::{Campaign, LONG, lead, namespace, observe, renewed, sees_leader, session_leases, ttl};
 use crate::tap::Tap;
 
-fn verbs(tap: &Tap) -> Vec<&'static str> {
-    tap.take().iter().map(|exchange| exchange.verb).collect()
-}
-
 /// In a minute with the default TTL, each request per TTL is four requests.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Result<()> {
@@ -28,7 +24,7 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
     let budgets = [(&first, 3, 2), (&second, 3, 0), (&third, 3, 2), (&watching, 0, 0)];
     budgets.iter().for_each(|(tap, ..)| drop(tap.take()));
     renewed(&leader, 12).await?;
-    let sent = budgets.map(|(tap, ..)| verbs(tap));
+    let sent = budgets.map(|(tap, ..)| tap.take_verbs());
     let ttls = Instant::now().saturating_duration_since(began).div_duration_f64(ttl());
     for (sent, (_, writes, reads)) in sent.iter().zip(budgets) {
         let updates = sent.iter().filter(|verb| **verb == "update").count();
@@ -57,7 +53,7 @@ async fn a_handover_is_two_writes_and_no_read() -> Result<()> {
     let _ = (first.take(), second.take());
     leader.resign().await?;
     let _successor = next.wins().await?;
-    assert_eq!((verbs(&first), verbs(&second)), (vec!["update"], vec!["update"]));
+    assert_eq!((first.take_verbs(), second.take_verbs()), (vec!["update"], vec!["update"]));
     Ok(())
 }
 
@@ -71,7 +67,7 @@ async fn a_process_has_one_watch_for_all_its_elections() -> Result<()> {
         leaders.push(elector.campaign(election_core::Candidate::new("a")?).await?);
     }
     // The watch on the first Lease is replaced by one on the namespace.
-    let watches = verbs(&tap).into_iter().filter(|verb| *verb == "watch").count();
+    let watches = tap.take_verbs().into_iter().filter(|verb| *verb == "watch").count();
     assert!(watches <= 2, "TIMING: {watches} watches");
     admin.kubectl(&["delete", "lease", "shard-19"]).await?;
     testkit::within("the loss", crate::support::HANG, leaders[19].lost()).await?;

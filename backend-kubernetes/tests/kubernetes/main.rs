@@ -2,9 +2,11 @@
 //! in `testkit`.
 #![forbid(unsafe_code)]
 
+mod checkpoint;
 mod cost;
 mod pods;
 mod proxies;
+mod queue;
 mod races;
 mod rotation;
 mod server_faults;

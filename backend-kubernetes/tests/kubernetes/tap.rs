@@ -39,6 +39,7 @@ struct State {
     hold: Option<(Hold, Arc<RwLock<()>>)>,
     held: usize,
     has_short_watches: bool,
+    has_hanging_watches: bool,
     write_delay: Duration,
 }
 
@@ -85,6 +86,11 @@ impl Tap {
         self.state.lock().unwrap().has_short_watches = true;
     }
 
+    /// Leaves all later requests for a watch unanswered.
+    pub(crate) fn hang_watches(&self) {
+        self.state.lock().unwrap().has_hanging_watches = true;
+    }
+
     /// Delays each write to the election's Lease, as a slow admission webhook does.
     pub(crate) fn delay_writes(&self, delay: Duration) {
         self.state.lock().unwrap().write_delay = delay;
@@ -97,6 +103,11 @@ impl Tap {
     /// Returns the exchanges so far, and forgets them.
     pub(crate) fn take(&self) -> Vec<Exchange> {
         std::mem::take(&mut self.state.lock().unwrap().exchanges)
+    }
+
+    /// Like `take`, but returns only the verbs.
+    pub(crate) fn take_verbs(&self) -> Vec<&'static str> {
+        self.take().iter().map(|exchange| exchange.verb).collect()
     }
 
     /// Waits for this many matching exchanges.
@@ -121,6 +132,9 @@ async fn forward(
         Method::POST => "create",
         _ => "other",
     };
+    if verb == "watch" && state.lock().unwrap().has_hanging_watches {
+        return std::future::pending().await;
+    }
     let is_election_write = verb == "update" && request.uri().path().ends_with(ELECTION);
     let hold = {
         let mut state = state.lock().unwrap();

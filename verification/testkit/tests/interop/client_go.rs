@@ -86,6 +86,7 @@ async fn we_take_turns() -> Result<()> {
     first.check()?;
     assert!(!has_led, "SAFETY BROKEN: they lead while we do");
 
+    first.save_checkpoint("cursor").await?;
     let first_token = first.token();
     first.resign().await?;
     theirs.leads().await?;
@@ -100,6 +101,7 @@ async fn we_take_turns() -> Result<()> {
     let second = won(second).await?;
     assert!(second.token() > their_lead.token, "SAFETY BROKEN: tokens increase across the two libraries");
     assert_eq!(won_by(&mut events, "our second value").await?.token, second.token());
+    assert_eq!(second.load_checkpoint().await?.value, "cursor", "their writes keep the checkpoint");
     second.resign().await?;
     vacant(&mut events).await
 }

@@ -1,0 +1,142 @@
+//! The checkpoint, as an annotation of the election's Lease.
+
+use anyhow::{Context, Result, bail, ensure};
+use election_core::{Checkpoint, Coordinator, Kind};
+use kube::api::DeleteParams;
+use serde_json::json;
+use testkit::until;
+
+use crate::support::{
+    Campaign, ELECTION, HANG, LEASES, LONG, candidates, connect, lead, leases, link, namespace, patch,
+    renewed,
+};
+use crate::tap::{Hold, Tap};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_save_is_one_write_and_a_load_is_one_read() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let tap = Tap::connect(&admin, LONG).await?;
+    let leader = lead(&tap.coordinator).await?;
+    tap.sends(1, |exchange| exchange.verb == "watch").await?;
+    tap.take();
+    for _ in 0..2 {
+        leader.save_checkpoint("same").await?;
+    }
+    assert_eq!(leader.load_checkpoint().await?, Checkpoint::new("same", leader.token()));
+    assert_eq!(tap.take_verbs(), ["update", "update", "list"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_save_that_arrives_late_does_not_replace_a_later_one() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let tap = Tap::connect(&admin, LONG).await?;
+    let leader = lead(&tap.coordinator).await?;
+    let gate = tap.hold(Hold::NextRequest).await;
+    tokio::select! {
+        saved = leader.save_checkpoint("earlier") => bail!("not held back: {saved:?}"),
+        held = tap.holds() => held?,
+    }
+    leader.save_checkpoint("later").await?;
+    tap.take();
+    drop(gate);
+    tap.sends(1, |exchange| exchange.is_election_write).await?;
+    let found = tap.coordinator.checkpoint(ELECTION).await?;
+    ensure!(found.value == "later", "SAFETY BROKEN: {found:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_has_not_heard_of_its_successor_saves_nothing() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let first = Tap::connect(&admin, "ttl=30m&timeout=30m").await?;
+    first.hang_watches();
+    let leader = lead(&first.coordinator).await?;
+    patch(&admin, json!({ "spec": { "holderIdentity": "" } })).await?;
+    let second = connect(&admin, LONG).await?;
+    let successor = lead(&second).await?;
+    successor.save_checkpoint("successor").await?;
+    leader.check().context("not exercised: it has heard")?;
+    let saved = leader.save_checkpoint("deposed").await;
+    let found = successor.load_checkpoint().await?;
+    ensure!(found.value == "successor", "SAFETY BROKEN: {found:?}");
+    assert_eq!(saved.map_err(|error| error.kind()), Err(Kind::NotLeader));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn saves_in_a_tight_loop_leave_room_for_renewals_and_for_slower_processes() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let first = connect(&admin, "").await?;
+    let second = Tap::connect(&admin, "").await?;
+    // It loses every race with a save.
+    second.delay_writes(std::time::Duration::from_millis(80));
+    let leader = lead(&first).await?;
+    let saves = async {
+        loop {
+            if let Err(error) = leader.save_checkpoint(vec![7; 4096]).await {
+                return error;
+            }
+        }
+    };
+    let join_and_leave = async {
+        let waiting = Campaign::queued(&second.coordinator, 2).await?;
+        drop(waiting);
+        candidates(&second.coordinator, 1).await?;
+        renewed(&leader, 2).await
+    };
+    tokio::select! {
+        error = saves => bail!("TIMING: a save failed: {error}"),
+        done = join_and_leave => done,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_checkpoint_is_an_error_and_a_deleted_one_cannot_be_known() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, LONG).await?;
+    let leader = lead(&coordinator).await?;
+    patch(&admin, json!({ "metadata": { "annotations": { "election/checkpoint": "{" } } })).await?;
+    let error = leader.load_checkpoint().await.unwrap_err().to_string();
+    let remedy = error.split('`').nth(1).and_then(|command| command.strip_prefix("kubectl "));
+    admin.kubectl(&remedy.context(error.clone())?.split(' ').collect::<Vec<_>>()).await?;
+    assert_eq!(leader.load_checkpoint().await?, Checkpoint::default());
+
+    leader.save_checkpoint("saved").await?;
+    leader.resign().await?;
+    leases(&admin)?.delete(ELECTION, &DeleteParams::default()).await?;
+    assert_eq!(coordinator.checkpoint(ELECTION).await?, Checkpoint::default());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_observer_may_read_the_checkpoint_but_not_remove_it() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let leader = lead(&*connect(&admin.service_account("candidate", &[LEASES]).await?, LONG).await?).await?;
+    leader.save_checkpoint("saved").await?;
+    leader.resign().await?;
+    let account = admin.service_account("reader", &[(LEASES.0, LEASES.1, &["list", "watch"])]).await?;
+    let reader = connect(&account, "").await?;
+    let error = until("a refusal", HANG, || async {
+        Ok(reader.remove_checkpoint(ELECTION).await.err().filter(|error| !error.is_retryable()))
+    })
+    .await?;
+    assert!(error.to_string().contains("cannot update leases in namespace"), "{error}");
+    assert_eq!(reader.checkpoint(ELECTION).await?.value, "saved");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_checkpoint_can_be_removed_after_the_last_leader_has_crashed() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let leader = lead(&*connect(&admin.at(&link.endpoint()), "").await?).await?;
+    leader.save_checkpoint("saved").await?;
+    link.sever();
+    let coordinator = connect(&admin, "").await?;
+    // A renewal that was already on its way counts as a sign of life.
+    until("the removal", HANG, || async { Ok(coordinator.remove_checkpoint(ELECTION).await.ok()) }).await?;
+    ensure!(leader.check().is_err(), "SAFETY BROKEN: removed while {leader:?} leads");
+    assert_eq!(coordinator.checkpoint(ELECTION).await?, Checkpoint::default());
+    Ok(())
+}

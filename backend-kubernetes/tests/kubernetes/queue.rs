@@ -1,0 +1,158 @@
+//! Lists of candidates and of leaders, requests to yield, and the timers that outlive a campaign.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use election_core::{CandidateLists, CandidateStatus, Coordinator, ElectionName, Leadership};
+use election_kubernetes::KubernetesCoordinator;
+use futures::StreamExt;
+use kube::ResourceExt;
+use kube::api::ListParams;
+use serde_json::json;
+use testkit::kubernetes::Access;
+use testkit::until;
+use tokio::time::{sleep, timeout};
+
+use crate::support::{
+    Campaign, ELECTION, HANG, LEASES, LONG, connect, lead, leases, link, namespace, patch, renewed, ttl,
+};
+use crate::tap::Tap;
+
+/// Skips to the first list of this length.
+async fn lists(queue: &mut CandidateLists, length: usize) -> Result<Vec<CandidateStatus>> {
+    let found = async {
+        loop {
+            match queue.next().await.context("the observation has ended")? {
+                Ok(list) if list.len() == length => return Ok(list),
+                Err(error) if !error.is_retryable() => return Err(error.into()),
+                _ => {}
+            }
+        }
+    };
+    timeout(HANG, found).await.with_context(|| format!("no list of {length} candidates"))?
+}
+
+/// Campaigns, and checks that the write that joined also won: the token is the version that it replaced.
+async fn takes_over_at_once(
+    admin: &Access,
+    coordinator: &KubernetesCoordinator,
+    dead: &Leadership,
+) -> Result<()> {
+    let before = leases(admin)?.get(ELECTION).await?.resource_version();
+    let successor = Campaign::start(coordinator).succeeds(dead).await?;
+    assert_eq!(Some(successor.token().to_string()), before, "it has timed the holder anew");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_watches_a_queue_times_the_holders_of_all_leases() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let leader = lead(&*connect(&admin.at(&link.endpoint()), "").await?).await?;
+    let member = connect(&admin, "").await?;
+    let mut group = member.observe_candidates("group");
+    lists(&mut group, 0).await?;
+    link.sever();
+    // Only the clock tells that the TTL has passed: asking would start a timer, too.
+    sleep(ttl() * 3 / 2).await;
+    let listed = member.leaders("").await?;
+    ensure!(listed.is_empty(), "TIMING: a dead leader is listed: {listed:?}");
+    takes_over_at_once(&admin, &member, &leader).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_lists_of_leaders_time_a_holder_and_a_later_campaign_uses_that() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let leader = lead(&*connect(&admin.at(&link.endpoint()), "").await?).await?;
+    let coordinator = connect(&admin, "").await?;
+    link.sever();
+    until("no leader", HANG, || async {
+        sleep(Duration::from_millis(100)).await;
+        Ok(coordinator.leaders("").await?.is_empty().then_some(()))
+    })
+    .await?;
+    takes_over_at_once(&admin, &coordinator, &leader).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_timer_does_not_count_against_a_holder_that_has_renewed_since() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let leader = lead(&*connect(&admin, "").await?).await?;
+    // It remembers the first renewal for much longer than the leader's TTL, and hears of no other.
+    let second = Tap::connect(&admin, "ttl=30m&timeout=30m").await?;
+    second.hang_watches();
+    second.coordinator.leaders("").await?;
+    renewed(&leader, 4).await?;
+    let next = Campaign::start(&second.coordinator);
+    second.sends(1, |exchange| exchange.is_election_write && exchange.status == 200).await?;
+    renewed(&leader, 1).await?;
+    next.check_waiting()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watcher_that_may_only_read_notices_that_all_candidates_have_died() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let first = connect(&admin.at(&link.endpoint()), "").await?;
+    let second = connect(&admin.at(&link.endpoint()), "").await?;
+    let reader = admin.service_account("reader", &[(LEASES.0, LEASES.1, &["list", "watch"])]).await?;
+    let mut queue = connect(&reader, "").await?.observe_candidates(ELECTION);
+    let _leader = lead(&first).await?;
+    let _next = Campaign::start(&second);
+    lists(&mut queue, 2).await?;
+    link.sever();
+    lists(&mut queue, 0).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn elections_are_listed_by_their_own_names() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, LONG).await?;
+    let _leader = Campaign::in_election(&coordinator, "Billing_EU", Vec::new()).wins().await?;
+    let retired = Campaign::in_election(&coordinator, "Billing_US", Vec::new()).wins().await?;
+    retired.save_checkpoint("").await?;
+    retired.resign().await?;
+    let leaders = coordinator.leaders("Billing_").await?;
+    assert_eq!(leaders.keys().map(ElectionName::as_str).collect::<Vec<_>>(), ["Billing_EU"]);
+    let elections = coordinator.elections().await?;
+    assert_eq!(elections.iter().map(ElectionName::as_str).collect::<Vec<_>>(), ["Billing_EU", "Billing_US"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_of_an_earlier_version_is_listed_and_is_not_asked_to_yield() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, LONG).await?;
+    let _leader = lead(&coordinator).await?;
+    let old = json!([{ "id": "old", "session": "s", "serial": 1, "ttlMs": 1_800_000, "value": "" }]);
+    patch(&admin, json!({ "metadata": { "annotations": { "election/queue": old.to_string() } } })).await?;
+    let _last = Campaign::queued(&coordinator, 3).await?;
+    let listed = coordinator.candidates(ELECTION).await?;
+    let listed: Vec<_> = listed.iter().map(|one| (one.id.as_str(), one.yields())).collect();
+    assert_eq!(listed, [("candidate", true), ("old", false), ("candidate", true)]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_needs_no_other_rights_and_leaves_no_lease() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let account = admin.service_account("candidate", &[LEASES]).await?;
+    let first = connect(&account, LONG).await?;
+    let second = connect(&account, LONG).await?;
+    let operator = connect(&account, LONG).await?;
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    let step_down = async {
+        leader.step_down_requested().await;
+        leader.resign().await?;
+        next.wins().await
+    };
+    let transfer = async { anyhow::Ok(operator.transfer(ELECTION, None, HANG).await?) };
+    let (successor, named) = tokio::try_join!(step_down, transfer)?;
+    assert_eq!(named.token, successor.token());
+    operator.close().await?;
+    let left = leases(&admin)?.list(&ListParams::default().labels("!election/session")).await?.items;
+    ensure!(left.len() == 1, "LEFT BEHIND: {left:?}");
+    Ok(())
+}
