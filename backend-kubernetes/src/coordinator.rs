@@ -37,6 +37,9 @@ impl Backend for Kubernetes {
     type Config = Config;
     type Record = Contender;
 
+    /// Each Lease is renewed on its own.
+    const SHARD_LIMIT: u32 = 64;
+
     async fn new(config: Config) -> Result<Self> {
         let api = Api::new(&config)?;
         let pod = Pod::current();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use tokio::runtime::Handle;
 
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
@@ -246,6 +247,10 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     #[doc(hidden)]
     async fn request_rebalance(&self, name: &str) -> Result<()>;
 
+    /// Returns what a shard group needs to know of the backend. Fails in the child of a `fork`.
+    #[doc(hidden)]
+    fn profile(&self) -> Result<Profile>;
+
     /// Immediately ends all leaderships of this coordinator, then removes its records and its session from the service.
     ///
     /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. `close` may be
@@ -258,6 +263,16 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// Once the future has been polled, dropping it loses only the confirmation: the session is closed in the
     /// background.
     async fn close(&self) -> Result<()>;
+}
+
+/// What [`Coordinator::profile`] returns. Opaque outside this crate.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Profile {
+    /// The backend's runtime, which runs also if the application's hangs.
+    pub(crate) runtime: Handle,
+    pub(crate) ttl: Duration,
+    pub(crate) shard_limit: u32,
 }
 
 /// An entry of an election's queue, as returned by [`Coordinator::candidates`].

@@ -19,7 +19,7 @@ use crate::leadership::{Leadership, LeadershipHandle};
 use crate::log_throttle::log_due;
 
 /// The maximum backoff after repeated failures of the work.
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// How late the leader's task may be without a warning.
 const LATE: Duration = Duration::from_millis(300);
@@ -219,7 +219,7 @@ pub trait ElectorExt: Elector {
 
 impl<E: Elector + ?Sized> ElectorExt for E {}
 
-fn message_of(panic: &(dyn Any + Send)) -> Option<&str> {
+pub(crate) fn message_of(panic: &(dyn Any + Send)) -> Option<&str> {
     panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str))
 }
 

@@ -479,6 +479,13 @@ impl LeadershipHandle {
         }
     }
 
+    /// Ends the leadership as if a watchdog with this timeout had fired.
+    pub(crate) fn stall(&self, timeout: Duration) {
+        if self.0.valid().is_ok() && self.0.end(Loss::Stalled) {
+            self.0.session.spawn(self.clone().give_up_if_stalled(timeout));
+        }
+    }
+
     async fn give_up_if_stalled(self, timeout: Duration) {
         if self.ended().await == Loss::Stalled {
             let timeout = self.0.update_watchdog(|watchdog| watchdog.timeout()).unwrap_or(timeout);
@@ -607,6 +614,21 @@ impl LeadershipHandle {
     /// Returns what [`step_down_requested`](Self::step_down_requested) has returned.
     pub(crate) fn step_down(&self) -> Option<StepDown> {
         self.0.step_down.get().copied()
+    }
+
+    /// Waits until another member of the shard group asks for this shard, and ignores all other requests.
+    pub(crate) async fn rebalance_requested(&self) {
+        loop {
+            let request = self.0.record.lock().as_ref().map(|record| record.step_down_requested());
+            if request.unwrap_or_else(|| Box::pin(pending())).await == StepDown::Rebalanced {
+                return;
+            }
+        }
+    }
+
+    /// Records that the shard's owner grants that request, for the log and the metrics.
+    pub(crate) fn grant_rebalance(&self) {
+        let _ = self.0.step_down.set(StepDown::Rebalanced);
     }
 
     /// Runs `step` until the leadership ends. A graceful shutdown does not end it.

@@ -13,6 +13,7 @@
 //! | loss | the reason a leadership ended | [`Loss`] |
 //! | checkpoint | a value that leaders save for their successors | [`Checkpoint`] |
 //! | step down | to stop the work and resign, when asked to | [`StepDown`] |
+//! | shard group | elections whose leaders are spread evenly over the processes | [`shards::ShardGroup`] |
 //! | leader event | a change of leader, as seen by an observer | [`LeaderEvent`] |
 //!
 //! This crate does no network I/O. [`backend`] has the building blocks for backends, and [`memory`] is an in-memory
@@ -42,6 +43,7 @@ mod query;
 mod runtime;
 pub mod session_file;
 mod session_options;
+pub mod shards;
 mod step_down;
 #[cfg(test)]
 mod tests;

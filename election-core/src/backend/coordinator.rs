@@ -23,7 +23,7 @@ use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::clock::{BootClock, Clock};
-use crate::elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvents};
+use crate::elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvents, Profile};
 use crate::elector_ext::ElectorExt;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::health::Health;
@@ -217,6 +217,15 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
             [owner, _, ..] => send(&self.0, &election, owner, Request::Rebalance).await,
             _ => Ok(()),
         }
+    }
+
+    fn profile(&self) -> Result<Profile> {
+        self.0.sessions.check_process()?;
+        Ok(Profile {
+            runtime: self.0.runtime.clone(),
+            ttl: self.0.backend.options().ttl,
+            shard_limit: B::SHARD_LIMIT,
+        })
     }
 
     async fn close(&self) -> Result<()> {

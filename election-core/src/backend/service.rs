@@ -33,6 +33,9 @@ pub trait Backend: SessionService + Sized {
     /// A candidate's record in the service.
     type Record: CandidateRecord;
 
+    /// How many shards of a group a process owns at most, unless the user [says otherwise](crate::shards::ShardGroup::with_limit).
+    const SHARD_LIMIT: u32 = 1000;
+
     /// Validates the settings and prepares the connections. It must not wait for the service.
     ///
     /// # Errors

@@ -1,0 +1,213 @@
+//! [`ShardGroup`]: a group's names and settings, and what any process can read of it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::candidate::{ElectionName, MAX_NAME_BYTES};
+use crate::elector::{Coordinator, Elector};
+use crate::elector_ext::ElectorExt;
+use crate::error::{Error, Result};
+use crate::leader::Leader;
+
+/// The maximum number of shards in a group.
+pub const MAX_SHARDS: u32 = 65_536;
+
+/// What follows a group's name in the names of its elections.
+const SUFFIX: &str = ".shards";
+
+/// Leaves room for the suffix of the last shard.
+const MAX_GROUP_BYTES: usize = MAX_NAME_BYTES - ".shards.65535".len();
+
+/// Returns the name of the shard group to which an election belongs, going by its name: `billing` for `billing.shards`
+/// and `billing.shards.17`. [`ShardGroup::find`] tells whether there is such a group.
+#[must_use]
+pub fn group_of(election: &str) -> Option<&str> {
+    let shard = election.rsplit_once('.').filter(|(_, number)| parse_shard(number).is_some());
+    shard.map_or(election, |(members, _)| members).strip_suffix(SUFFIX)
+}
+
+/// Accepts only the spelling that the library writes: `007` is the name of another election.
+fn parse_shard(text: &str) -> Option<u32> {
+    text.parse().ok().filter(|shard: &u32| shard.to_string() == text)
+}
+
+/// A process's handle to a group of shards: see the [module](crate::shards).
+///
+/// Workers call [`lead_until`](Self::lead_until). Any process can [find](Self::find) the group, and ask for the
+/// [shard of a key](Self::shard_of) and its [owner](Self::owner).
+#[derive(Debug, Clone)]
+pub struct ShardGroup {
+    pub(super) coordinator: Arc<dyn Coordinator>,
+    name: ElectionName,
+    /// The election whose candidates are the members, and whose checkpoint has the number of shards.
+    pub(super) election: ElectionName,
+    shards: u32,
+    pub(super) limit: Option<u32>,
+    pub(super) settling_time: Duration,
+    pub(super) watchdog: Option<Duration>,
+}
+
+impl ShardGroup {
+    /// Returns a handle to the group `name`, whose shards are numbered from 0 to `shards - 1`. This sends no request.
+    ///
+    /// **The number belongs to the name for ever**, because with two numbers one key would have two owners. The first
+    /// member stores it, and a member with another is refused.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the name is [invalid](ElectionName) or longer than 115 bytes, or
+    /// `shards` is not between 1 and [`MAX_SHARDS`].
+    pub fn new(coordinator: Arc<dyn Coordinator>, name: &str, shards: u32) -> Result<Self> {
+        if !(1..=MAX_SHARDS).contains(&shards) {
+            let why = format!("the shard group {name:?} has {shards} shards: use 1 to {MAX_SHARDS}");
+            return Err(Error::invalid_config(why));
+        }
+        let name = ElectionName::new(name)?;
+        let length = name.as_str().len();
+        if length > MAX_GROUP_BYTES {
+            return Err(Error::invalid_config(format!(
+                "the name of the shard group has {length} bytes, the limit is {MAX_GROUP_BYTES}: shorten {name:?}"
+            )));
+        }
+        let election = ElectionName::new(format!("{name}{SUFFIX}"))?;
+        let settling_time = Duration::from_secs(10);
+        Ok(Self { coordinator, name, election, shards, limit: None, settling_time, watchdog: None })
+    }
+
+    /// Returns a handle to the group `name` with the number of shards that its members have stored, or `None` if it has
+    /// never had a member. Use this in a process that only routes, so that it cannot have another number.
+    ///
+    /// # Errors
+    /// Those of [`new`](Self::new) and [`Coordinator::checkpoint`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    pub async fn find(coordinator: Arc<dyn Coordinator>, name: &str) -> Result<Option<Self>> {
+        let group = Self::new(coordinator, name, 1)?;
+        let stored = group.coordinator.checkpoint(group.election.as_str()).await?;
+        decode_shards(&stored.value).map(|shards| Self::new(group.coordinator, name, shards)).transpose()
+    }
+
+    /// Sets how many shards this process owns at most. With a limit of 1 in all members, the group is a semaphore with
+    /// as many permits as shards. With 0, the process is a member and owns nothing.
+    ///
+    /// The default is what one session carries easily: 1,000, and 64 on Kubernetes. Shards that the limits leave over have
+    /// no owner, and are logged.
+    #[must_use]
+    pub fn with_limit(self, limit: u32) -> Self {
+        Self { limit: Some(limit), ..self }
+    }
+
+    /// Sets how long this process is a member before it gets a quota: 10 s by default. A process that crashes sooner moves
+    /// no shard. In a rolling deployment, let it exceed the time for which old and new processes run side by side.
+    ///
+    /// While no member has a quota, all settle as soon as no process has joined for a tenth of this time.
+    #[must_use]
+    pub fn with_settling_time(self, settling_time: Duration) -> Self {
+        Self { settling_time, ..self }
+    }
+
+    /// Sets how long the application's runtime may hang before this process gives up its shards and leaves the group: two
+    /// TTLs by default. A hang is noticed up to a quarter of that time later. It joins again when the runtime recovers.
+    ///
+    /// To notice that the work of one shard hangs, use
+    /// [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
+    #[must_use]
+    pub fn with_watchdog(self, timeout: Duration) -> Self {
+        Self { watchdog: Some(timeout), ..self }
+    }
+
+    /// Returns the name of the group.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.name.as_str()
+    }
+
+    /// Returns the number of shards.
+    #[must_use]
+    pub fn shards(&self) -> u32 {
+        self.shards
+    }
+
+    /// Returns the shard of a key: its CRC-32 modulo the number of shards. This will never change.
+    ///
+    /// It is the CRC-32 of zlib and gzip (ISO-HDLC): `zlib.crc32` in Python, `crc32.ChecksumIEEE` in Go,
+    /// `java.util.zip.CRC32` in Java.
+    #[must_use]
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> u32 {
+        crc32fast::hash(key.as_ref()) % self.shards
+    }
+
+    /// Returns the elector of a shard, to [observe](Elector::observe) its owner, or for its [status](Elector::status) in
+    /// this process. Do not campaign with it. This sends no request.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the group has no such shard.
+    pub fn elector(&self, shard: u32) -> Result<Arc<dyn Elector>> {
+        if shard >= self.shards {
+            let why =
+                format!("the shard group {:?} has no shard {shard}: use 0 to {}", self.name, self.shards - 1);
+            return Err(Error::invalid_config(why));
+        }
+        self.coordinator.elector(&self.election_of(shard))
+    }
+
+    /// Returns the owner of a shard, or `None` if it is vacant. Its value is that of the member's candidate, such as its
+    /// address. Its id is the candidate's, a dot, and eight random hexadecimal digits.
+    ///
+    /// Each call queries the service. To route requests, keep observing the shard's [`elector`](Self::elector) instead.
+    ///
+    /// # Errors
+    /// Those of [`elector`](Self::elector) and [`ElectorExt::leader`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    pub async fn owner(&self, shard: u32) -> Result<Option<Leader>> {
+        self.elector(shard)?.leader().await
+    }
+
+    /// Returns the [`owner`](Self::owner) of each shard, in as few requests as the service allows.
+    ///
+    /// # Errors
+    /// Those of [`Coordinator::leaders`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    pub async fn owners(&self) -> Result<Vec<Option<Leader>>> {
+        let prefix = format!("{}.", self.election);
+        let mut owners = vec![None; self.shards as usize];
+        for (election, leader) in self.coordinator.leaders(&prefix).await? {
+            let shard = election.as_str().strip_prefix(&prefix).and_then(parse_shard);
+            if let Some(owner) = shard.and_then(|shard| owners.get_mut(shard as usize)) {
+                *owner = Some(leader);
+            }
+        }
+        Ok(owners)
+    }
+
+    pub(super) fn election_of(&self, shard: u32) -> String {
+        format!("{}.{shard}", self.election)
+    }
+
+    /// Returns the value of the group's checkpoint.
+    pub(super) fn encode_shards(&self) -> String {
+        format!("shards={}", self.shards)
+    }
+
+    /// Fails unless the group's checkpoint, which is not empty, has this handle's number of shards.
+    pub(super) fn check_shards(&self, checkpoint: &[u8]) -> Result<()> {
+        let Self { name, shards, election, .. } = self;
+        let why = match decode_shards(checkpoint) {
+            Some(stored) if stored == *shards => return Ok(()),
+            Some(stored) => format!(
+                "the shard group {name:?} has {stored} shards, but this process was given {shards}: use {stored}, or stop \
+                 all members and take a new name for the group"
+            ),
+            None => "its checkpoint is not that of a shard group: take another name for the group".to_owned(),
+        };
+        Err(Error::invalid_config(why).with_election(election))
+    }
+}
+
+fn decode_shards(checkpoint: &[u8]) -> Option<u32> {
+    str::from_utf8(checkpoint).ok()?.strip_prefix("shards=")?.parse().ok()
+}

@@ -1,0 +1,109 @@
+//! [`Summary`]: a group as one entry, for status pages.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::group::ShardGroup;
+use super::roster::Roster;
+use crate::error::Result;
+use crate::leader::Leader;
+
+/// The members and shards of a group, as returned by [`ShardGroup::summary`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The members in the order of joining, and then the owners that are not members.
+    pub members: Vec<MemberSummary>,
+    /// The owner of each shard.
+    pub owners: Vec<Option<Leader>>,
+}
+
+impl Summary {
+    /// Returns the shards without an owner, in ascending order.
+    #[must_use]
+    pub fn vacant(&self) -> Vec<u32> {
+        (0..).zip(&self.owners).filter(|(_, owner)| owner.is_none()).map(|(shard, _)| shard).collect()
+    }
+}
+
+/// A member and its share.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberSummary {
+    /// Its id, as in [`ShardGroup::owner`].
+    pub id: String,
+    /// Whether it has a quota.
+    pub state: MemberState,
+    /// How many shards it should own.
+    pub quota: u32,
+    /// The shards that it owns, in ascending order.
+    pub shards: Vec<u32>,
+}
+
+/// Where a member stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum MemberState {
+    /// It has joined, and has no quota yet.
+    Settling,
+    /// It has a quota.
+    Settled,
+    /// It is shutting down or unfit, and hands over its shards.
+    Leaving,
+    /// It owns shards without being a member: it is still stopping them, or has died and its records have not expired.
+    Departed,
+}
+
+impl fmt::Display for MemberState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Settling => "settling",
+            Self::Settled => "settled",
+            Self::Leaving => "leaving",
+            Self::Departed => "departed",
+        })
+    }
+}
+
+impl ShardGroup {
+    /// Returns the members with their shares, and the owner of each shard. They are read one after the other.
+    ///
+    /// On PostgreSQL and Kubernetes it first waits to see whether the oldest member is alive, as
+    /// [`live_candidates`](crate::Coordinator::live_candidates) does, so that a dead group is not shown with members.
+    ///
+    /// # Errors
+    /// Those of [`Coordinator::candidates`](crate::Coordinator::candidates).
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    pub async fn summary(&self) -> Result<Summary> {
+        let roster =
+            Roster::new(self.shards(), self.coordinator.live_candidates(self.election.as_str()).await?);
+        let owners = self.owners().await?;
+        let mut shares: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+        for (shard, owner) in (0..).zip(&owners) {
+            if let Some(owner) = owner {
+                shares.entry(&owner.id).or_default().push(shard);
+            }
+        }
+        let mut members = Vec::new();
+        for member in &roster.members {
+            let state = match member.rank {
+                Some(_) => MemberState::Settled,
+                None if member.announced.is_leaving => MemberState::Leaving,
+                None => MemberState::Settling,
+            };
+            let shards = shares.remove(&*member.id).unwrap_or_default();
+            members.push(MemberSummary {
+                id: member.id.clone(),
+                state,
+                quota: roster.quota(&member.id),
+                shards,
+            });
+        }
+        for (id, shards) in shares {
+            members.push(MemberSummary { id: id.to_owned(), state: MemberState::Departed, quota: 0, shards });
+        }
+        Ok(Summary { members, owners })
+    }
+}

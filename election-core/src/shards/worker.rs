@@ -1,0 +1,213 @@
+//! [`ShardGroup::lead_until`]: the work on the application's runtime, and a series of members on the library's.
+
+use std::fmt;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::group::ShardGroup;
+use super::member::{Assignment, Member};
+use crate::backoff::Backoff;
+use crate::candidate::{Candidate, MAX_NAME_BYTES};
+use crate::elector_ext::{message_of, work_and_resign};
+use crate::error::{Error, Kind, Result};
+use crate::leadership::LeadershipHandle;
+use crate::log_throttle::log_due;
+use crate::runtime::run_on;
+
+/// Leaves room for a member's random number.
+const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
+
+/// The watchdog's question whether the application's runtime runs. Dropping it is the answer.
+type Ping = oneshot::Sender<()>;
+
+impl ShardGroup {
+    /// Is a member of the group until `shutdown` completes, and runs `work` for each shard that this process owns, in a
+    /// task of its own. This is the main loop of a sharded worker.
+    ///
+    /// The work gets the shard's number and its leadership, and has the same duties as that of
+    /// [`lead_until`](crate::ElectorExt::lead_until). When the shard is to move, [`check`](LeadershipHandle::check) fails,
+    /// and the next owner starts once the work has returned. If the work returns, fails or panics by itself, this process
+    /// resigns the shard and takes it again, after the same delays. So if the fault is the process's, make it unfit.
+    ///
+    /// Observers see the candidate's value as that of each of its shards. While its [health](Candidate::with_health) is
+    /// unfit, the process leaves the group. Its priority has no effect, and a shard cannot be
+    /// [transferred](crate::Coordinator::transfer). After the loss of its session, the process is a newcomer.
+    ///
+    /// # Shutdown
+    /// The process stops each shard as soon as its successor waits, and the rest after a third of the TTL. This returns when
+    /// all work has, however long that takes. A slow shard holds up no other.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](Kind::InvalidConfig) if the group has another number of shards, before any work has started; if
+    /// the candidate's id has more than 119 bytes; or if the watchdog's timeout is zero. The non-retryable errors of
+    /// [`campaign`](crate::Elector::campaign), after the process has stopped its shards and left the group.
+    ///
+    /// # Cancel safety
+    /// Dropping the future aborts the tasks of the work. The shards are resigned and the group is left in the background.
+    pub async fn lead_until<S, W, F, E>(&self, shutdown: S, candidate: Candidate, work: W) -> Result<()>
+    where
+        S: Future + Send,
+        W: Fn(u32, LeadershipHandle) -> F + Send + Sync + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: fmt::Display + Send + 'static,
+    {
+        let profile = self.coordinator.profile()?;
+        let (assign, mut assignments) = mpsc::unbounded_channel();
+        let (ping, mut pings) = mpsc::unbounded_channel();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let supervisor = Supervisor {
+            group: Arc::new(self.clone()),
+            candidate,
+            limit: self.limit.unwrap_or(profile.shard_limit),
+            ttl: profile.ttl,
+            watchdog: self.watchdog.unwrap_or(profile.ttl * 2),
+            assign,
+            ping,
+        };
+        supervisor.validate()?;
+        let mut supervised = pin!(run_on(&profile.runtime, supervisor.run(stopped)));
+        let mut shutdown = pin!(shutdown.map(|_| drop(stop)).fuse());
+        let work = Arc::new(work);
+        let mut tasks = JoinSet::new();
+        let outcome = loop {
+            tokio::select! {
+                biased;
+                () = &mut shutdown => {}
+                outcome = &mut supervised => break outcome,
+                // From a task, because `block_on` polls this future even if all worker threads hang.
+                Some(ping) = pings.recv() => drop(tasks.spawn(async move { drop::<Ping>(ping) })),
+                Some(assignment) = assignments.recv() => drop(tasks.spawn(work_on(assignment, work.clone()))),
+                Some(_) = tasks.join_next() => {}
+            }
+        };
+        while tasks.join_next().await.is_some() {}
+        outcome
+    }
+}
+
+async fn work_on<W, F, E>(assignment: Assignment, work: Arc<W>)
+where
+    W: Fn(u32, LeadershipHandle) -> F + Send + Sync,
+    F: Future<Output = Result<(), E>> + Send,
+    E: fmt::Display + Send,
+{
+    let Assignment { shard, elector, leadership, stop, succeeded } = assignment;
+    let election = elector.election();
+    elector.status().set_candidate(leadership.candidate());
+    let work = move |leadership: LeadershipHandle| async move {
+        match work(shard, leadership.clone()).await {
+            Ok(()) => drop(succeeded.send(())),
+            // Work that is told to stop commonly returns the error of its check.
+            Err(error) if leadership.check().is_err() => {
+                tracing::debug!(%election, %error, "the shard's work stopped")
+            }
+            Err(error) => tracing::error!(%election, error = format!("{error:#}"), "the shard's work failed"),
+        }
+    };
+    if let Err(panic) = work_and_resign(&*elector, leadership, work, stop).await {
+        tracing::error!(%election, panic = message_of(&*panic), "the shard's work panicked");
+    }
+}
+
+/// Keeps the process in the group while it is fit and its runtime runs.
+struct Supervisor {
+    group: Arc<ShardGroup>,
+    candidate: Candidate,
+    limit: u32,
+    ttl: Duration,
+    watchdog: Duration,
+    assign: mpsc::UnboundedSender<Assignment>,
+    ping: mpsc::UnboundedSender<Ping>,
+}
+
+impl Supervisor {
+    fn validate(&self) -> Result<()> {
+        let id = self.candidate.id();
+        let length = id.as_str().len();
+        if length > MAX_ID_BYTES {
+            return Err(Error::invalid_config(format!(
+                "the candidate id has {length} bytes, the limit in a shard group is {MAX_ID_BYTES}: shorten {id:?}"
+            )));
+        }
+        if self.watchdog.is_zero() {
+            return Err(Error::invalid_config("the shard group's watchdog is 0s: it must be above zero"));
+        }
+        Ok(())
+    }
+
+    async fn run(self, shutdown: oneshot::Receiver<()>) -> Result<()> {
+        let group = self.group.name();
+        let shutdown = shutdown.map(drop).shared();
+        let mut backoff = Backoff::default();
+        loop {
+            tokio::select! {
+                biased;
+                () = shutdown.clone() => return Ok(()),
+                () = self.ready() => {}
+            }
+            let mut member = self.member()?;
+            let leave = async {
+                tokio::select! {
+                    () = shutdown.clone() => {}
+                    reason = self.candidate.unfit() => tracing::warn!(group, reason, "unfit to own shards"),
+                }
+            };
+            let left = tokio::select! {
+                biased;
+                () = self.hung() => None,
+                left = member.run(leave) => Some(left),
+            };
+            match left {
+                Some(Ok(())) => backoff.reset(),
+                Some(Err(error)) if error.is_retryable() || error.kind() == Kind::NotLeader => {
+                    if log_due(&error.reason()) {
+                        tracing::warn!(group, %error, "not a member of the shard group: joining again");
+                    }
+                    let _ = timeout(backoff.next_delay(), shutdown.clone()).await;
+                }
+                Some(Err(error)) => return Err(error),
+                None => {
+                    member.stall(self.watchdog);
+                    tracing::warn!(group, timeout = ?self.watchdog, "the application's runtime hangs: leaving the shard group");
+                }
+            }
+        }
+    }
+
+    /// Each member has an id of its own, so that processes with one id, and the records of a lost session, are told apart.
+    /// It is in the id so that the value remains the application's.
+    fn member(&self) -> Result<Member> {
+        let id = format!("{}.{:08x}", self.candidate.id(), rand::random::<u32>());
+        let candidate = Candidate::new(id)?.with_value(self.candidate.value().clone())?;
+        Ok(Member::new(self.group.clone(), candidate, self.limit, self.ttl, self.assign.clone()))
+    }
+
+    async fn ready(&self) {
+        self.answered().await;
+        if let Some(health) = self.candidate.health()
+            && let Some(reason) = health.unfit_reason()
+        {
+            tracing::warn!(group = self.group.name(), reason, "unfit: not joining the shard group");
+            health.fit().await;
+        }
+    }
+
+    /// Waits until the application's runtime has run a task.
+    async fn answered(&self) {
+        let (ping, answer) = oneshot::channel();
+        drop(self.ping.send(ping));
+        let _ = answer.await;
+    }
+
+    async fn hung(&self) {
+        while timeout(self.watchdog, self.answered()).await.is_ok() {
+            sleep(self.watchdog / 4).await;
+        }
+    }
+}
