@@ -57,6 +57,7 @@ pub mod partition;
 pub mod resign;
 pub mod session;
 pub mod session_file;
+pub mod shards;
 mod suite;
 pub mod takeover;
 #[cfg(test)]

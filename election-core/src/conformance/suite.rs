@@ -150,6 +150,9 @@ macro_rules! conformance_tests {
                 every_change_of_a_queue_is_seen
                 an_observer_of_a_queue_sees_deaths_and_outlives_a_partition
             }
+            shards Shared {
+                a_join_and_a_crash_move_only_the_shards_that_they_must
+            }
             close Shared {
                 close_ends_everything
                 close_in_a_partition_fails_in_bounded_time
