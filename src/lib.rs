@@ -25,6 +25,7 @@
 //! - [`ElectorExt::lead_until`] runs your work whenever this process is the leader.
 //! - [`LeadershipHandle::check`] tells whether it still is, and returns the token for [`fencing`].
 //! - [`Elector::observe`] tells any process which candidate leads.
+//! - [`shards`] spreads many leaderships evenly over the processes.
 //! - [`memory`] is a backend for your tests.
 //!
 //! # Features
@@ -63,6 +64,7 @@ pub use election_core::{
     ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader, LeaderEvent, LeaderEvents,
     LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES,
     MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown, Timing, TlsOptions, fencing, memory,
+    shards,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
@@ -148,6 +150,7 @@ pub async fn shutdown_signal() {
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/fencing.md")]
 #[doc = include_str!("../docs/operations.md")]
+#[doc = include_str!("../docs/shards.md")]
 struct Documents;
 
 #[cfg(test)]
