@@ -14,15 +14,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mutex, RequestLimiter, log_due, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, log_due, log_waiting};
 use election_core::{
-    Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
 use etcd_client::GetOptions;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::backend::Etcd;
+use crate::checkpoint::CheckpointAccess;
 use crate::error;
 use crate::record::{self, Record};
 use crate::requests::{self, Created, Deleted, Position, Predecessor};
@@ -45,6 +46,7 @@ pub struct OwnKey {
     /// Set when a create is answered.
     record: OnceLock<Arc<Record>>,
     attempts: Mutex<Attempts>,
+    checkpoint: CheckpointAccess,
 }
 
 /// What the requests for a key have left behind.
@@ -69,14 +71,16 @@ impl OwnKey {
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Self {
+        let owner = (election.clone(), candidate.id().clone());
         Self {
             etcd: etcd.clone(),
             session: session.clone(),
             election: election.clone(),
             value: candidate.value().clone(),
-            key: session.take_key(&etcd.config.root, (election.clone(), candidate.id().clone())),
+            key: session.take_key(&etcd.config.root, owner, &candidate.attributes()),
             record: OnceLock::new(),
             attempts: Mutex::default(),
+            checkpoint: CheckpointAccess::default(),
         }
     }
 
@@ -114,6 +118,7 @@ impl OwnKey {
             // The create response did not identify the predecessor, so read it.
             None => self.read(revision).await?,
         };
+        self.checkpoint.saw_queue_at(revision);
         let mut attempts = self.attempts.lock();
         attempts.is_reusable = !attempts.create_uncertain;
         Ok(ahead.map_or(Joined::First(record.token()), |ahead| Joined::Behind((ahead, revision))))
@@ -170,7 +175,7 @@ impl CandidateRecord for OwnKey {
             Kind::Unexpected => self.attempts.lock().create_uncertain = true,
             _ => {}
         }
-        Break(Err(error))
+        Break(Err(error::advise_grant("readwrite", &String::from_utf8_lossy(&prefix))(error)))
     }
 
     async fn wait(&self, (ahead, revision): Self::Position) -> Result<FencingToken> {
@@ -193,6 +198,22 @@ impl CandidateRecord for OwnKey {
         let mut late = self.etcd.servers.renewal_is_late.subscribe();
         let _ = late.wait_for(|late| !late).await;
         requests::set_value(&self.etcd.servers, self.etcd.timeouts(), self.record(), &value).await
+    }
+
+    async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        self.checkpoint.load(&self.etcd, &self.election).await
+    }
+
+    async fn save_checkpoint(&self, _token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
+        self.checkpoint.save(&self.etcd, self.record(), sequence, &value).await
+    }
+
+    fn key(&self) -> String {
+        self.session.mailbox.candidacy(self.record().created)
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.record().mailbox
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
@@ -240,6 +261,7 @@ impl CandidateRecord for OwnKey {
         match operation {
             Operation::Campaign => Some(&self.etcd.servers.joins),
             Operation::Resign => Some(&self.etcd.servers.removals),
+            Operation::Checkpoint => Some(&self.etcd.servers.writes),
             _ => None,
         }
     }
@@ -266,6 +288,7 @@ impl OwnKey {
                 }
             });
             let deleted_at = deleted_at.await?;
+            self.checkpoint.saw_queue_at(deleted_at);
             if ahead.first {
                 return Ok(());
             }
@@ -275,10 +298,10 @@ impl OwnKey {
                 let found = servers.limited_read(timeouts, exists).await?;
                 return if found.1 == [true] { Ok(()) } else { Err(record_lost(self.record())) };
             }
-            match servers.limited_read(timeouts, self.read(deleted_at)).await? {
-                (_, None) => return Ok(()),
-                (seen, Some(next)) => (revision, ahead) = (seen, next),
-            }
+            let (seen, next) = servers.limited_read(timeouts, self.read(deleted_at)).await?;
+            self.checkpoint.saw_queue_at(seen);
+            let Some(next) = next else { return Ok(()) };
+            (revision, ahead) = (seen, next);
         }
     }
 

@@ -1,20 +1,25 @@
 //! [`EtcdCoordinator`]: core's coordinator on this backend.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Mutex, Sessions};
-use election_core::{Candidate, CandidateStatus, ElectionName, Result, SessionOptions};
+use election_core::{
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
+};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::backend::Etcd;
 use crate::campaign::OwnKey;
 use crate::config::Config;
-use crate::observe;
+use crate::observe::{self, newest_own_record};
 use crate::own_record_watch::OwnRecordWatch;
 use crate::servers::Servers;
 use crate::session::{self, Session};
 use crate::watch::Watches;
+use crate::{checkpoint, listing, mailbox};
 
 /// The coordinator on etcd: `EtcdCoordinator::connect(config)`.
 pub type EtcdCoordinator = GenericCoordinator<Etcd>;
@@ -60,6 +65,38 @@ impl Backend for Etcd {
         // It rides out outages by itself, so even a retryable error means that it cannot go on.
         let Err(error) = observe::follow(self, sessions, election, feed).await;
         Err(feed.fail(error))
+    }
+
+    async fn watch_queue(&self, _: &Sessions<Self>, election: &ElectionName, changed: &Notify) -> Result<()> {
+        listing::watch_queue(self, election, changed).await
+    }
+
+    async fn leaders(
+        &self,
+        sessions: &Sessions<Self>,
+        prefix: &str,
+    ) -> Result<BTreeMap<ElectionName, Leader>> {
+        listing::leaders(self, prefix, newest_own_record(sessions)).await
+    }
+
+    async fn checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
+        let read = checkpoint::read(self, election, newest_own_record(sessions));
+        Ok(self.servers.limited_read(self.timeouts(), read).await?.0)
+    }
+
+    async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        checkpoint::names(self).await
+    }
+
+    async fn remove_checkpoint(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        checkpoint::remove(self, election).await
+    }
+
+    async fn send(&self, sessions: &Sessions<Self>, _: &ElectionName, to: &str, request: &str) -> Result<()> {
+        let session = sessions.current(Operation::Transfer).await?;
+        // Held until the response, so that a renewal does not revoke it.
+        let lease = session.lease();
+        mailbox::send(self, lease.0, to, request).await
     }
 
     async fn end_session(config: Config, handle: &str) -> Result<()> {

@@ -65,6 +65,21 @@ pub(crate) fn is_key_forbidden(error: &Error) -> bool {
     }
 }
 
+/// The command that lets a user access the keys with this prefix. `access` is `read` or `readwrite`.
+pub(crate) fn grant_command(access: &str, prefix: &str) -> String {
+    format!("etcdctl role grant-permission ROLE --prefix=true {access} '{prefix}'")
+}
+
+/// Names the remedy if etcd denied access to a key of the request.
+pub(crate) fn advise_grant(access: &str, prefix: &str) -> impl Fn(Error) -> Error {
+    move |error| {
+        if !is_key_forbidden(&error) {
+            return error;
+        }
+        error.with_message(format!("the user lacks a permission: run {}", grant_command(access, prefix)))
+    }
+}
+
 /// Whether the request itself caused the error, so that every server would return it.
 pub(crate) fn is_request_error(error: &Error) -> bool {
     let caused_by_request =

@@ -3,7 +3,7 @@
 //! | our word | etcd's word |
 //! | --- | --- |
 //! | election | the key prefix `<root>/<election>/` |
-//! | candidacy, record | a key under that prefix, `<lease in hex>-<nonce>-<candidate id>`, with the candidate's value |
+//! | candidacy, record | a key under that prefix, `<lease in hex>-<nonce>-<candidate id>,m=<mailbox>[,<attributes>]`, with the candidate's value |
 //! | session | the lease that the keys are attached to; each renewal replaces it |
 //! | leader | the key with the smallest create revision |
 //! | fencing token | that create revision |
@@ -11,6 +11,9 @@
 //! | resign | delete the key |
 //! | wait | watch the preceding key; after its deletion, read the queue again if older keys may remain |
 //! | observe | a watch on the prefix, one per election and process |
+//! | checkpoint | the key `<root>/.checkpoints/<election>`, without a lease: a line with the token, then the value |
+//! | save | a transaction that compares the create revision of the leader's key and the mod revision of the checkpoint |
+//! | request to yield | a put of `<root>/.mailboxes/<mailbox>` on the sender's lease; each session watches one such key |
 //!
 //! The key layout is that of Go's `concurrency.Election` and `etcdctl elect`, so their candidates and ours can share
 //! an election: `etcdctl elect /election/billing` competes with `elector("billing")`. We ignore other keys under an
@@ -50,11 +53,14 @@
 
 mod backend;
 mod campaign;
+mod checkpoint;
 mod config;
 mod coordinator;
 mod endpoint;
 mod error;
 mod fence;
+mod listing;
+mod mailbox;
 mod observe;
 mod own_record_watch;
 mod record;

@@ -17,6 +17,7 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::backend::Etcd;
 use crate::error;
+use crate::mailbox::MailboxName;
 use crate::record;
 use crate::requests::{self, VALUES_PER_READ};
 use crate::servers::{self, Timeouts};
@@ -52,7 +53,8 @@ pub(crate) async fn follow(
         let spec =
             WatchSpec { key: watcher.prefix.clone(), range: KeyRange::Prefix, from: 0, deletes_only: false };
         let _watch = etcd.watches.watch(spec, sink);
-        watcher.follow_watch(&mut watch_events, feed).await?;
+        let followed = watcher.follow_watch(&mut watch_events, feed).await;
+        followed.map_err(error::advise_grant("read", &String::from_utf8_lossy(&watcher.prefix)))?;
     }
 }
 
@@ -272,7 +274,7 @@ impl<'a> ElectionWatcher<'a> {
 
 /// The create revision of this process's newest record. Reads at an older revision are rejected: after a server pause,
 /// even a linearizable read can be stale (etcd #20418).
-fn newest_own_record(sessions: &Sessions<Etcd>) -> i64 {
+pub(crate) fn newest_own_record(sessions: &Sessions<Etcd>) -> i64 {
     sessions.get().map_or(0, |session| session.newest())
 }
 
@@ -293,7 +295,13 @@ pub(crate) async fn list(
     let status = |(index, kv): (usize, &KeyValue)| {
         let Leader { id, value, token, .. } =
             leader(&prefix, kv.key(), kv.create_revision(), Bytes::copy_from_slice(kv.value()));
-        CandidateStatus::new(id, value, (index == 0).then_some(token))
+        let status = CandidateStatus::new(id, value, (index == 0).then_some(token));
+        match MailboxName::from_fields(record::fields(&prefix, kv.key())) {
+            Some((mailbox, attributes)) => {
+                status.with_key(mailbox.candidacy(kv.create_revision()), attributes)
+            }
+            None => status,
+        }
     };
     Ok(listed.iter().enumerate().map(status).collect())
 }

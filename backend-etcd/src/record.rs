@@ -1,27 +1,34 @@
 //! A candidate's record: the layout of its key, and its state in this process.
 //!
-//! The key is `<root>/<election>/<lease in hex>-<nonce>-<candidate id>`. Go's `concurrency.Election` and
+//! The key is `<root>/<election>/<lease in hex>-<nonce>-<candidate id><fields>`. Go's `concurrency.Election` and
 //! `etcdctl elect` write `<election>/<lease in hex>` and also order by create revision, so their candidates and ours
 //! can share an election. The nonce makes the key unique, so that it can be created, found and deleted without
 //! knowing the outcome of earlier requests. When all outcomes are known, the key is reused (see
 //! [`Key`](crate::session::Key)).
 //!
-//! A later version may append fields to the id (see [`record_id`]). The part before the id must never change: an
-//! older version would not recognise the key as a candidate's, and there would be two leaders.
+//! The fields name the session's mailbox and hold the candidate's attributes; earlier versions write none, and ignore
+//! them (see [`record_id`]). The part before the id must never change: an older version would not recognise the key as
+//! a candidate's, and there would be two leaders.
 
+use std::fmt::Display;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use election_core::backend::{Mutex, check_record_format, depose, log_due, record_id};
+use election_core::backend::{Mailbox, Mutex, check_record_format, depose, log_due, record_id};
 use election_core::{CandidateId, ElectionName, FencingToken, LeadershipHandle, Result};
 use tokio::sync::Notify;
 
 /// The length of the nonce in hexadecimal digits.
 const NONCE_DIGITS: usize = 16;
 
+/// The key or prefix `name` below the root.
+pub(crate) fn below(root: &str, name: impl Display) -> String {
+    if root.is_empty() { name.to_string() } else { format!("{root}/{name}") }
+}
+
 /// The prefix of an election's records. It ends with `/`, so that `billing` does not match `billing.eu`.
 pub(crate) fn prefix(root: &str, election: &ElectionName) -> Vec<u8> {
-    if root.is_empty() { format!("{election}/") } else { format!("{root}/{election}/") }.into_bytes()
+    below(root, format_args!("{election}/")).into_bytes()
 }
 
 /// Generates a key that contains the id of the current lease. The key stays the same when renewals change the lease.
@@ -36,6 +43,11 @@ pub(crate) fn new_key(prefix: &[u8], lease: i64, id: &CandidateId) -> Vec<u8> {
 /// `None` for any other key under the prefix, such as a setting or the elections of a nested root.
 pub(crate) fn candidate_id<'a>(prefix: &[u8], key: &'a [u8]) -> Option<&'a str> {
     id_and_fields(prefix, key).map(record_id)
+}
+
+/// What follows the candidate id in a key.
+pub(crate) fn fields<'a>(prefix: &[u8], key: &'a [u8]) -> &'a str {
+    id_and_fields(prefix, key).map_or("", |name| &name[record_id(name).len()..])
 }
 
 /// Checks that this version can read the record's format.
@@ -73,6 +85,7 @@ pub(crate) struct Record {
     pub(crate) key: Vec<u8>,
     /// The create revision. It never changes, and is the fencing token if the candidate wins.
     pub(crate) created: i64,
+    pub(crate) mailbox: Mailbox,
     version: Mutex<Version>,
     /// Set once the record is known to be deleted.
     gone: AtomicBool,
@@ -100,6 +113,7 @@ impl Record {
             election,
             key,
             created,
+            mailbox: Mailbox::default(),
             version: Mutex::new(version),
             gone: AtomicBool::new(false),
             vanished: Notify::new(),

@@ -14,6 +14,9 @@ use crate::servers::{Servers, Timeouts, header, malformed};
 /// How many records one read fetches with their values: 32 values of the maximum size are 2 MiB.
 pub(crate) const VALUES_PER_READ: i64 = 32;
 
+/// How many keys one read across elections fetches: those of 1,000 elections with a leader and a waiting candidate.
+pub(crate) const LARGE_PAGE: i64 = 2048;
+
 /// The largest response that we accept; gRPC's default is 4 MiB. One renewal may rewrite 128 records of 64 KiB in one
 /// revision, which a watch delivers in one response. This also fits the keys of 100,000 candidates.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
@@ -143,13 +146,16 @@ const LIMIT_GROWTH: i64 = 64;
 
 /// Keeps the candidate keys, and logs the others.
 fn candidates<'a>(prefix: &'a [u8], keys: &'a GetResponse) -> impl Iterator<Item = &'a KeyValue> + 'a {
-    keys.kvs().iter().filter(move |kv| {
-        let is_candidate = record::candidate_id(prefix, kv.key()).is_some();
-        if !is_candidate {
-            record::warn_foreign_key(prefix, kv.key());
-        }
-        is_candidate
-    })
+    keys.kvs().iter().filter(move |kv| is_candidate(prefix, kv))
+}
+
+/// Whether a key is a candidate key. If not, it is logged.
+fn is_candidate(prefix: &[u8], kv: &KeyValue) -> bool {
+    let is_candidate = record::candidate_id(prefix, kv.key()).is_some();
+    if !is_candidate {
+        record::warn_foreign_key(prefix, kv.key());
+    }
+    is_candidate
 }
 
 /// Reads the leader's record. Also returns the revision of the read.
@@ -190,34 +196,48 @@ pub(crate) async fn list(
     timeouts: Timeouts,
     prefix: &[u8],
 ) -> Result<(i64, Vec<KeyValue>)> {
-    // The range end: '0' is the byte after the prefix's final '/'.
-    let end = [prefix.strip_suffix(b"/").unwrap_or(prefix), b"0"].concat();
-    let mut from = prefix.to_vec();
-    let mut revision = 0;
-    let mut limit = VALUES_PER_READ;
-    let mut listed = Vec::new();
-    loop {
-        // Page in key order. For any other order the server would scan the whole range for each page.
-        let options = GetOptions::new().with_range(end.clone()).with_revision(revision).with_limit(limit);
-        let part = match get(servers, Operation::Observe, timeouts, &from, options).await {
-            // Other clients may write values larger than a megabyte.
-            Err(error) if limit > 1 && error::is_response_too_large(&error) => {
-                limit = 1;
-                continue;
-            }
-            part => part?,
-        };
-        if revision == 0 {
-            revision = header(part.header(), Operation::Observe)?.revision();
-        }
-        listed.extend(candidates(prefix, &part).cloned());
-        match part.kvs().last() {
-            Some(last) if part.more() => from = [last.key(), &[0]].concat(),
-            _ => break,
-        }
-    }
+    let (revision, mut listed) = scan(servers, timeouts, prefix, GetOptions::new(), VALUES_PER_READ).await?;
+    listed.retain(|kv| is_candidate(prefix, kv));
     listed.sort_by_key(KeyValue::create_revision);
     Ok((revision, listed))
+}
+
+/// Reads all keys with a prefix at one revision, in pages of at most `limit` keys. Also returns that revision.
+pub(crate) async fn scan(
+    servers: &Servers,
+    timeouts: Timeouts,
+    prefix: &[u8],
+    options: GetOptions,
+    mut limit: i64,
+) -> Result<(i64, Vec<KeyValue>)> {
+    let (mut from, end) = match prefix.split_last() {
+        // The prefix is UTF-8, which has no byte 0xff.
+        Some((last, rest)) => (prefix.to_vec(), [rest, &[last + 1]].concat()),
+        // etcd's notation for all keys.
+        None => (vec![0], vec![0]),
+    };
+    let mut revision = 0;
+    let mut scanned = Vec::new();
+    loop {
+        // Page in key order. For any other order the server would scan the whole range for each page.
+        let options = options.clone().with_range(end.clone()).with_revision(revision).with_limit(limit);
+        let mut page = match get(servers, Operation::Observe, timeouts, &from, options).await {
+            // Other clients may write values larger than a megabyte.
+            Err(error) if limit > 1 && error::is_response_too_large(&error) => {
+                limit = if limit > VALUES_PER_READ { VALUES_PER_READ } else { 1 };
+                continue;
+            }
+            page => page?,
+        };
+        if revision == 0 {
+            revision = header(page.header(), Operation::Observe)?.revision();
+        }
+        scanned.append(&mut page.take_kvs());
+        match scanned.last() {
+            Some(last) if page.more() => from = [last.key(), &[0]].concat(),
+            _ => return Ok((revision, scanned)),
+        }
+    }
 }
 
 /// Changes the value of a record and keeps its lease.
@@ -410,7 +430,7 @@ pub(crate) fn stale(operation: Operation) -> election_core::Error {
     )
 }
 
-fn is_record(kv: Option<&KeyValue>, created: i64) -> bool {
+pub(crate) fn is_record(kv: Option<&KeyValue>, created: i64) -> bool {
     kv.is_some_and(|kv| kv.create_revision() == created)
 }
 

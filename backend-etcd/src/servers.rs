@@ -60,6 +60,8 @@ pub(crate) struct Servers {
     pub(crate) renewal_is_late: watch::Sender<bool>,
     /// Limits concurrent deletes, separately, so that a resignation does not queue behind thousands of joins.
     pub(crate) removals: RequestLimiter,
+    /// Limits concurrent loads and saves of checkpoints, and requests to yield.
+    pub(crate) writes: RequestLimiter,
     /// Limits concurrent reads by waiting candidates and observers.
     reads: RequestLimiter,
     /// When the auth tokens were last refreshed, and whether the credentials were accepted. Locked during a refresh.
@@ -77,6 +79,7 @@ impl Servers {
             joins: RequestLimiter::default(),
             renewal_is_late: watch::Sender::new(false),
             removals: RequestLimiter::default(),
+            writes: RequestLimiter::default(),
             reads: RequestLimiter::default(),
             refreshed: Mutex::default(),
         }))

@@ -16,6 +16,7 @@
 //!   registering it ([`Session::register`]). The old lease is not revoked before that.
 
 use std::collections::{BTreeMap, HashMap};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -34,6 +35,7 @@ use tokio::time::{sleep, timeout};
 use crate::backend::Etcd;
 use crate::config::Config;
 use crate::error::{self, BACKEND};
+use crate::mailbox::{self, MailboxName};
 use crate::record::{self, Record, Version};
 use crate::requests;
 use crate::servers::{self, Servers, Timeouts};
@@ -101,12 +103,16 @@ impl SessionService for Etcd {
         renewed
     }
 
-    /// Ends the session if its cluster is replaced, or if the servers turn out to be several clusters.
+    /// Delivers requests to yield. Ends the session if its cluster is replaced, or if the servers turn out to be several
+    /// clusters.
     async fn watch(&self, session: &Arc<Session>) {
         // This future is dropped when the session ends. Clear the flag then: if no session follows, no renewal would
         // clear it, and other requests would keep yielding.
         let _clear = ClearOnDrop(&self.servers.renewal_is_late);
-        let error = self.servers.cluster.lost(session.cluster, Operation::Renew).await;
+        let error = tokio::select! {
+            error = self.servers.cluster.lost(session.cluster, Operation::Renew) => error,
+            never = deliver_requests(self, session) => match never {},
+        };
         tracing::error!(%error, "etcd: the session ends");
         session.state.end(Loss::SessionExpired);
     }
@@ -135,6 +141,19 @@ impl SessionService for Etcd {
     fn handle(session: &Session) -> String {
         session.handle(None)
     }
+}
+
+/// Passes requests to yield on to the session's records, from the creation of its first one.
+async fn deliver_requests(etcd: &Etcd, session: &Session) -> Infallible {
+    let mut first_record = session.first_record.subscribe();
+    // Cannot fail: the session owns the sender.
+    let from = first_record.wait_for(|created| *created > 0).await.map_or(0, |created| *created);
+    let deliver = |created, request: &str| {
+        if let Some(record) = session.record(created) {
+            record.mailbox.deliver(request);
+        }
+    };
+    mailbox::receive(etcd, session.mailbox, from, deliver).await
 }
 
 /// Clears a flag when dropped.
@@ -171,6 +190,9 @@ pub(crate) struct Key {
 /// A session: its deadline, its leases and its records.
 pub struct Session {
     pub(crate) state: Arc<SessionState>,
+    pub(crate) mailbox: MailboxName,
+    /// The create revision of the first record that was registered; 0 until then.
+    first_record: watch::Sender<i64>,
     /// The cluster that granted its first lease.
     cluster: u64,
     file: Option<SessionFile>,
@@ -205,7 +227,14 @@ impl Session {
             records: BTreeMap::new(),
             spare_keys: HashMap::new(),
         };
-        Self { state, cluster, file: None, inner: Mutex::new(inner) }
+        Self {
+            state,
+            mailbox: MailboxName::random(),
+            first_record: watch::Sender::new(0),
+            cluster,
+            file: None,
+            inner: Mutex::new(inner),
+        }
     }
 
     /// The current lease.
@@ -213,12 +242,16 @@ impl Session {
         self.inner.lock().lease.clone()
     }
 
-    /// Returns the key that this candidate has released on the current lease, or else a new one.
-    pub(crate) fn take_key(&self, root: &str, owner: (ElectionName, CandidateId)) -> Key {
+    /// Returns the key that this candidate has released on the current lease, if it has the same attributes, or else
+    /// a new one.
+    pub(crate) fn take_key(&self, root: &str, owner: (ElectionName, CandidateId), attributes: &str) -> Key {
+        let fields = self.mailbox.fields(attributes).into_bytes();
         let mut inner = self.inner.lock();
         let lease = inner.lease.0;
-        let spare = inner.spare_keys.remove(&owner);
-        let key = spare.unwrap_or_else(|| record::new_key(&record::prefix(root, &owner.0), lease, &owner.1));
+        let spare = inner.spare_keys.remove(&owner).filter(|key| key.ends_with(&fields));
+        let key = spare.unwrap_or_else(|| {
+            [record::new_key(&record::prefix(root, &owner.0), lease, &owner.1), fields].concat()
+        });
         Key { key, lease, owner }
     }
 
@@ -244,6 +277,9 @@ impl Session {
         let on_current_lease = record.version().lease == inner.lease.0;
         if on_current_lease {
             inner.records.insert(record.created, record.clone());
+            if *self.first_record.borrow() == 0 {
+                self.first_record.send_replace(record.created);
+            }
         }
         on_current_lease
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use election_core::{Backoff, Error, Kind, Operation, Result};
 use etcd_client::{
-    Error as EtcdError, EventType, WatchFilterType, WatchOptions, WatchRequestSender, WatchResponse,
-    WatchResponseStream,
+    Error as EtcdError, EventType, KeyValue, WatchFilterType, WatchOptions, WatchRequestSender,
+    WatchResponse, WatchResponseStream,
 };
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -70,7 +70,7 @@ pub(crate) enum WatchEvent {
     /// The revision that the watch needs next was compacted, which ends the watch. Read the current state and start a
     /// new watch.
     Compacted,
-    /// The server denied the watch, or cannot serve our watches at all. The watch has ended.
+    /// The server denied the watch, or cannot serve our watches at all. The watch has ended, unless it is passive.
     Refused(Error),
 }
 
@@ -85,19 +85,23 @@ pub(crate) struct Change {
 }
 
 /// The state of a key after a put.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Put {
     pub(crate) created: i64,
     pub(crate) value: Bytes,
+}
+
+impl From<&KeyValue> for Put {
+    fn from(kv: &KeyValue) -> Self {
+        Self { created: kv.create_revision(), value: Bytes::copy_from_slice(kv.value()) }
+    }
 }
 
 fn changes(response: &WatchResponse) -> Vec<Change> {
     let change = |event: &etcd_client::Event| {
         let kv = event.kv()?;
         let put = match event.event_type() {
-            EventType::Put => {
-                Some(Put { created: kv.create_revision(), value: Bytes::copy_from_slice(kv.value()) })
-            }
+            EventType::Put => Some(Put::from(kv)),
             EventType::Delete => None,
         };
         Some(Change { key: kv.key().to_vec(), revision: kv.mod_revision(), put })
@@ -116,7 +120,7 @@ const NO_USER: &str = "user name is empty";
 type Sink = Box<dyn FnMut(WatchEvent) + Send + Sync>;
 
 enum Command {
-    Watch(i64, WatchSpec, Sink),
+    Watch(i64, Box<Watch>),
     Cancel(i64),
 }
 
@@ -162,8 +166,23 @@ impl Watches {
         spec: WatchSpec,
         sink: impl FnMut(WatchEvent) + Send + Sync + 'static,
     ) -> WatchGuard {
+        self.add(Watch::new(spec, Box::new(sink)))
+    }
+
+    /// Starts a watch that is worth no stream of its own: none is opened, checked or replaced for its sake. If it is
+    /// denied, it is requested again on the next stream. A stale auth token does not keep it denied, because that also
+    /// fails the next ordinary watch, which replaces the stream.
+    pub(crate) fn watch_passively(
+        &self,
+        spec: WatchSpec,
+        sink: impl FnMut(WatchEvent) + Send + Sync + 'static,
+    ) -> WatchGuard {
+        self.add(Watch { is_passive: true, ..Watch::new(spec, Box::new(sink)) })
+    }
+
+    fn add(&self, watch: Watch) -> WatchGuard {
         let id = self.ids.fetch_add(1, Ordering::Relaxed);
-        let _ = self.commands.send(Command::Watch(id, spec, Box::new(sink)));
+        let _ = self.commands.send(Command::Watch(id, Box::new(watch)));
         WatchGuard { id, commands: self.commands.clone() }
     }
 }
@@ -175,6 +194,14 @@ struct Watch {
     next: i64,
     /// How often the server has denied the watch since it last accepted it.
     refusals: u8,
+    /// See [`Watches::watch_passively`].
+    is_passive: bool,
+}
+
+impl Watch {
+    fn new(spec: WatchSpec, sink: Sink) -> Self {
+        Self { next: spec.from, spec, sink, refusals: 0, is_passive: false }
+    }
 }
 
 struct Task {
@@ -198,7 +225,7 @@ impl Task {
         let mut refusals = vec![0_u64; self.servers.len()];
         loop {
             // Open the stream when the first watch needs it. It stays open when there are no watches.
-            if self.stream.is_none() && self.watches.is_empty() {
+            if self.stream.is_none() && self.is_idle() {
                 let Some(command) = self.received.recv().await else { return };
                 self.apply(command);
                 continue;
@@ -243,6 +270,11 @@ impl Task {
         }
     }
 
+    /// Whether no watch needs the stream.
+    fn is_idle(&self) -> bool {
+        self.watches.values().all(|watch| watch.is_passive)
+    }
+
     /// Sleeps while accepting commands. Returns `false` if the task should end.
     async fn pause(&mut self, delay: Duration) -> bool {
         let delay = tokio::time::sleep(delay);
@@ -260,9 +292,8 @@ impl Task {
 
     fn apply(&mut self, command: Command) {
         match command {
-            Command::Watch(id, spec, sink) => {
-                let next = spec.from;
-                self.watches.insert(id, Box::new(Watch { spec, sink, next, refusals: 0 }));
+            Command::Watch(id, watch) => {
+                self.watches.insert(id, watch);
             }
             Command::Cancel(id) => {
                 self.watches.remove(&id);
@@ -328,7 +359,7 @@ impl Task {
                 }
                 _ = ticks.tick() => {
                     // There are no watches to check: restart the timer, so that no heartbeat falls due.
-                    if self.watches.is_empty() {
+                    if self.is_idle() {
                         stream.reset_heartbeat();
                     } else if let Err(error) = stream.heartbeat(self.heartbeat) {
                         break Err(error);
@@ -349,12 +380,12 @@ impl Task {
 
     fn forward(&mut self, stream: &mut Stream, command: Command) {
         match &command {
-            Command::Watch(id, spec, _) => {
-                let key = spec.key.clone();
-                let options = spec.options(*id, spec.from);
+            Command::Watch(id, watch) => {
+                let key = watch.spec.key.clone();
+                let options = watch.spec.options(*id, watch.next);
                 self.unacknowledged.push_back(*id);
                 // No heartbeats were sent while there were no watches, so the server's silence so far is no failure.
-                if self.watches.is_empty() {
+                if self.is_idle() {
                     stream.reset_heartbeat();
                 }
                 self.apply(command);
@@ -428,7 +459,11 @@ impl Task {
         }
         let reason = response.cancel_reason();
         if ["permission denied", "auth", NO_USER].iter().any(|words| reason.contains(words)) {
-            self.refused.push((id, reason.to_owned()));
+            if watch.is_passive {
+                (watch.sink)(denied(reason.to_owned()));
+            } else {
+                self.refused.push((id, reason.to_owned()));
+            }
             return Ok(());
         }
         Err(error::new(Kind::Unavailable, Operation::Observe).with_message(reason.to_owned()))
@@ -446,8 +481,7 @@ impl Task {
             let refused = ["permission denied", NO_USER].iter().any(|words| reason.contains(words));
             watch.refusals += u8::from(refused || !credentials_valid);
             if watch.refusals == MAX_REFUSALS {
-                let error = error::new(Kind::PermissionDenied, Operation::Observe).with_source(reason);
-                (watch.sink)(WatchEvent::Refused(error));
+                (watch.sink)(denied(reason));
                 self.watches.remove(&id);
             } else {
                 again = Some(reason);
@@ -457,11 +491,14 @@ impl Task {
         again.map_or(Ok(()), |reason: String| Err(error(reason)))
     }
 
-    /// Ends all watches with this error.
+    /// Ends all watches with this error, except the passive ones.
     fn refuse_all(&mut self, error: &Error) {
-        for (_, mut watch) in std::mem::take(&mut self.watches) {
-            (watch.sink)(WatchEvent::Refused(error.clone()));
-        }
+        self.watches.retain(|_, watch| {
+            if !watch.is_passive {
+                (watch.sink)(WatchEvent::Refused(error.clone()));
+            }
+            watch.is_passive
+        });
     }
 
     /// Ends all watches because the server ignores our watch ids. Responses could not be routed: waiters would miss
@@ -473,6 +510,10 @@ impl Task {
         self.refuse_all(&error);
         error
     }
+}
+
+fn denied(reason: String) -> WatchEvent {
+    WatchEvent::Refused(error::new(Kind::PermissionDenied, Operation::Observe).with_source(reason))
 }
 
 /// The outcome of a successful step of the task.

@@ -1,7 +1,7 @@
 //! `etcdctl elect` and our candidates share an election.
 
 use anyhow::Result;
-use election_core::Coordinator;
+use election_core::{CandidateStatus, Coordinator};
 use testkit::interop::{Elect, Listen};
 use testkit::need::{self, Tool};
 
@@ -25,6 +25,10 @@ async fn etcdctl_elect_and_our_candidates_take_turns() -> Result<()> {
     records(&etcd, "/election/billing/", 2).await?;
     let last = spawn_campaign(&elector, "last");
     records(&etcd, "/election/billing/", 3).await?;
+    first.save_checkpoint("7").await?;
+    let yields: Vec<_> =
+        coordinator.candidates("billing").await?.iter().map(CandidateStatus::yields).collect();
+    assert_eq!(yields, [true, false, true]);
     // Moving our records to a new lease does not wake their candidate.
     renewed(&first).await?;
     assert!(!theirs.leads_now() && !last.is_finished());

@@ -1,8 +1,10 @@
 //! Tests of the backend against real etcd servers.
 
 mod cancel;
+mod checkpoint;
 mod cluster_identity;
 mod interop;
+mod listing;
 mod lost_records;
 mod observers;
 mod queue;
@@ -11,3 +13,4 @@ mod scale;
 mod server_faults;
 mod support;
 mod tls_and_auth;
+mod yielding;

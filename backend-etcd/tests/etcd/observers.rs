@@ -5,13 +5,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use election_core::{Candidate, Coordinator, Kind, LeaderEvent, MAX_VALUE_BYTES};
 use futures::StreamExt;
-use testkit::etcd::Etcd;
 use testkit::proxy::Proxy;
 use tokio::time::Instant;
 
 use crate::support::{
     TIMEOUT, calls, connect, connect_to, event, event_where, log, records, renewed, single, spawn_campaign,
-    win, within,
+    started, win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,16 +179,6 @@ async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
     Ok(())
 }
 
-/// The number of watch streams that the server has opened.
-async fn streams(etcd: &Etcd) -> Result<f64> {
-    let metrics = etcd.metrics(0).await?;
-    let started = |line: &&str| {
-        line.starts_with("grpc_server_started_total{") && line.contains(r#"grpc_method="Watch""#)
-    };
-    let line = metrics.lines().find(started).context("no such metric")?;
-    Ok(line.rsplit(' ').next().context("no value")?.parse()?)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -203,7 +192,7 @@ async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> 
     event_where(&mut events, |event| event.leader().is_some()).await?;
     proxy.cut().await?;
     event_where(&mut events, |event| matches!(event, LeaderEvent::Disconnected { .. })).await?;
-    let before = streams(&etcd).await?;
+    let before = started(&etcd, "Watch").await?;
     // 25 MiB of changes in one election. A server that replays them puts up to 1,000 in one response.
     for _ in 0..400 {
         admin.put("/election/billing/694d8e0d7e2c1f0a", &[0; MAX_VALUE_BYTES]).await?;
@@ -214,7 +203,7 @@ async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> 
     // This event would come after any replayed backlog.
     admin.delete("/election/billing/694d8e0d7e2c1f0a").await?;
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
-    assert_eq!(streams(&etcd).await?, before + 1.0, "the stream broke again");
+    assert_eq!(started(&etcd, "Watch").await?, before + 1.0, "the stream broke again");
     Ok(())
 }
 
@@ -239,11 +228,11 @@ async fn a_renewal_that_rewrites_many_large_records_breaks_no_stream() -> Result
         Ok((admin.revision().await? >= joined).then_some(()))
     })
     .await?;
-    let before = streams(&etcd).await?;
+    let before = started(&etcd, "Watch").await?;
     renewed(&leadership).await?;
     // This event comes after all events of the renewal.
     admin.delete_all("/election/billing/").await?;
     event_where(&mut events, |event| *event == LeaderEvent::Vacant).await?;
-    assert_eq!(streams(&etcd).await?, before, "the stream broke");
+    assert_eq!(started(&etcd, "Watch").await?, before, "the stream broke");
     Ok(())
 }

@@ -9,8 +9,8 @@ use testkit::proxy::{Direction, Proxy};
 use tokio::time::Instant;
 
 use crate::support::{
-    LONG_TIMEOUTS, calls, candidate, connect, connect_to, event, records, requests, single, spawn_campaign,
-    watches, win, within,
+    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, connect_to, event, records, requests, single,
+    spawn_campaign, watches, win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,7 +34,9 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
     let one = connect(&etcd, "ttl=300s").await?;
     let other = connect(&etcd, "ttl=300s").await?;
     // Test both paths: a predecessor on the same session needs a cheaper read than one on another session.
-    for (election, coordinators) in [("alone", [&one, &one]), ("billing", [&one, &other])] {
+    for (election, coordinators, mailboxes) in
+        [("alone", [&one, &one], 1.0), ("billing", [&one, &other], 2.0)]
+    {
         let mut leadership = win(&one, election, "w-0").await?;
         let mut waiting = Vec::new();
         for place in 1..=50 {
@@ -42,7 +44,7 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
             records(&etcd, &format!("/election/{election}/"), place + 1).await?;
         }
         // Wait until the last candidate has set its watches.
-        watches(&etcd, 101.0).await?;
+        watches(&etcd, 101.0 + mailboxes).await?;
         let before = (calls(&etcd).await?, requests(&etcd).await?);
         let start = Instant::now();
         for waiter in waiting {
@@ -70,6 +72,11 @@ async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() ->
     let second = connect_to(&format!("etcd://{}?ttl=5s", proxy.endpoint())).await?;
     proxy.delay(Direction::ToServer, Duration::from_millis(10));
     let admin = etcd.admin().await?;
+    // Keep both sessions open, so that the watches on their mailboxes start, and catch up, only once.
+    let _held = [win(&first, "first", "first").await?, win(&second, "second", "second").await?];
+    watches(&etcd, 4.0).await?;
+    let slow = || etcd.metric(0, "etcd_debugging_mvcc_slow_watcher_total");
+    testkit::until("no slow watch", TIMEOUT, || async { Ok((slow().await? == 0.0).then_some(())) }).await?;
     for _ in 0..20 {
         let leadership = win(&first, "billing", "first").await?;
         let waiter = spawn_campaign(&second.elector("billing")?, "second");
@@ -78,11 +85,11 @@ async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() ->
             // This moves the revision of the join into the past.
             admin.put("noise", b"x").await?;
             // Each candidate watches its own record from its creation. The third watch is the one for the handover.
-            assert!(etcd.metric(0, "etcd_debugging_mvcc_slow_watcher_total").await? <= 2.0, "TIMING");
+            assert!(slow().await? <= 2.0, "TIMING");
         }
         leadership.resign().await?;
         within(waiter).await???.resign().await?;
-        watches(&etcd, 0.0).await?;
+        watches(&etcd, 4.0).await?;
     }
     Ok(())
 }
@@ -96,7 +103,7 @@ async fn a_handover_to_the_second_in_line_is_one_request() -> Result<()> {
         let leadership = win(&first, "billing", "first").await?;
         let waiter = spawn_campaign(&second.elector("billing")?, "second");
         records(&etcd, "/election/billing/", 2).await?;
-        watches(&etcd, 3.0).await?;
+        watches(&etcd, 5.0).await?;
         let before = (calls(&etcd).await?, requests(&etcd).await?);
         leadership.resign().await?;
         let won = within(waiter).await???;

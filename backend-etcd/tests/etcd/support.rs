@@ -111,8 +111,17 @@ pub(crate) async fn calls(etcd: &Etcd) -> Result<f64> {
     etcd.metric(0, "grpc_server_started_total").await
 }
 
+/// The number of calls of a method that the server has started.
+pub(crate) async fn started(etcd: &Etcd, method: &str) -> Result<f64> {
+    let metrics = etcd.metrics(0).await?;
+    let method = format!("grpc_method={method:?}");
+    let counts = |line: &&str| line.starts_with("grpc_server_started_total") && line.contains(&method);
+    let count = metrics.lines().find(counts).and_then(|line| line.split(' ').next_back());
+    Ok(count.context("no call at all")?.parse()?)
+}
+
 /// Waits until the server has exactly `count` watches. Each candidate watches its own record after 10 ms, and a
-/// waiting one also watches its predecessor.
+/// waiting one also watches its predecessor. A session that has had a candidate watches its mailbox.
 pub(crate) async fn watches(etcd: &Etcd, count: f64) -> Result<()> {
     testkit::until(&format!("{count} watches"), TIMEOUT, || async {
         let watches = etcd.metric(0, "etcd_debugging_mvcc_watcher_total").await;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::{Coordinator, Credential, Elector, Kind, LeaderEvent, Loss, TlsOptions};
+use election_core::{Coordinator, Credential, Elector, Error, Kind, LeaderEvent, Loss, TlsOptions};
 use election_etcd::etcd_client::{Client, ConnectOptions, Permission, RoleRevokePermissionOptions};
 use election_etcd::{Config, EtcdCoordinator};
 use futures::StreamExt;
@@ -21,8 +21,8 @@ use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
 
 use crate::support::{
-    TIMEOUT, candidate, connect_to, end, event, event_where, log, loss, renewed, single, spawn_campaign, win,
-    within,
+    LONG_TIMEOUTS, TIMEOUT, candidate, connect_to, end, event, event_where, log, loss, renewed, single,
+    spawn_campaign, started, watches, win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -269,12 +269,53 @@ async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> 
     Ok(())
 }
 
-/// The number of calls of a method that the server has started.
-async fn started(etcd: &Etcd, method: &str) -> Result<f64> {
-    let metrics = etcd.metrics(0).await?;
-    let counts = |line: &&str| line.starts_with("grpc_server_started_total") && line.contains(method);
-    let count = metrics.lines().find(counts).and_then(|line| line.split(' ').next_back());
-    Ok(count.context("no call at all")?.parse()?)
+/// Runs the `etcdctl` command with which an error's message ends.
+fn follow_advice(etcd: &Etcd, error: &Error) -> Result<()> {
+    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+    let text = error.to_string();
+    let command = text.find("etcdctl").zip(text.rfind('\'')).map(|(start, end)| &text[start..=end]);
+    let command = command.with_context(|| format!("no advice: {text}"))?.replace("ROLE", "worker");
+    let command = format!("{command} --user root:root --endpoints {}", etcd.endpoints()[0]);
+    let output = Command::new("sh").args(["-c", &command]).output()?;
+    assert!(output.status.success(), "{command}: {output:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_permission_for_one_election_suffices_to_campaign_and_errors_name_the_others() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    if !need::has(Tool::Etcdctl) {
+        return Ok(());
+    }
+    log();
+    enable_auth_for_worker(&etcd, "/election/billing/").await?;
+    let url = format!("etcd://worker:s3cret@{}?{LONG_TIMEOUTS}", etcd.endpoints()[0]);
+    let coordinator = connect_to(&url).await?;
+    let first = win(&coordinator, "billing", "w-1").await?;
+    let waiting = spawn_campaign(&coordinator.elector("billing")?, "w-2");
+    watches(&etcd, 3.0).await?;
+    first.resign().await?;
+    let leadership = within(waiting).await???;
+    assert_eq!(
+        started(&etcd, "Watch").await?,
+        1.0,
+        "TIMING: the denied watch on the mailbox replaced the stream"
+    );
+
+    follow_advice(&etcd, &leadership.save_checkpoint("7").await.unwrap_err())?;
+    leadership.save_checkpoint("7").await?;
+    assert_eq!(leadership.load_checkpoint().await?.value, "7");
+
+    let _next = spawn_campaign(&coordinator.elector("billing")?, "w-3");
+    watches(&etcd, 3.0).await?;
+    // A transfer reads its own election, campaigns there, and writes to a mailbox.
+    for _ in 0..3 {
+        follow_advice(&etcd, &coordinator.transfer("billing", None, TIMEOUT).await.unwrap_err())?;
+    }
+    follow_advice(&etcd, &coordinator.leaders("").await.unwrap_err())?;
+    assert_eq!(coordinator.leaders("").await?.len(), 1);
+    leadership.check()?;
+    Ok(())
 }
 
 /// The number of logins that the server has handled.

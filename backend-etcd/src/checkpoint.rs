@@ -1,0 +1,152 @@
+//! An election's checkpoint: the key `<root>/.checkpoints/<election>`, which has no lease.
+//!
+//! Its value is the line `token=<token>,sequence=<number of the save>`, and then the saved bytes. A later version may
+//! append fields to that line.
+//!
+//! A save is one transaction with two comparisons:
+//! - The create revision of the leader's record. The next leader is elected only after that record is deleted, so no
+//!   save of this leadership follows its load (C2).
+//! - The mod revision of the checkpoint. Every save changes it, so a delayed request cannot follow a later one (C3).
+
+use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
+
+use bytes::Bytes;
+use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
+use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, Txn, TxnOp};
+
+use crate::backend::Etcd;
+use crate::error;
+use crate::record::{self, Record};
+use crate::requests;
+use crate::servers::{header, malformed};
+
+const OPERATION: Operation = Operation::Checkpoint;
+
+/// The key of an election's checkpoint; with an empty name, the prefix of all checkpoints.
+fn key(etcd: &Etcd, election: &str) -> String {
+    record::below(&etcd.config.root, format_args!(".checkpoints/{election}"))
+}
+
+fn encode(token: FencingToken, sequence: u64, value: &[u8]) -> Vec<u8> {
+    [format!("token={},sequence={sequence}\n", token.get()).as_bytes(), value].concat()
+}
+
+fn decode(stored: &[u8]) -> Option<Checkpoint> {
+    let (line, rest) = stored.split_at(stored.iter().position(|byte| *byte == b'\n')?);
+    let (token, _) = std::str::from_utf8(line).ok()?.strip_prefix("token=")?.split_once(',')?;
+    Some(Checkpoint::new(Bytes::copy_from_slice(&rest[1..]), FencingToken::new(token.parse().ok()?)))
+}
+
+fn unreadable(key: &str) -> Error {
+    error::new(Kind::Unexpected, OPERATION).with_message(format!(
+        "{key} does not begin with the line token=N,sequence=N, so another program has written it: restore it, or \
+         delete it (etcdctl del {key})"
+    ))
+}
+
+/// Reads a checkpoint and its mod revision, at revision `not_before` or later. The revision is checked because even a
+/// linearizable read can be stale after a server pause (etcd #20418).
+pub(crate) async fn read(etcd: &Etcd, election: &ElectionName, not_before: i64) -> Result<(Checkpoint, i64)> {
+    let key = key(etcd, election.as_str());
+    let read = requests::get(&etcd.servers, OPERATION, etcd.timeouts(), key.as_bytes(), GetOptions::new());
+    let response = read.await.map_err(error::advise_grant("readwrite", &key))?;
+    if header(response.header(), OPERATION)?.revision() < not_before {
+        return Err(requests::stale(OPERATION));
+    }
+    let Some(kv) = response.kvs().first() else { return Ok((Checkpoint::default(), 0)) };
+    Ok((decode(kv.value()).ok_or_else(|| unreadable(&key))?, kv.mod_revision()))
+}
+
+/// Returns the names of the elections that have a checkpoint.
+pub(crate) async fn names(etcd: &Etcd) -> Result<Vec<ElectionName>> {
+    let prefix = key(etcd, "");
+    let options = GetOptions::new().with_keys_only();
+    let scan =
+        requests::scan(&etcd.servers, etcd.timeouts(), prefix.as_bytes(), options, requests::LARGE_PAGE);
+    let (_, keys) = scan.await.map_err(error::advise_grant("read", &prefix))?;
+    let name = |kv: &KeyValue| ElectionName::new(kv.key_str().ok()?.strip_prefix(&prefix)?).ok();
+    Ok(keys.iter().filter_map(name).collect())
+}
+
+/// Deletes the checkpoint of an election without candidates. Returns `false` if it has any.
+pub(crate) async fn remove(etcd: &Etcd, election: &ElectionName) -> Result<bool> {
+    let prefix = record::prefix(&etcd.config.root, election);
+    // A comparison alone could not tell candidates from other keys under the prefix.
+    let (revision, None) = requests::first(&etcd.servers, etcd.timeouts(), &prefix).await? else {
+        return Ok(false);
+    };
+    let key = key(etcd, election.as_str());
+    let none_joined = Compare::create_revision(prefix, CompareOp::Less, revision + 1).with_prefix();
+    let none_saved = Compare::mod_revision(key.as_str(), CompareOp::Less, revision + 1);
+    let txn = Txn::new().when([none_joined, none_saved]).and_then([TxnOp::delete(key.as_str(), None)]);
+    let response = requests::txn(&etcd.servers, OPERATION, etcd.timeouts(), txn).await;
+    Ok(response.map_err(error::advise_grant("readwrite", &key))?.succeeded())
+}
+
+/// The revisions that a candidacy needs to load and save the checkpoint.
+#[derive(Default)]
+pub(crate) struct CheckpointAccess {
+    /// The newest revision at which it has seen the queue. Once it leads, all saves of earlier leaders precede that.
+    seen: AtomicI64,
+    /// The checkpoint's mod revision at the last response; 0 if it has none, and at first.
+    modified: AtomicI64,
+}
+
+impl CheckpointAccess {
+    pub(crate) fn saw_queue_at(&self, revision: i64) {
+        self.seen.fetch_max(revision, SeqCst);
+    }
+
+    pub(crate) async fn load(&self, etcd: &Etcd, election: &ElectionName) -> Result<Checkpoint> {
+        let not_before = self.seen.load(SeqCst).max(self.modified.load(SeqCst));
+        let (checkpoint, modified) = read(etcd, election, not_before).await?;
+        self.modified.store(modified, SeqCst);
+        Ok(checkpoint)
+    }
+
+    pub(crate) async fn save(&self, etcd: &Etcd, record: &Record, sequence: u64, value: &[u8]) -> Result<()> {
+        let key = key(etcd, record.election.as_str());
+        let stored = encode(record.token(), sequence, value);
+        loop {
+            let txn = save_request(record, &key, self.modified.load(SeqCst), &stored);
+            let response = requests::txn_counted(&etcd.servers, OPERATION, etcd.timeouts(), txn).await;
+            let (response, once) = response.map_err(error::advise_grant("readwrite", &key))?;
+            if response.succeeded() {
+                self.modified.store(header(response.header(), OPERATION)?.revision(), SeqCst);
+                return Ok(());
+            }
+            let ranges = requests::ranges(&response);
+            let [own, found] = ranges.as_slice() else { return Err(malformed(OPERATION)) };
+            let found = found.kvs().first();
+            self.modified.store(found.map_or(0, KeyValue::mod_revision), SeqCst);
+            // An attempt whose response was lost was applied.
+            if found.is_some_and(|found| found.value() == stored) {
+                return Ok(());
+            }
+            if !requests::is_record(own.kvs().first(), record.created) {
+                record.mark_gone();
+                return Err(if once {
+                    error::new(Kind::NotLeader, OPERATION)
+                } else {
+                    error::new(Kind::Timeout, OPERATION).with_message(
+                        "the record is gone, and an earlier attempt got no response: it may have been saved",
+                    )
+                });
+            }
+        }
+    }
+}
+
+/// Writes the checkpoint if the record exists and the checkpoint has this mod revision. Otherwise reads both.
+fn save_request(record: &Record, key: &str, modified: i64, stored: &[u8]) -> Txn {
+    let leads = Compare::create_revision(record.key.as_slice(), CompareOp::Equal, record.created);
+    let unchanged = Compare::mod_revision(key, CompareOp::Equal, modified);
+    let own = TxnOp::get(record.key.as_slice(), Some(GetOptions::new().with_keys_only()));
+    Txn::new()
+        .when([leads, unchanged])
+        .and_then([TxnOp::put(key, stored, None)])
+        .or_else([own, TxnOp::get(key, None)])
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,103 @@
+//! Reads of more than one leader: the changes of an election's queue, and the leaders of all elections.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+use election_core::{ElectionName, FencingToken, Leader, Loss, Operation, Result};
+use etcd_client::{GetOptions, KeyValue};
+use tokio::sync::{Notify, mpsc};
+
+use crate::backend::Etcd;
+use crate::watch::{Change, KeyRange, Put, WatchEvent, WatchSpec};
+use crate::{error, record, requests};
+
+/// Reads the leaders of the elections whose names begin with `prefix`, at one revision that is at least `not_before`.
+pub(crate) async fn leaders(
+    etcd: &Etcd,
+    prefix: &str,
+    not_before: i64,
+) -> Result<BTreeMap<ElectionName, Leader>> {
+    let root = &etcd.config.root;
+    let range = record::below(root, prefix);
+    let timeouts = etcd.timeouts();
+    let scan =
+        requests::scan(&etcd.servers, timeouts, range.as_bytes(), GetOptions::new(), requests::LARGE_PAGE);
+    let scanned = etcd.servers.limited_read(timeouts, scan).await;
+    let (revision, mut keys) = scanned.map_err(error::advise_grant("read", &range))?;
+    if revision < not_before {
+        return Err(requests::stale(Operation::Observe));
+    }
+    let all = record::below(root, "");
+    let candidate = |kv: &KeyValue| {
+        let (name, _) = kv.key_str().ok()?.strip_prefix(&all)?.split_once('/')?;
+        let election = ElectionName::new(name).ok().filter(|_| name.starts_with(prefix))?;
+        let id = record::candidate_id(&record::prefix(root, &election), kv.key())?;
+        let token = FencingToken::new(kv.create_revision().unsigned_abs());
+        Some((election, Leader::new(id, Bytes::copy_from_slice(kv.value()), token)))
+    };
+    keys.sort_by_key(KeyValue::create_revision);
+    let mut leaders = BTreeMap::new();
+    for (election, candidate) in keys.iter().filter_map(candidate) {
+        leaders.entry(election).or_insert(candidate);
+    }
+    Ok(leaders)
+}
+
+/// Notifies `changed` whenever a candidate joins, leaves or changes its value.
+pub(crate) async fn watch_queue(etcd: &Etcd, election: &ElectionName, changed: &Notify) -> Result<()> {
+    let prefix = record::prefix(&etcd.config.root, election);
+    let (sender, mut events) = mpsc::unbounded_channel();
+    let spec = WatchSpec { key: prefix.clone(), range: KeyRange::Prefix, from: 0, deletes_only: false };
+    let _watch = etcd.watches.watch(spec, move |event| drop(sender.send(event)));
+    let mut known = Records::default();
+    loop {
+        match events.recv().await {
+            Some(WatchEvent::Watching(since)) => known = Records::read(etcd, &prefix, since).await?,
+            // The read fails in an outage, and succeeds if the stream is just moving to another server.
+            Some(WatchEvent::Interrupted) => known = Records::read(etcd, &prefix, 0).await?,
+            Some(WatchEvent::Changes(changes)) => {
+                if !known.apply(&prefix, changes) {
+                    continue;
+                }
+            }
+            Some(WatchEvent::Compacted) => return Ok(()),
+            Some(WatchEvent::Refused(error)) => return Err(error),
+            None => return Err(Loss::Closed.during(Operation::Observe)),
+        }
+        changed.notify_one();
+    }
+}
+
+/// An election's records, kept to recognise a renewal: a put that changes neither the create revision nor the value.
+#[derive(Default)]
+struct Records {
+    /// The revision of the read, which covers all changes up to it.
+    read_at: i64,
+    by_key: HashMap<Vec<u8>, Put>,
+}
+
+impl Records {
+    async fn read(etcd: &Etcd, prefix: &[u8], not_before: i64) -> Result<Self> {
+        let list = requests::list(&etcd.servers, etcd.timeouts(), prefix);
+        let (read_at, records) = etcd.servers.limited_read(etcd.timeouts(), list).await?;
+        if read_at < not_before {
+            return Err(requests::stale(Operation::Observe));
+        }
+        Ok(Self { read_at, by_key: records.iter().map(|kv| (kv.key().to_vec(), Put::from(kv))).collect() })
+    }
+
+    /// Returns whether the queue has changed.
+    fn apply(&mut self, prefix: &[u8], changes: Vec<Change>) -> bool {
+        let mut changed = false;
+        for Change { key, revision, put } in changes {
+            if revision > self.read_at && record::candidate_id(prefix, &key).is_some() {
+                let before = match &put {
+                    Some(put) => self.by_key.insert(key, put.clone()),
+                    None => self.by_key.remove(&key),
+                };
+                changed |= before != put;
+            }
+        }
+        changed
+    }
+}

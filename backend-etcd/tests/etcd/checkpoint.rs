@@ -1,0 +1,82 @@
+//! The checkpoint: its requests, lost responses, and keys that other programs have written.
+
+use anyhow::Result;
+use election_core::{Checkpoint, Coordinator, Kind};
+use testkit::proxy::{Direction, Proxy};
+
+use crate::support::{LONG_TIMEOUTS, connect, connect_to, records, single, started, win, within};
+
+const KEY: &str = "/election/.checkpoints/billing";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_save_is_one_request_and_one_commit() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let coordinator = connect(&etcd, "ttl=300s&timeout=30s").await?;
+    let admin = etcd.admin().await?;
+    // The first leader creates the key, and the second finds it.
+    for _ in 0..2 {
+        let leadership = win(&coordinator, "billing", "w-1").await?;
+        leadership.load_checkpoint().await?;
+        let revision = admin.revision().await?;
+        let before = started(&etcd, "Txn").await? + started(&etcd, "Range").await?;
+        for _ in 0..20 {
+            leadership.save_checkpoint("unchanged").await?;
+        }
+        assert_eq!(started(&etcd, "Txn").await? + started(&etcd, "Range").await? - before, 20.0);
+        assert_eq!(admin.revision().await? - revision, 20);
+        leadership.resign().await?;
+    }
+    coordinator.close().await?;
+    let left = records(&etcd, "/election/", 1).await?.remove(0);
+    assert_eq!((left.key.as_str(), left.session), (KEY, 0));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_save_whose_response_is_lost_succeeds_and_is_written_once() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
+    let coordinator = connect_to(&format!("etcd://{}?ttl=300s&timeout=30s", proxy.endpoint())).await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    let admin = etcd.admin().await?;
+    let revision = admin.revision().await?;
+    proxy.sever_one_way(Direction::ToClient);
+    let meanwhile = async {
+        records(&etcd, KEY, 1).await?;
+        proxy.cut().await?;
+        proxy.heal().await
+    };
+    let (saved, done) = within(async { tokio::join!(leadership.save_checkpoint("7"), meanwhile) }).await?;
+    done?;
+    saved?;
+    assert_eq!(admin.revision().await?, revision + 1);
+    Ok(())
+}
+
+/// Tokens start again in a new cluster, to which the key may have been copied.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_checkpoint_with_a_higher_token_is_loaded_and_replaced() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    etcd.admin().await?.put(KEY, b"token=1000000,sequence=9\ncopied").await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    let copied = coordinator.checkpoint("billing").await?;
+    assert!(copied.value == "copied" && !copied.may_be_stale, "{copied:?}");
+    leadership.save_checkpoint("new").await?;
+    assert_eq!(leadership.load_checkpoint().await?, Checkpoint::new("new", leadership.token()));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreadable_checkpoint_is_an_error_and_foreign_keys_do_not_prevent_its_removal() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let admin = etcd.admin().await?;
+    admin.put(KEY, b"by hand").await?;
+    admin.put("/election/billing/config", b"").await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
+    let error = coordinator.checkpoint("billing").await.unwrap_err();
+    assert!(error.kind() == Kind::Unexpected && error.to_string().contains(KEY), "{error}");
+    coordinator.remove_checkpoint("billing").await?;
+    assert_eq!(coordinator.checkpoint("billing").await?, Checkpoint::default());
+    Ok(())
+}

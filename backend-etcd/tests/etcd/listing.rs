@@ -1,0 +1,56 @@
+//! The leaders of many elections, and the watch on a queue.
+
+use anyhow::{Context, Result};
+use election_core::Coordinator;
+use futures::StreamExt;
+use futures::future::try_join_all;
+
+use crate::support::{LONG_TIMEOUTS, connect, renewed, single, started, win, within};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leaders_of_many_elections_are_one_request_unless_their_values_are_large() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let admin = etcd.admin().await?;
+    // The leader's key sorts after that of the waiting candidate, and a foreign key is older than both.
+    for name in ["config", "b", "a"] {
+        let keys: Vec<_> = (0..100).map(|shard| format!("/election/shard-{shard}/{name}")).collect();
+        try_join_all(keys.iter().map(|key| admin.put(key, name.as_bytes()))).await?;
+    }
+    admin.put("/election/other/a", b"").await?;
+    admin.put("/election/.transfer.other/a", b"").await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
+    let before = started(&etcd, "Range").await?;
+    let leaders = coordinator.leaders("shard-").await?;
+    assert_eq!(started(&etcd, "Range").await? - before, 1.0);
+    assert_eq!(leaders.len(), 100);
+    assert!(leaders.values().all(|leader| leader.id == "b" && leader.value == "b"), "{leaders:?}");
+
+    for election in 0..5 {
+        admin.put(&format!("/election/large-{election}/a"), &vec![0; 1_000_000]).await?;
+    }
+    assert_eq!(coordinator.leaders("").await?.len(), 106);
+
+    admin.delete_all("/election/").await?;
+    admin.put("billing/a", b"").await?;
+    let rootless = connect(&etcd, &format!("{LONG_TIMEOUTS}&root=")).await?;
+    assert!(rootless.leaders("").await?.contains_key("billing"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_do_not_make_an_observer_list_the_queue() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let coordinator = connect(&etcd, "ttl=5s&timeout=15s").await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    let mut lists = coordinator.observe_candidates("billing");
+    within(lists.next()).await?.context("no list")??;
+    leadership.set_value("new").await?;
+    assert_eq!(within(lists.next()).await?.context("no list")??[0].value, "new");
+    let before = started(&etcd, "Range").await?;
+    tokio::select! {
+        renewed = renewed(&leadership) => renewed?,
+        list = lists.next() => panic!("{list:?}"),
+    }
+    assert_eq!(started(&etcd, "Range").await?, before, "TIMING");
+    Ok(())
+}

@@ -1,0 +1,74 @@
+//! Requests to yield: the mailbox's key and watch, and records that have no mailbox.
+
+use anyhow::Result;
+use election_core::{Coordinator, Kind, Leadership};
+use testkit::proxy::Proxy;
+
+use crate::support::{
+    LONG_TIMEOUTS, TIMEOUT, connect, connect_to, records, single, spawn_campaign, watches, win, within,
+};
+
+/// Transfers a leadership to `next`, and returns the new one.
+async fn transfer(
+    operator: &dyn Coordinator,
+    leadership: Leadership,
+    next: &dyn Coordinator,
+) -> Result<Leadership> {
+    let waiting = spawn_campaign(&next.elector("billing")?, "next");
+    let queued = || async { Ok((operator.candidates("billing").await?.len() == 2).then_some(())) };
+    testkit::until("the waiter's record", TIMEOUT, queued).await?;
+    let steps_down = async {
+        leadership.step_down_requested().await;
+        leadership.resign().await
+    };
+    within(async { tokio::try_join!(operator.transfer("billing", None, TIMEOUT), steps_down) }).await??;
+    Ok(within(waiting).await???)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_leaves_no_key_and_no_watch() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let worker = connect(&etcd, LONG_TIMEOUTS).await?;
+    let operator = connect(&etcd, "ttl=300s&timeout=15s").await?;
+    let leadership = win(&worker, "billing", "w-1").await?;
+    let _next = transfer(&*operator, leadership, &*worker).await?;
+    records(&etcd, "/election/.mailboxes/", 1).await?;
+    operator.close().await?;
+    records(&etcd, "/election/", 1).await?;
+    worker.close().await?;
+    watches(&etcd, 0.0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_arrive_after_an_outage_and_a_compaction() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
+    let worker = connect_to(&format!("etcd://{}?{LONG_TIMEOUTS}", proxy.endpoint())).await?;
+    let operator = connect(&etcd, LONG_TIMEOUTS).await?;
+    let leadership = win(&worker, "billing", "w-1").await?;
+    watches(&etcd, 2.0).await?;
+    proxy.cut().await?;
+    watches(&etcd, 0.0).await?;
+    let admin = etcd.admin().await?;
+    admin.put("other", b"").await?;
+    admin.compact().await?;
+    proxy.heal().await?;
+    transfer(&*operator, leadership, &*operator).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_of_an_earlier_version_keeps_its_place_and_is_not_asked() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    etcd.admin().await?.put("/election/billing/694d8e0d-0123456789abcdef-earlier", b"").await?;
+    let _last = spawn_campaign(&coordinator.elector("billing")?, "last");
+    records(&etcd, "/election/billing/", 3).await?;
+    let queue = coordinator.candidates("billing").await?;
+    let queue: Vec<_> = queue.iter().map(|candidate| (candidate.id.as_str(), candidate.yields())).collect();
+    assert_eq!(queue, [("w-1", true), ("earlier", false), ("last", true)]);
+    let error = coordinator.transfer("billing", Some("last"), TIMEOUT).await.unwrap_err();
+    assert!(error.kind() == Kind::Refused && error.to_string().contains("earlier"), "{error}");
+    leadership.check()?;
+    Ok(())
+}
