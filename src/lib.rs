@@ -36,6 +36,7 @@
 //! | `postgres`, `kubernetes`, `etcd`, `zk`, `raft`, `paxos` | a backend, and the module of that name with its `Config` |
 //! | `zk-tls` | `zk`, and TLS for it (`zks://`) |
 //! | `kubernetes-any-version` | in place of `kubernetes`, if your application selects a version feature of k8s-openapi other than `latest` |
+//! | `schedule` | `election::schedule`: jobs that run once per tick of a cron expression or a period |
 //! | `axum` | `election::axum`: middleware that rejects or redirects requests on non-leaders |
 //! | `axum-forward` | the same, and `NotLeader::Forward`, which forwards them to the leader |
 //! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders. `sqlx` needs Rust 1.94 |
@@ -58,6 +59,8 @@ pub mod clock {
 use std::sync::Arc;
 
 pub use election_core::backend::GenericCoordinator;
+#[cfg(feature = "schedule")]
+pub use election_core::schedule;
 pub use election_core::session_file::SessionFile;
 pub use election_core::{
     Candidate, CandidateId, CandidateLists, CandidateStatus, Checkpoint, Coordinator, Credential,

@@ -41,6 +41,8 @@ pub mod memory;
 mod mutex;
 mod query;
 mod runtime;
+#[cfg(feature = "schedule")]
+pub mod schedule;
 pub mod session_file;
 mod session_options;
 pub mod shards;

@@ -1,0 +1,188 @@
+//! [`Schedule`]: a cron expression in a time zone, or a period.
+
+use std::fmt;
+use std::iter::successors;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use jiff::tz::TimeZone;
+
+use super::tick::Tick;
+use crate::error::{Error, Result};
+
+/// With this limit, the schedule and the rest of the state fit into a checkpoint beside the longest cursor.
+const MAX_EXPRESSION_BYTES: usize = 512;
+
+const SYNTAX: &str = "write five fields (minute, hour, day of month, month, day of week) as in \"0 3 * * MON-FRI\", \
+                      six with the second first, \"@daily\", or \"@every 90s\"";
+
+/// The instants at which a job runs.
+///
+/// | parsed from, and displayed as | ticks |
+/// | --- | --- |
+/// | `0 3 * * MON-FRI` | at 3:00 UTC on weekdays |
+/// | `CRON_TZ=Europe/Berlin 0 3 * * *` | at 3:00 in Berlin |
+/// | `*/10 * * * * *` | every ten seconds: of six fields, the first is the second |
+/// | `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly` | at the start of each |
+/// | `@every 90s` | at each multiple of 90 s since the Unix epoch |
+///
+/// Expressions mean what they mean to Vixie cron. Sunday is 0 or 7. If neither day field begins with `*`, a day matches
+/// when *either* does.
+///
+/// # Summer time
+/// A local time that occurs twice is a tick the first time, and one that does not occur is a tick at the end of the gap.
+/// As in Vixie cron, that does not apply if the minute or the hour begins with `*`: `*/5 * * * *` has a tick every five
+/// minutes throughout.
+#[derive(Clone)]
+pub struct Schedule {
+    text: String,
+    rule: Rule,
+}
+
+#[derive(Clone)]
+enum Rule {
+    Cron(Arc<Cron>, TimeZone),
+    Period { seconds: u64 },
+}
+
+impl Schedule {
+    /// Creates a schedule from a cron expression, and the IANA name of a time zone, such as `Europe/Berlin` or `UTC`.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if either is invalid, or the expression never fires.
+    pub fn cron(expression: &str, time_zone: &str) -> Result<Self> {
+        let zone = TimeZone::get(time_zone).map_err(|_| {
+            Error::invalid_config(format!(
+                "the time zone {time_zone:?} is unknown: use an IANA name, such as Europe/Berlin or UTC"
+            ))
+        })?;
+        let fields: Vec<&str> = expression.split_whitespace().collect();
+        let expression = fields.join(" ");
+        if expression.len() > MAX_EXPRESSION_BYTES {
+            return Err(Error::invalid_config(format!(
+                "the schedule has {} bytes, the limit is {MAX_EXPRESSION_BYTES}: use ranges and steps in place of lists",
+                expression.len()
+            )));
+        }
+        let cron = parse_as_vixie(&fields).map_err(|error| {
+            Error::invalid_config(format!("the schedule {expression:?} is invalid ({error}): {SYNTAX}"))
+        })?;
+        let text = match zone.iana_name().unwrap_or(time_zone) {
+            "UTC" => expression,
+            name => format!("CRON_TZ={name} {expression}"),
+        };
+        let schedule = Self { text, rule: Rule::Cron(Arc::new(cron), zone) };
+        // An expression has no year, so one that fires once fires again.
+        match schedule.after(Tick::EPOCH) {
+            Some(_) => Ok(schedule),
+            None => Err(Error::invalid_config(format!(
+                "the schedule \"{schedule}\" never fires: name a day that its months have"
+            ))),
+        }
+    }
+
+    /// Creates a schedule whose ticks are the multiples of `period` since the Unix epoch. So all processes have the same
+    /// ticks, whenever they start.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) unless `period` is whole seconds, from one second to ten years.
+    pub fn every(period: Duration) -> Result<Self> {
+        const MAX_SECONDS: u64 = 10 * 366 * 24 * 60 * 60;
+        let shown = humantime::format_duration(period);
+        if period.subsec_nanos() != 0 || !(1..=MAX_SECONDS).contains(&period.as_secs()) {
+            return Err(Error::invalid_config(format!(
+                "the period is {shown}: choose a whole number of seconds, from one second to ten years"
+            )));
+        }
+        Ok(Self { text: format!("@every {shown}"), rule: Rule::Period { seconds: period.as_secs() } })
+    }
+
+    /// Returns the first tick after `time`. There is none only in thousands of years.
+    #[must_use]
+    pub fn next_after(&self, time: SystemTime) -> Option<Tick> {
+        self.after(Tick::floor(time))
+    }
+
+    pub(super) fn after(&self, time: Tick) -> Option<Tick> {
+        let next = match &self.rule {
+            Rule::Period { seconds } => time.plus(seconds - time.seconds_since(Tick::EPOCH) % seconds),
+            Rule::Cron(cron, zone) => {
+                let local = time.timestamp().to_zoned_datetime(zone.clone());
+                Tick::clamped(cron.find_next_occurrence(&local, false).ok()?.timestamp().as_second())
+            }
+        };
+        (next > time).then_some(next)
+    }
+
+    /// Of the latest `count` ticks after `from` and up to `until`, returns the oldest.
+    ///
+    /// It bisects, because years of missed ticks are too many to walk through.
+    pub(super) fn oldest_of_latest(&self, count: u32, mut from: Tick, until: Tick) -> Option<Tick> {
+        let ticks = |from| successors(self.after(from), |tick| self.after(*tick)).take_while(|tick| *tick <= until);
+        let too_many =
+            |from| until.seconds_since(from) > count.into() && ticks(from).nth(count as usize).is_some();
+        if too_many(from) {
+            let mut late_enough = until;
+            while late_enough.seconds_since(from) > 1 {
+                let middle = from.plus(late_enough.seconds_since(from) / 2);
+                if too_many(middle) { from = middle } else { late_enough = middle }
+            }
+            from = late_enough;
+        }
+        ticks(from).next()
+    }
+}
+
+/// Vixie cron has two rules that depend on whether a field *begins* with `*`, as `*/2` does.
+fn parse_as_vixie(fields: &[&str]) -> Result<Cron, croner::CronError> {
+    let (is_wildcard_time, is_wildcard_day) = match fields {
+        [.., minute, hour, day, _month, weekday] => {
+            (minute.starts_with('*') || hour.starts_with('*'), day.starts_with('*') || weekday.starts_with('*'))
+        }
+        _ => (fields.iter().any(|name| name.eq_ignore_ascii_case("@hourly")), true),
+    };
+    let rule = if is_wildcard_time { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
+    let parser = CronParser::builder().year(Year::Disallowed).dom_and_dow(is_wildcard_day).fixed_time_rule(rule);
+    parser.build().parse(&fields.join(" "))
+}
+
+impl FromStr for Schedule {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim();
+        if let Some(period) = text.strip_prefix("@every") {
+            return Self::every(humantime::parse_duration(period.trim()).map_err(|error| {
+                Error::invalid_config(format!("the schedule {text:?} is invalid ({error}): {SYNTAX}"))
+            })?);
+        }
+        match text.strip_prefix("CRON_TZ=").and_then(|rest| rest.split_once(char::is_whitespace)) {
+            Some((time_zone, expression)) => Self::cron(expression, time_zone),
+            None => Self::cron(text, "UTC"),
+        }
+    }
+}
+
+impl fmt::Display for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.text)
+    }
+}
+
+impl fmt::Debug for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Schedule").field(&self.text).finish()
+    }
+}
+
+/// Schedules are equal if they are displayed alike.
+impl PartialEq for Schedule {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
+}
+
+impl Eq for Schedule {}
