@@ -51,7 +51,8 @@ impl WallClock {
     #[expect(clippy::disallowed_methods, reason = "a schedule names instants of the wall clock")]
     pub fn now(&self) -> SystemTime {
         let steps = self.steps.lock();
-        self.origin.map_or_else(SystemTime::now, |(start, at)| start + at.elapsed()) + steps.forward - steps.back
+        self.origin.map_or_else(SystemTime::now, |(start, at)| start + at.elapsed()) + steps.forward
+            - steps.back
     }
 
     /// Steps this clock and its clones forward, as NTP or an administrator could. The machine's clock is not changed.

@@ -121,7 +121,8 @@ impl Schedule {
     ///
     /// It bisects, because years of missed ticks are too many to walk through.
     pub(super) fn oldest_of_latest(&self, count: u32, mut from: Tick, until: Tick) -> Option<Tick> {
-        let ticks = |from| successors(self.after(from), |tick| self.after(*tick)).take_while(|tick| *tick <= until);
+        let ticks =
+            |from| successors(self.after(from), |tick| self.after(*tick)).take_while(|tick| *tick <= until);
         let too_many =
             |from| until.seconds_since(from) > count.into() && ticks(from).nth(count as usize).is_some();
         if too_many(from) {
@@ -139,13 +140,15 @@ impl Schedule {
 /// Vixie cron has two rules that depend on whether a field *begins* with `*`, as `*/2` does.
 fn parse_as_vixie(fields: &[&str]) -> Result<Cron, croner::CronError> {
     let (is_wildcard_time, is_wildcard_day) = match fields {
-        [.., minute, hour, day, _month, weekday] => {
-            (minute.starts_with('*') || hour.starts_with('*'), day.starts_with('*') || weekday.starts_with('*'))
-        }
+        [.., minute, hour, day, _month, weekday] => (
+            minute.starts_with('*') || hour.starts_with('*'),
+            day.starts_with('*') || weekday.starts_with('*'),
+        ),
         _ => (fields.iter().any(|name| name.eq_ignore_ascii_case("@hourly")), true),
     };
     let rule = if is_wildcard_time { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
-    let parser = CronParser::builder().year(Year::Disallowed).dom_and_dow(is_wildcard_day).fixed_time_rule(rule);
+    let parser =
+        CronParser::builder().year(Year::Disallowed).dom_and_dow(is_wildcard_day).fixed_time_rule(rule);
     parser.build().parse(&fields.join(" "))
 }
 

@@ -63,7 +63,13 @@ pub enum Stop {
 impl Run {
     pub(super) fn new(store: Arc<Store>, started: LastTick, timeout: Duration) -> Self {
         let times_out = Instant::now().checked_add(timeout);
-        Self(Arc::new(Attempt { store, started, times_out, is_complete: false.into(), has_ended: false.into() }))
+        Self(Arc::new(Attempt {
+            store,
+            started,
+            times_out,
+            is_complete: false.into(),
+            has_ended: false.into(),
+        }))
     }
 
     /// Ends the attempt. Returns whether the work has said that it is complete.
@@ -145,7 +151,8 @@ impl Run {
     /// If the future is dropped, later attempts may find the old or the new cursor.
     pub async fn save_cursor(&self, cursor: impl Into<Bytes>) -> Result<()> {
         let cursor = cursor.into();
-        let error = |kind| Error::new(kind, Operation::Checkpoint).with_election(self.leadership().election());
+        let error =
+            |kind| Error::new(kind, Operation::Checkpoint).with_election(self.leadership().election());
         if cursor.len() > MAX_CURSOR_BYTES {
             return Err(error(Kind::InvalidConfig).with_message(format!(
                 "the cursor has {} bytes, the limit is {MAX_CURSOR_BYTES}, and the saved one is unchanged: store the \

@@ -105,7 +105,10 @@ impl Job {
     {
         let elector = coordinator.elector(election)?;
         let tick = self.tick_at(self.clock.now()).ok_or_else(|| {
-            Error::invalid_config(format!("the schedule \"{}\" has had no tick yet: set the clock", self.schedule))
+            Error::invalid_config(format!(
+                "the schedule \"{}\" has had no tick yet: set the clock",
+                self.schedule
+            ))
         })?;
         let runner = Runner::new(self, Some(tick), work);
         // The leader may never resign, so the checkpoint is read while this process waits.
@@ -132,7 +135,9 @@ impl Job {
         self.refuse_future(&state, election)?;
         let own = *runner.own_attempt.lock();
         Ok(match state.last {
-            Some(last) if own == Some((tick, last.attempts)) && last.tick == tick => Once::Ran(tick, last.outcome),
+            Some(last) if own == Some((tick, last.attempts)) && last.tick == tick => {
+                Once::Ran(tick, last.outcome)
+            }
             Some(last) if last.tick >= tick => Once::AlreadyDone(tick),
             _ => Once::Skipped(tick),
         })
@@ -189,7 +194,8 @@ pub async fn rewind(
 }
 
 async fn read(coordinator: &dyn Coordinator, election: &str) -> Result<Option<State>> {
-    State::read(&retry(|| coordinator.checkpoint(election)).await?).map_err(|error| error.with_election(election))
+    State::read(&retry(|| coordinator.checkpoint(election)).await?)
+        .map_err(|error| error.with_election(election))
 }
 
 fn report(election: &str, due: Option<Tick>, last_success: Option<Tick>) {
@@ -251,7 +257,8 @@ where
             match self.lead(leadership).await {
                 // Resigning gives a process with a better clock its turn, or `rewind`.
                 Ok(state) if self.only.is_none() => return self.job.refuse_future(&state, election),
-                Err(error) if error.is_retryable() || matches!(error.kind(), Kind::NotLeader | Kind::Closed) => {}
+                Err(error)
+                    if error.is_retryable() || matches!(error.kind(), Kind::NotLeader | Kind::Closed) => {}
                 end => self.finish(end.map_err(|error| error.with_election(election))),
             }
             Ok(())
@@ -275,7 +282,11 @@ where
             }
             let next = job.schedule.after(state.handled);
             let unfinished = state.unfinished();
-            report(leadership.election().as_str(), unfinished.map(|last| last.tick).or(next), state.last_success);
+            report(
+                leadership.election().as_str(),
+                unfinished.map(|last| last.tick).or(next),
+                state.last_success,
+            );
             if self.only.is_some_and(|tick| state.is_done_with(tick)) {
                 return Ok(state);
             }
@@ -384,6 +395,7 @@ async fn conclude(store: &Store, last: LastTick) -> Result<()> {
         Outcome::Interrupted => tracing::warn!(%tick, "the tick was interrupted, and is not repeated"),
     }
     let election = store.leadership.election().to_string();
-    counter!("election_job_ticks_total", "election" => election, "outcome" => outcome.to_string()).increment(1);
+    counter!("election_job_ticks_total", "election" => election, "outcome" => outcome.to_string())
+        .increment(1);
     Ok(())
 }

@@ -78,11 +78,13 @@ impl FromStr for Tick {
 
     fn from_str(text: &str) -> Result<Self> {
         let parsed = text.parse::<Timestamp>().ok();
-        parsed.map(|time| Self::clamped(time.as_second())).filter(|tick| Some(tick.0) == parsed).ok_or_else(|| {
-            Error::invalid_config(format!(
-                "the tick {text:?} is not a whole second since 1970: write it as 2026-12-26T03:00:00Z"
-            ))
-        })
+        parsed.map(|time| Self::clamped(time.as_second())).filter(|tick| Some(tick.0) == parsed).ok_or_else(
+            || {
+                Error::invalid_config(format!(
+                    "the tick {text:?} is not a whole second since 1970: write it as 2026-12-26T03:00:00Z"
+                ))
+            },
+        )
     }
 }
 

@@ -1,0 +1,175 @@
+//! Jobs on the memory backend, in paused time.
+
+mod chaos;
+mod expressions;
+mod one_shot;
+mod resident;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::*;
+use crate::clock::TokioClock;
+use crate::memory::{MemoryCoordinator, Service};
+use crate::mutex::Mutex;
+use crate::{Candidate, Coordinator, ElectorExt, Kind, Result};
+
+const ELECTION: &str = "job";
+
+/// When every test begins.
+const START: &str = "2027-01-04T00:00:00Z";
+
+const TTL: Duration = Duration::from_secs(3);
+
+type Done = Result<(), &'static str>;
+
+fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+fn tick(text: &str) -> Tick {
+    text.parse().unwrap()
+}
+
+/// The tick `seconds` after [`START`].
+fn at(seconds: u64) -> Tick {
+    tick(START).plus(seconds)
+}
+
+fn candidate() -> Candidate {
+    Candidate::new("host").unwrap()
+}
+
+async fn succeed(_: Run) -> Done {
+    Ok(())
+}
+
+async fn take_20s(_: Run) -> Done {
+    sleep(secs(20)).await;
+    Ok(())
+}
+
+/// One call of the work.
+#[derive(Debug, Clone, Copy)]
+struct Start {
+    /// In seconds after [`START`].
+    tick: u64,
+    attempt: u32,
+    /// In true seconds after [`START`].
+    time: u64,
+}
+
+struct World {
+    service: Service,
+    began: tokio::time::Instant,
+    starts: Arc<Mutex<Vec<Start>>>,
+}
+
+/// A simulated process.
+struct Host<T = ()> {
+    coordinator: Arc<MemoryCoordinator>,
+    clock: WallClock,
+    shutdown: oneshot::Sender<()>,
+    task: JoinHandle<Result<T>>,
+}
+
+impl World {
+    fn new() -> Self {
+        let service = Service::builder().ttl(TTL).clock(TokioClock::new()).build().unwrap();
+        Self { service, began: tokio::time::Instant::now(), starts: Arc::default() }
+    }
+
+    /// A new clock that shows the true time.
+    fn clock(&self) -> WallClock {
+        WallClock::starting_at(at(0).time() + self.began.elapsed())
+    }
+
+    fn job(&self, schedule: &str) -> Job {
+        Job::new(schedule.parse().unwrap()).with_clock(self.clock())
+    }
+
+    /// Waits until half a second past `seconds`, so that what is due then has happened.
+    async fn until(&self, seconds: u64) {
+        tokio::time::sleep_until(self.began + secs(seconds) + Duration::from_millis(500)).await;
+    }
+
+    fn recorded<W, F>(&self, work: W) -> impl Fn(Run) -> BoxFuture<'static, Done> + Send + use<W, F>
+    where
+        W: Fn(Run) -> F + Send + 'static,
+        F: Future<Output = Done> + Send + 'static,
+    {
+        let starts = self.starts.clone();
+        let began = self.began;
+        move |run| {
+            let tick = run.tick().seconds_since(at(0));
+            starts.lock().push(Start { tick, attempt: run.attempt(), time: began.elapsed().as_secs() });
+            work(run).boxed()
+        }
+    }
+
+    fn start<F>(&self, job: Job, work: impl Fn(Run) -> F + Send + 'static) -> Host
+    where
+        F: Future<Output = Done> + Send + 'static,
+    {
+        let coordinator = self.service.connect();
+        let elector = coordinator.elector(ELECTION).unwrap();
+        let (shutdown, told) = oneshot::channel();
+        let clock = job.clock.clone();
+        let work = self.recorded(work);
+        let task = tokio::spawn(async move { job.run_until(&*elector, told, candidate(), work).await });
+        Host { coordinator, clock, shutdown, task }
+    }
+
+    fn start_once<F>(&self, job: Job, work: impl Fn(Run) -> F + Send + 'static) -> Host<Once>
+    where
+        F: Future<Output = Done> + Send + 'static,
+    {
+        let coordinator = self.service.connect();
+        let own = coordinator.clone();
+        let (shutdown, told) = oneshot::channel();
+        let clock = job.clock.clone();
+        let work = self.recorded(work);
+        let task = tokio::spawn(async move { job.run_once(&*own, ELECTION, told, candidate(), work).await });
+        Host { coordinator, clock, shutdown, task }
+    }
+
+    fn ticks(&self) -> Vec<u64> {
+        self.starts.lock().iter().map(|start| start.tick).collect()
+    }
+
+    fn times(&self) -> Vec<u64> {
+        self.starts.lock().iter().map(|start| start.time).collect()
+    }
+
+    async fn state(&self) -> State {
+        State::read(&self.service.connect().checkpoint(ELECTION).await.unwrap()).unwrap().unwrap()
+    }
+
+    /// The last tick, its outcome and its attempts.
+    async fn last(&self) -> (Tick, Outcome, u32) {
+        let last = self.state().await.last.unwrap();
+        (last.tick, last.outcome, last.attempts)
+    }
+}
+
+impl<T> Host<T> {
+    fn crash(self) {
+        self.coordinator.crash();
+        self.task.abort();
+    }
+
+    async fn stop(self) -> T {
+        self.shutdown.send(()).ok();
+        self.task.await.unwrap().unwrap()
+    }
+
+    async fn exit(self) -> Result<T> {
+        tokio::time::timeout(secs(3600), self.task).await.expect("it has not returned").unwrap()
+    }
+}
