@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::state::State;
 use crate::candidate::ElectionName;
+use crate::checkpoint::Checkpoint;
 use crate::clock::{BootClock, Clock, Instant};
 use crate::error::Result;
 use crate::fencing::FencingToken;
@@ -118,6 +119,12 @@ impl Service {
     /// Deletes a candidate's record, as an administrator could. Returns `false` if there is none.
     pub fn delete_record(&self, election: &ElectionName, token: FencingToken) -> bool {
         self.inner.with_state(|state| state.remove(election, token))
+    }
+
+    /// Replaces a checkpoint with an `earlier` one that [may be stale](Checkpoint::may_be_stale), as a failover that loses
+    /// commits could.
+    pub fn roll_back_checkpoint(&self, election: &ElectionName, earlier: Checkpoint) {
+        self.inner.with_state(|state| state.roll_back_checkpoint(election, earlier));
     }
 
     /// Removes an election with all its records.

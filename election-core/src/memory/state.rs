@@ -210,6 +210,10 @@ impl State {
         true
     }
 
+    pub(super) fn roll_back_checkpoint(&mut self, name: &ElectionName, earlier: Checkpoint) {
+        self.checkpoints.insert(name.clone(), (earlier.stale_if(true), 0));
+    }
+
     /// Removes a checkpoint; `false` if its election has candidates.
     pub(super) fn remove_checkpoint(&mut self, name: &ElectionName) -> bool {
         let is_retired = self.records(name) == 0;

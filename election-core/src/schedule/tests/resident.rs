@@ -260,6 +260,27 @@ async fn a_cursor_that_is_too_large_or_too_late_changes_nothing() {
     assert_eq!(world.state().await.cursor, vec![1; MAX_CURSOR_BYTES]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn after_lost_saves_at_most_once_skips_what_is_due() {
+    for (is_at_most_once, ticks) in [(true, vec![60, 120]), (false, vec![60, 60, 120])] {
+        let world = World::new();
+        let job = if is_at_most_once { world.job(MINUTELY).at_most_once() } else { world.job(MINUTELY) };
+        let host = world.start(job.clone(), succeed);
+        world.until(1).await;
+        let earlier = host.coordinator.checkpoint(ELECTION).await.unwrap();
+        let roll_back = || world.service.roll_back_checkpoint(&ELECTION.parse().unwrap(), earlier.clone());
+        world.until(61).await;
+        host.stop().await;
+        roll_back();
+        let once = world.start_once(job.clone().at_most_once(), succeed).exit().await.unwrap();
+        assert_eq!(once, Once::Skipped(at(60)));
+        roll_back();
+        let _host = world.start(job, succeed);
+        world.until(120).await;
+        assert_eq!(world.ticks(), ticks);
+    }
+}
+
 /// kubernetes/kubernetes#65457: a changed schedule runs at once.
 #[tokio::test(start_paused = true)]
 async fn a_changed_schedule_invents_no_tick_and_loses_none_that_both_name() {
@@ -361,7 +382,7 @@ async fn jobs_in_one_process_are_independent_and_have_their_own_metrics() {
     let coordinator = world.service.connect();
     let run = async |election, seconds| {
         let elector = coordinator.elector(election).unwrap();
-        let work = async move |_| {
+        let work = move |_| async move {
             sleep(secs(seconds)).await;
             Done::Ok(())
         };
