@@ -74,7 +74,13 @@ async fn run_with_faults(seed: u64, configure: impl Fn(Job) -> Job) -> History {
         match random.random_range(0..6) {
             0 => std::mem::replace(&mut hosts[host], start(host)).crash(),
             1 => std::mem::replace(&mut hosts[host], start(host)).stop().await,
-            2 => _ = hosts[host].coordinator.expire(),
+            2 => {
+                // It may end its work before it learns of this.
+                history.lock().is_cut_off[host] = true;
+                hosts[host].coordinator.expire();
+                sleep(TTL).await;
+                history.lock().is_cut_off[host] = false;
+            }
             3 => {
                 cut_off(&hosts, host, true);
                 sleep(Duration::from_millis(random.random_range(0..6000))).await;
