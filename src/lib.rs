@@ -156,5 +156,9 @@ pub async fn shutdown_signal() {
 #[doc = include_str!("../docs/shards.md")]
 struct Documents;
 
+#[cfg(all(doctest, feature = "schedule"))]
+#[doc = include_str!("../docs/once.md")]
+struct Once;
+
 #[cfg(test)]
 mod tests;
