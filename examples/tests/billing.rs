@@ -17,7 +17,7 @@ async fn run(billing: &mut Command) -> (Option<i32>, String) {
 }
 
 /// Six leaders are killed or paused with a charge in flight, and all six late charges must be rejected.
-async fn every_invoice_is_charged_once(billing: &mut Command) {
+async fn every_invoice_is_charged_once(billing: &mut Command) -> String {
     let (code, output) = run(billing).await;
     assert!(!output.contains("is charged twice"), "SAFETY BROKEN: {output}");
     // In the first line, which decides whether `cargo xtask test` repeats the test.
@@ -29,12 +29,25 @@ async fn every_invoice_is_charged_once(billing: &mut Command) {
         (6, 6),
         "{output}"
     );
+    output
+}
+
+/// The checkpoint names the invoice at which the fault came, or the next one if the leader could finish it. It is one
+/// behind if the leadership had changed just before.
+fn successors_go_on_from_the_checkpoint(output: &str) {
+    let invoices_after = |words: &str| -> Vec<usize> {
+        output.lines().filter_map(|line| line.split_once(words)?.1.parse().ok()).collect()
+    };
+    let faults = invoices_after("while it charges invoice ");
+    let checkpoints = invoices_after("goes on from the checkpoint: invoice ");
+    assert_eq!((faults.len(), checkpoints.len()), (9, 9), "{output}");
+    assert!(faults.iter().zip(checkpoints).all(|(fault, saved)| fault.abs_diff(saved) <= 1), "{output}");
 }
 
 #[cfg(feature = "raft")]
 #[tokio::test]
 async fn the_fence_keeps_late_charges_out() {
-    every_invoice_is_charged_once(&mut billing(&[])).await;
+    successors_go_on_from_the_checkpoint(&every_invoice_is_charged_once(&mut billing(&[])).await);
     let (code, output) = run(&mut billing(&["--no-fence"])).await;
     assert_eq!(code, Some(1), "{output}");
     assert_eq!(output.matches("is charged twice").count(), 6, "{output}");
@@ -51,7 +64,10 @@ async fn on_paxos() {
 async fn on_etcd() {
     if testkit::need::has(testkit::need::Tool::Etcd) {
         let etcd = testkit::etcd::Etcd::single().await.unwrap();
-        every_invoice_is_charged_once(&mut billing(&[&format!("etcd://{}?ttl=2s", etcd.authority())])).await;
+        let output =
+            every_invoice_is_charged_once(&mut billing(&[&format!("etcd://{}?ttl=2s", etcd.authority())]))
+                .await;
+        successors_go_on_from_the_checkpoint(&output);
     }
 }
 
@@ -60,7 +76,9 @@ async fn on_etcd() {
 async fn on_zookeeper() {
     if testkit::need::has(testkit::need::Tool::ZooKeeper) {
         let zk = testkit::zk::Zk::single().await.unwrap();
-        every_invoice_is_charged_once(&mut billing(&[&format!("zk://{}?ttl=4s", zk.authority())])).await;
+        let output =
+            every_invoice_is_charged_once(&mut billing(&[&format!("zk://{}?ttl=4s", zk.authority())])).await;
+        successors_go_on_from_the_checkpoint(&output);
     }
 }
 
@@ -70,7 +88,9 @@ async fn on_postgres_with_the_row_lock() {
     if testkit::need::has(testkit::need::Tool::Postgres) {
         let postgres = testkit::postgres::Postgres::start().await.unwrap();
         let url = format!("{}?ttl=2s", postgres.url());
-        every_invoice_is_charged_once(billing(&["--backend", "postgres"]).env("DATABASE_URL", url)).await;
+        let output =
+            every_invoice_is_charged_once(billing(&["--backend", "postgres"]).env("DATABASE_URL", url)).await;
+        successors_go_on_from_the_checkpoint(&output);
     }
 }
 

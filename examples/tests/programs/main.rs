@@ -163,25 +163,26 @@ async fn a_connection_that_a_dying_leader_refuses_goes_to_the_next() {
     coordinator.close().await.unwrap();
 }
 
-#[cfg(feature = "postgres")]
+#[cfg(feature = "schedule")]
 #[tokio::test]
 async fn the_scheduler_runs_no_period_twice_when_its_leader_changes() {
-    use testkit::{need, postgres::Postgres};
+    use election::schedule::Tick;
 
-    if !need::has(need::Tool::Postgres) {
-        return;
-    }
     let data = tempfile::tempdir().unwrap();
     let (members, node) = single_node(data.path());
     let group = election::connect(&node).await.unwrap();
-    let postgres = Postgres::start().await.unwrap();
-    let start = || Program::start(env!("CARGO_BIN_EXE_scheduler"), &[&members, &postgres.url(), "1"]);
-    let (mut leader, mut before) = (start(), 0);
+    let start = || Program::start(env!("CARGO_BIN_EXE_scheduler"), &[&members, "@every 1s"]);
+    let mut leader = start();
+    let mut before = None;
+    let mut was_killed = false;
     for signal in [Signal::TERM, Signal::TERM, Signal::KILL, Signal::TERM] {
-        let output = leader.wait_for_line(&["the report of period"]).await;
-        let period: u64 = output.rsplit(' ').next().unwrap().parse().unwrap();
-        assert!(period > before, "{period} after {before}");
-        before = period;
+        let output = leader.wait_for_line(&["the report of"]).await;
+        let tick: Tick = output.rsplit(' ').next().unwrap().parse().unwrap();
+        // The kill may come before the outcome is saved.
+        let is_repeat = was_killed && Some(tick) == before && output.starts_with("attempt 2 ");
+        assert!(Some(tick) > before || is_repeat, "{output} after {before:?}");
+        before = Some(tick);
+        was_killed = signal == Signal::KILL;
         // After a clean exit the next one leads within the same period.
         let next = start();
         if signal == Signal::KILL {

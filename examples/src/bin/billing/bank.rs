@@ -1,7 +1,7 @@
 //! The bank: charges invoices, and rejects requests from former leaders.
 //!
-//! The protocol is line-based, over TCP. A request has the worker's name, its fencing token, and the number of the
-//! invoice to charge, or `?` to ask for an unpaid one. Each response is one line.
+//! The protocol is line-based, over TCP. A request has the worker's name, its fencing token, `charge` or `find`,
+//! and the number of an invoice. Each response is one line.
 
 use std::time::Duration;
 
@@ -34,9 +34,25 @@ enum Fencing {
 pub(crate) struct Request {
     pub(crate) worker: String,
     pub(crate) token: FencingToken,
-    /// The invoice to charge. `None` asks for one that is unpaid.
-    pub(crate) invoice: Option<usize>,
+    pub(crate) action: Action,
     answer: oneshot::Sender<String>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Action {
+    Charge(usize),
+    /// Asks for the first unpaid invoice from this one on. After the last invoice comes the first.
+    Find(usize),
+}
+
+impl Request {
+    /// The invoice to charge.
+    pub(crate) fn invoice(&self) -> Option<usize> {
+        match self.action {
+            Action::Charge(invoice) => Some(invoice),
+            Action::Find(_) => None,
+        }
+    }
 }
 
 impl Bank {
@@ -64,17 +80,18 @@ impl Bank {
                 fence.check_token(&ElectionName::new("billing")?, request.token).map_err(anyhow::Error::from)
             }
             #[cfg(feature = "postgres")]
-            Fencing::RowLock(ledger) => ledger.record(request.token, request.invoice).await,
+            Fencing::RowLock(ledger) => ledger.record(request.token, request.invoice()).await,
             Fencing::Off => Ok(()),
         };
-        let answer = match (&checked, request.invoice) {
+        let answer = match (&checked, request.action) {
             (Err(error), _) => format!("refused: {error}"),
-            (Ok(()), Some(invoice)) => {
+            (Ok(()), Action::Charge(invoice)) => {
                 self.charges[invoice] += 1;
                 "charged".into()
             }
-            (Ok(()), None) => {
-                let unpaid = self.charges.iter().position(|times| *times == 0);
+            (Ok(()), Action::Find(from)) => {
+                let all = 0..self.charges.len();
+                let unpaid = all.clone().skip(from).chain(all).find(|invoice| self.charges[*invoice] == 0);
                 unpaid.map_or("none".into(), |invoice| invoice.to_string())
             }
         };
@@ -114,15 +131,19 @@ async fn receive(
 ) -> anyhow::Result<()> {
     loop {
         let line = read_line(&mut connection).await?;
-        let [worker, token, invoice] = line.split(' ').collect::<Vec<_>>()[..] else { bail!("{line:?}") };
+        let [worker, token, action, invoice] = line.split(' ').collect::<Vec<_>>()[..] else {
+            bail!("{line:?}")
+        };
         let worker = worker.to_owned();
         let token = FencingToken::new(token.parse()?);
-        let invoice = if invoice == "?" { None } else { Some(invoice.parse()?) };
-        if invoice.is_some() {
+        let action = if action == "charge" {
             tokio::time::sleep(CHARGE).await;
-        }
+            Action::Charge(invoice.parse()?)
+        } else {
+            Action::Find(invoice.parse()?)
+        };
         let (answer, answered) = oneshot::channel();
-        requests.send(Request { worker, token, invoice, answer })?;
+        requests.send(Request { worker, token, action, answer })?;
         connection.write_all(format!("{}\n", answered.await?).as_bytes()).await?;
     }
 }
@@ -144,14 +165,14 @@ impl Client {
         Ok(Self { worker, connection: BufReader::new(TcpStream::connect(address).await?) })
     }
 
-    /// Returns an unpaid invoice, if there is one.
-    pub(crate) async fn unpaid(&mut self, token: FencingToken) -> anyhow::Result<Option<usize>> {
-        let answer = self.ask(token, "?").await?;
+    /// Returns the first unpaid invoice from `from` on, if there is one.
+    pub(crate) async fn unpaid(&mut self, token: FencingToken, from: usize) -> anyhow::Result<Option<usize>> {
+        let answer = self.ask(token, &format!("find {from}")).await?;
         Ok(if answer == "none" { None } else { Some(answer.parse()?) })
     }
 
     pub(crate) async fn charge(&mut self, token: FencingToken, invoice: usize) -> anyhow::Result<()> {
-        self.ask(token, &invoice.to_string()).await.map(drop)
+        self.ask(token, &format!("charge {invoice}")).await.map(drop)
     }
 
     async fn ask(&mut self, token: FencingToken, what: &str) -> anyhow::Result<String> {

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use bank::{Bank, Request};
+use bank::{Action, Bank, Request};
 use election::clock::Instant;
 use futures::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process};
@@ -210,7 +210,7 @@ impl Demo {
             let begin = (number + 1) * INVOICES / (FAULTS.len() + 1);
             loop {
                 let request = self.next_request().await?;
-                if let Some(invoice) = request.invoice
+                if let Some(invoice) = request.invoice()
                     && self.bank.charged_over(0) >= begin
                 {
                     self.inject(fault, request, invoice).await?;
@@ -248,6 +248,9 @@ impl Demo {
                 let after = Instant::now().saturating_duration_since(at);
                 self.takeovers.push((fault, after));
                 line += &format!(", {} ms later", after.as_millis());
+                if let Action::Find(from) = request.action {
+                    line += &format!(", and goes on from the checkpoint: invoice {from}");
+                }
             }
             self.log(line);
         }

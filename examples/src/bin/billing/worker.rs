@@ -18,12 +18,18 @@ pub(crate) async fn run(name: &str, url: &str, bank: &str) -> anyhow::Result<()>
 
 async fn charge_invoices(leadership: LeadershipHandle, name: String, bank: &str) -> anyhow::Result<()> {
     let mut bank = Client::connect(name, bank).await?;
+    // The checkpoint says where the last leader stopped. It may have charged that invoice too, so the bank is asked.
+    let checkpoint = leadership.load_checkpoint().await?;
+    let mut next = str::from_utf8(&checkpoint.value)?.parse().unwrap_or(0);
     // The process can be paused right after a successful check, so the bank checks the token too.
     while let Ok(token) = leadership.check() {
-        match bank.unpaid(token).await? {
-            Some(invoice) => bank.charge(token, invoice).await?,
-            None => leadership.sleep(Duration::from_millis(100)).await?,
-        }
+        let Some(invoice) = bank.unpaid(token, next).await? else {
+            leadership.sleep(Duration::from_millis(100)).await?;
+            continue;
+        };
+        bank.charge(token, invoice).await?;
+        next = invoice + 1;
+        leadership.save_checkpoint(next.to_string()).await?;
     }
     Ok(())
 }
