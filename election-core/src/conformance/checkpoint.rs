@@ -162,7 +162,8 @@ pub async fn an_oversized_checkpoint_is_refused(fixture: &dyn Fixture) {
 
 /// A checkpoint can be removed only while its election has no candidates, and the election can be used afterwards.
 pub async fn only_a_retired_election_loses_its_checkpoint(fixture: &dyn Fixture) {
-    let ([process, administrator], election) = setup(fixture).await;
+    let ([process], election) = setup(fixture).await;
+    let administrator = fixture.administrator().await;
     let remove =
         || retrying("the removal", || administrator.coordinator().remove_checkpoint(election.as_str()));
     remove().await.expect("there is nothing to remove");

@@ -29,6 +29,11 @@ pub trait Fixture: Send + Sync {
     /// Starts a simulated process: an independent coordinator with its own network link.
     async fn process(&self) -> Box<dyn Process>;
 
+    /// Starts a process that may remove checkpoints. By default every process may.
+    async fn administrator(&self) -> Box<dyn Process> {
+        self.process().await
+    }
+
     /// Starts a process with a [session file](crate::session_file). `None` means that the backend has none, and skips
     /// the laws that need it.
     async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {

@@ -53,8 +53,8 @@ impl<S: Service> ServerFixture<S> {
         Self { service: Arc::new(service), root }
     }
 
-    /// `parameters` are appended to the URL.
-    async fn start_process(&self, parameters: &str) -> Box<dyn Process> {
+    /// `url` makes its URL from the addresses of its proxies.
+    async fn start_process(&self, url: impl FnOnce(&str) -> String) -> Box<dyn Process> {
         let mut links = Vec::new();
         for server in self.service.endpoints() {
             let mut link = Proxy::to(&server).await;
@@ -66,7 +66,7 @@ impl<S: Service> ServerFixture<S> {
             links.push(link.expect("a proxy"));
         }
         let authority = links.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",");
-        let connected = election::connect(&(self.service.url(&authority, &self.root) + parameters)).await;
+        let connected = election::connect(&url(&authority)).await;
         let coordinator = connected.context("connecting a process").expect("a service that runs");
         let (service, root) = (self.service.clone(), self.root.clone());
         Box::new(ServerProcess { service, root, coordinator, links, crashed: AtomicBool::new(false) })
@@ -94,11 +94,18 @@ async fn records(service: &dyn Service, root: &str, election: &ElectionName) -> 
 #[async_trait]
 impl<S: Service> Fixture for ServerFixture<S> {
     async fn process(&self) -> Box<dyn Process> {
-        self.start_process("").await
+        self.start_process(|authority| self.service.url(authority, &self.root)).await
+    }
+
+    async fn administrator(&self) -> Box<dyn Process> {
+        self.start_process(|authority| self.service.admin_url(authority, &self.root)).await
     }
 
     async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
-        Some(self.start_process(&format!("&session_file={}", path.display())).await)
+        let url = |authority: &str| {
+            format!("{}&session_file={}", self.service.url(authority, &self.root), path.display())
+        };
+        Some(self.start_process(url).await)
     }
 
     async fn end_session(&self, handle: &str) {

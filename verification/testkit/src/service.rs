@@ -30,6 +30,11 @@ pub trait Service: Send + Sync + 'static {
     /// The URL for a backend that reaches the servers at `authority`: their own addresses, or those of proxies.
     fn url(&self, authority: &str, root: &str) -> String;
 
+    /// The same with an administrator's rights, where the candidates lack them.
+    fn admin_url(&self, authority: &str, root: &str) -> String {
+        self.url(authority, root)
+    }
+
     /// The process of one server; there are as many as [`endpoints`](Self::endpoints).
     fn node(&self, i: usize) -> &Arc<Node>;
 
@@ -431,6 +436,10 @@ impl Service for RaftService {
         let (ttl, timeout) = (self.ttl.as_millis(), slowed(Duration::from_secs(2)).as_millis());
         let (scheme, who) = (self.members.scheme(), self.members.query("client"));
         format!("{scheme}://{authority}?profile=fast&ttl={ttl}ms&timeout={timeout}ms&{who}")
+    }
+
+    fn admin_url(&self, authority: &str, root: &str) -> String {
+        self.url(authority, root).replace(&self.members.query("client"), &self.members.query("admin"))
     }
 
     fn node(&self, i: usize) -> &Arc<Node> {
