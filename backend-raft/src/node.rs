@@ -261,7 +261,7 @@ async fn start_raft(
     let raft = raft.await.map_err(NodeError::stopped)?;
     // Enough for one election and some disk latency.
     let quorum_timeout = (config.raft.election_max * 4).max(Duration::from_millis(500));
-    let engine = Arc::new(RaftEngine::start(raft.clone(), quorum_timeout));
+    let engine = Arc::new(RaftEngine::start(raft.clone(), peers.clone(), quorum_timeout));
     Ok(NodeContext {
         id,
         cluster: store.identity.cluster,

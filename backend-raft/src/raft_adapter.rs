@@ -49,7 +49,9 @@ fn members(membership: &Membership) -> Vec<Member> {
 /// KiB, which bounds the cost of tracing a large group.
 fn traced_state(replica: &Replica) -> Option<Vec<u8>> {
     let mut buffer = vec![0; 64 * 1024];
-    replica.with_state(|state| postcard::to_slice(state, &mut buffer).ok().map(|encoded| encoded.to_vec()))
+    replica.with_state(|state| {
+        postcard::to_slice(&state.snapshot(), &mut buffer).ok().map(|encoded| encoded.to_vec())
+    })
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachineAdapter {

@@ -44,6 +44,9 @@ pub(crate) enum RaftRequest {
         from: NodeId,
         to: NodeId,
     },
+    /// A chunk of an upgraded group's snapshot. Protocol version 1 refuses this request, whereas it would stop if it had
+    /// to install that snapshot.
+    UpgradedSnapshot(SnapshotChunk),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -70,7 +73,7 @@ impl RaftRequest {
         let vote = match self {
             Self::Append(rpc) => &rpc.vote,
             Self::Vote(rpc) | Self::PreVote(rpc) => &rpc.vote,
-            Self::Snapshot(chunk) => &chunk.vote,
+            Self::Snapshot(chunk) | Self::UpgradedSnapshot(chunk) => &chunk.vote,
             Self::Transfer(transfer) => &transfer.from,
             Self::Reaches { from, .. } => return *from,
         };

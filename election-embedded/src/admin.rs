@@ -251,7 +251,7 @@ impl Admin {
         let candidates = read_queue(&self.group, election, self.timeout)
             .await
             .map_err(|error| error.with_backend(self.backend))?;
-        let record = |entry: QueueEntry| CandidateRecord {
+        let record = |(entry, _): (QueueEntry, _)| CandidateRecord {
             session: entry.candidacy.session,
             number: entry.candidacy.number,
             id: entry.id,

@@ -4,14 +4,16 @@
 //! | --- | --- |
 //! | `backend` | [`Embedded`]: the backend as core's coordinator sees it, with this process's member if it has one |
 //! | `session` | opens, renews, watches and closes the session |
-//! | `campaign` | the requests that queue, update and withdraw a candidate's record |
+//! | `campaign` | the requests that queue, update and withdraw a candidate's record, and save its checkpoint |
 //! | `candidacies` | tracks the session's candidacies, from responses and the session's watch |
 //! | `observe` | follows the leader of an election |
-//! | `queue` | reads the queue of an election |
+//! | `queue` | reads and watches the queue of an election; reads the leaders of many |
+//! | `checkpoint` | reads and removes checkpoints |
 
 mod backend;
 mod campaign;
 mod candidacies;
+mod checkpoint;
 mod observe;
 mod queue;
 mod session;

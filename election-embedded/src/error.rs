@@ -40,8 +40,11 @@ fn kind(error: &CallError) -> Kind {
             | Failure::VotingSuspended
             | Failure::Stopped { .. }
             | Failure::LimitExceeded { .. }
-            | Failure::ChangeNotPossibleNow { .. } => Kind::Unavailable,
-            Failure::InvalidChange { .. } | Failure::Removed(_) => Kind::InvalidConfig,
+            | Failure::ChangeNotPossibleNow { .. }
+            | Failure::VersionUnknown { .. } => Kind::Unavailable,
+            Failure::InvalidChange { .. } | Failure::Removed(_) | Failure::Outdated { .. } => {
+                Kind::InvalidConfig
+            }
             Failure::OutcomeUnknown => Kind::Timeout,
             Failure::Forbidden { .. } => Kind::PermissionDenied,
         },
@@ -54,12 +57,17 @@ pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
     Error::new(kind, operation).with_message(error.to_string())
 }
 
-/// Invalid arguments are `InvalidConfig`. Exceeded limits are `Unavailable`, because a retry may succeed.
+/// Invalid arguments are `InvalidConfig`. Exceeded limits are `Unavailable`, because a retry may succeed. Those of
+/// checkpoints are `Refused`, because only an administrator makes room.
 pub(crate) fn refusal_kind(refusal: Refusal) -> Kind {
     match refusal {
-        Refusal::Name | Refusal::Value | Refusal::Ttl | Refusal::IdTaken | Refusal::IdRemoved => {
-            Kind::InvalidConfig
-        }
+        Refusal::Name
+        | Refusal::Value
+        | Refusal::Ttl
+        | Refusal::IdTaken
+        | Refusal::IdRemoved
+        | Refusal::Attributes
+        | Refusal::Checkpoint => Kind::InvalidConfig,
         Refusal::Sessions
         | Refusal::Candidacies
         | Refusal::ClientSessions
@@ -68,6 +76,7 @@ pub(crate) fn refusal_kind(refusal: Refusal) -> Kind {
         | Refusal::Candidates
         | Refusal::Bytes
         | Refusal::ClientBytes => Kind::Unavailable,
+        Refusal::Checkpoints | Refusal::ClientCheckpoints => Kind::Refused,
     }
 }
 
@@ -117,6 +126,8 @@ mod tests {
             (CallError::Tls(TlsError::Clock(why())), Kind::Unavailable),
             (CallError::Tls(TlsError::Ours(why())), Kind::PermissionDenied),
             (failure(Failure::NotLeader { leader: None }), Kind::Unavailable),
+            (failure(Failure::Outdated { node: 1 }), Kind::InvalidConfig),
+            (failure(Failure::VersionUnknown { node: 1 }), Kind::Unavailable),
             (failure(Failure::NoQuorum), Kind::Unavailable),
             (failure(Failure::VotingSuspended), Kind::Unavailable),
             (failure(Failure::Stopped { why: why() }), Kind::Unavailable),
@@ -137,6 +148,7 @@ mod tests {
                 Kind::Unavailable => (error.to_string(), ["close some", "withdraw some", "open another"]),
                 // It can never succeed.
                 Kind::InvalidConfig => (error.to_string(), ["must", "at most", "start it under a new id"]),
+                Kind::Refused => (error.to_string(), ["remove some"; 3]),
                 other => panic!("{refused:?}: {other:?}"),
             };
             assert!(

@@ -2,6 +2,7 @@
 //!
 //! [`State`] is pure and deterministic. [`Replica`] is this node's copy of it, with its watchers and session deadlines.
 
+mod checkpoints;
 mod command;
 #[cfg(test)]
 mod corruption_tests;
@@ -16,8 +17,8 @@ mod state;
 mod tests;
 mod watchers;
 
-pub(crate) use command::TTL_BOUNDS_MS;
 pub use command::{CandidacyId, Command, Incarnation, NodeId, Outcome, Refusal, SessionId};
+pub(crate) use command::{FIRST_NUMBER, TTL_BOUNDS_MS};
 pub use members::MemberState;
 pub use queries::{CandidacyState, ElectionSummary, LeaderRecord, Member};
 pub use replica::{Replica, Term};

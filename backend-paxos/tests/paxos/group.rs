@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use election_core::clock::Instant;
-use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
+use election_core::{Candidate, Checkpoint, Coordinator, Leadership, MAX_VALUE_BYTES};
 use election_embedded::network::{
     CallError, ClusterClient, Failure, Request, Response, Security, SessionKey,
 };
@@ -184,6 +184,36 @@ async fn a_restart_of_a_majority_ends_every_leadership_before_the_next_begins() 
     assert!(old.check().is_err());
     assert!(new.token() > old.token());
     group.ready().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_checkpoint_survives_a_rolling_restart_and_may_be_stale_after_a_founding() -> Result<()> {
+    // The member that is missing, and whose version is unknown, does not hold up the first save.
+    let mut group = Group::of(3)?;
+    group.start(1).await?;
+    group.start(2).await?;
+    let client = group.client().await?;
+    let leadership = lead(&client, "e", Candidate::new("a")?).await?;
+    let unknown = Checkpoint::default().stale_if(true);
+    assert_eq!(leadership.load_checkpoint().await?, unknown);
+    leadership.save_checkpoint("invoice 7").await?;
+    group.start(3).await?;
+    for id in 1..=3 {
+        group.ready().await?;
+        group.stop(id).await?;
+        group.start(id).await?;
+    }
+    group.ready().await?;
+    assert_eq!(client.checkpoint("e").await?, Checkpoint::new("invoice 7", leadership.token()));
+    for id in 1..=3 {
+        group.stop(id).await?;
+    }
+    for id in 1..=3 {
+        group.start(id).await?;
+    }
+    group.ready().await?;
+    assert_eq!(client.checkpoint("e").await?, unknown);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -240,6 +240,18 @@ async fn a_directory_of_another_cluster_node_or_process_is_refused_by_name() {
     assert!(other_node.contains("belongs to node 1, not 2"), "{other_node}");
 }
 
+#[tokio::test]
+async fn the_format_is_raised_with_the_first_entry_that_version_1_cannot_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let upgrade = Entry::new(log_id(2), EntryPayload::Normal(Command::Upgrade.into()));
+    let entries = [entry(1, 10), upgrade, entry(3, 10)];
+    for (entry, format) in entries.iter().zip([1, 2, 2]) {
+        append(&mut reopen(dir.path()).await.log, vec![entry.clone()]).await.unwrap();
+        assert_eq!(std::fs::read(dir.path().join("log")).unwrap()[4..8], [0, 0, 0, format]);
+    }
+    assert_eq!(reopen(dir.path()).await.log.try_get_log_entries(0..9).await.unwrap(), entries);
+}
+
 #[test]
 fn a_directory_of_a_later_format_is_refused_with_both_numbers() {
     let dir = tempfile::tempdir().unwrap();
@@ -248,7 +260,7 @@ fn a_directory_of_a_later_format_is_refused_with_both_numbers() {
     // The first attempt must not overwrite it.
     for _ in 0..2 {
         let error = Store::open(dir.path(), "test", 1).map(|_| ()).unwrap_err().to_string();
-        assert!(error.contains("has format 7, this version reads format 1: upgrade"), "{error}");
+        assert!(error.contains("has format 7, this version reads format 2: upgrade"), "{error}");
     }
 }
 

@@ -38,7 +38,9 @@ pub(super) const MARKER: &str = "acknowledged";
 const MAGIC: &[u8; 4] = b"ELRL";
 /// The format of the data directory. Raise it with every change that an older version cannot read, and keep the
 /// previous format readable.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
+/// The format until the first entry that needs an upgraded group. So an upgrade of some members can be rolled back.
+const PREVIOUS_FORMAT: u32 = 1;
 /// The size of a record's length prefix. A length of zero ends the log.
 const LENGTH: usize = 4;
 /// Approximate bytes of entries per commit in a rewritten log.
@@ -94,6 +96,8 @@ pub(super) struct Contents {
     pub(super) peers: BTreeMap<NodeId, Incarnation>,
     pub(super) removed: Option<NodeId>,
     pub(super) lost: Option<u64>,
+    /// Whether the file has [`FORMAT`], and not the previous one.
+    upgraded: bool,
     /// Approximate size of the entries.
     bytes: usize,
 }
@@ -103,6 +107,11 @@ pub(super) fn size(entry: &Entry) -> usize {
     let command =
         if let openraft::EntryPayload::Normal(command) = &entry.payload { command.size() } else { 256 };
     command + 32
+}
+
+fn needs_upgrade(change: &Change) -> bool {
+    let Change::Append(entry) = change else { return false };
+    matches!(&entry.payload, openraft::EntryPayload::Normal(command) if command.needs_upgrade())
 }
 
 impl Contents {
@@ -207,7 +216,7 @@ impl Wal {
         let begins = bytes.get(..MAGIC.len() + 4).and_then(|start| start.strip_prefix(MAGIC));
         let format = begins.and_then(|format| format.try_into().ok()).map(u32::from_be_bytes);
         match format {
-            Some(FORMAT) => {}
+            Some(PREVIOUS_FORMAT | FORMAT) => {}
             Some(found) => {
                 return Err(StoreError::Format { path: directory.path().into(), found, expected: FORMAT });
             }
@@ -227,7 +236,7 @@ impl Wal {
             return Err(StoreError::OtherNode { path: directory.path().into(), found: *id, expected: node });
         }
         let mut newest = head.before;
-        let mut contents = Contents::default();
+        let mut contents = Contents { upgraded: format == Some(FORMAT), ..Contents::default() };
         while let Some((number, changes, length)) = read_commit(&bytes[used..], head.secret)
             && number == newest + 1
         {
@@ -264,7 +273,8 @@ impl Wal {
     ) -> io::Result<Self> {
         let secret = rand::rng().random();
         let head = Head { identity, secret, before };
-        let mut bytes = [&MAGIC[..], &FORMAT.to_be_bytes(), &frame(&head)?].concat();
+        let format = if contents.upgraded { FORMAT } else { PREVIOUS_FORMAT };
+        let mut bytes = [&MAGIC[..], &format.to_be_bytes(), &frame(&head)?].concat();
         let mut newest = before;
         let mut changes = Vec::new();
         let mut size = 0;
@@ -307,6 +317,11 @@ impl Wal {
 
     /// Makes changes durable: on return they are on disk.
     pub(super) fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
+        // Raise the format first: the previous version would take a commit that it cannot decode for a torn one.
+        if !self.contents.upgraded && changes.iter().any(needs_upgrade) {
+            self.contents.upgraded = true;
+            self.rewrite()?;
+        }
         let mut bytes = frame(&(self.head.secret, self.newest + 1, &changes))?;
         let end = self.used + bytes.len();
         // Write zeros after the commit, so that recovery stops there and not in the remains of an earlier torn commit.
@@ -320,9 +335,14 @@ impl Wal {
         self.mark()?;
         changes.into_iter().try_for_each(|change| self.contents.apply(change))?;
         if self.used > 4 * self.directory.growth() + 2 * self.contents.bytes {
-            let contents = std::mem::take(&mut self.contents);
-            *self = Self::create(self.directory.clone(), self.head.identity.clone(), self.newest, contents)?;
+            self.rewrite()?;
         }
+        Ok(())
+    }
+
+    fn rewrite(&mut self) -> io::Result<()> {
+        let contents = std::mem::take(&mut self.contents);
+        *self = Self::create(self.directory.clone(), self.head.identity.clone(), self.newest, contents)?;
         Ok(())
     }
 

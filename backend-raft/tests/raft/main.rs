@@ -3,6 +3,7 @@
 
 mod bad_peers;
 mod certificate_rotation;
+mod checkpoints;
 mod cli;
 mod clients;
 #[path = "../common/mod.rs"]

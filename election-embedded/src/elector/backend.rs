@@ -1,5 +1,6 @@
 //! [`Embedded`]: the backend, as core's coordinator sees it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::pending;
 use std::sync::Arc;
@@ -8,22 +9,26 @@ use election_core::backend::{
     Backend, LeaderFeed, Mutex, SessionService, SessionState, Sessions, malformed_handle,
 };
 use election_core::{
-    Candidate, CandidateStatus, ElectionName, Error, FencingToken, Operation, Result, SessionOptions,
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Error, FencingToken, Leader, Operation, Result,
+    SessionOptions,
 };
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::campaign::{Campaigns, Record};
+use super::checkpoint;
 use super::observe::LeaderWatch;
-use super::queue::read_queue;
+use super::queue::{read_leaders, read_queue, watch_queue};
 use super::session::{self, Session, SessionClient};
 use crate::config::Group;
+use crate::error;
 use crate::host::host;
 use crate::network::{Answer, ClusterClient, LocalNode, Request, Security};
-use crate::state_machine::{NodeId, QueueEntry};
+use crate::state_machine::{CandidacyId, NodeId, QueueEntry};
 
 /// The settings of an embedded backend. They are all that the client side knows of the engine.
 pub trait GroupConfig: Send + Sync + 'static {
@@ -165,8 +170,12 @@ impl<C: GroupConfig> Backend for Embedded<C> {
     }
 
     async fn list(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-        let status = |entry: QueueEntry| {
-            CandidateStatus::new(entry.id, entry.value, entry.token.map(FencingToken::new))
+        let status = |(entry, attributes): (QueueEntry, Option<String>)| {
+            let status = CandidateStatus::new(entry.id, entry.value, entry.token.map(FencingToken::new));
+            match attributes {
+                Some(attributes) => status.with_key(entry.candidacy.to_string(), &attributes),
+                None => status,
+            }
         };
         let queue = read_queue(&self.client.group, election, self.client.timeout).await?;
         Ok(queue.into_iter().map(status).collect())
@@ -176,6 +185,34 @@ impl<C: GroupConfig> Backend for Embedded<C> {
         let timeout = self.config.group().election_timeout + self.client.timing.attempt_timeout;
         let watch = LeaderWatch { group: &self.client.group, election: election.as_str(), timeout };
         match watch.run(feed).await? {}
+    }
+
+    async fn watch_queue(&self, _: &Sessions<Self>, election: &ElectionName, changed: &Notify) -> Result<()> {
+        watch_queue(&self.client.group, election, changed, self.client.timeout).await
+    }
+
+    async fn leaders(&self, _: &Sessions<Self>, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+        read_leaders(&self.client.group, prefix, self.client.timeout).await
+    }
+
+    async fn checkpoint(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
+        checkpoint::read(&self.client.group, election, self.client.timeout).await
+    }
+
+    async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        checkpoint::list(&self.client.group, self.client.timeout).await
+    }
+
+    async fn remove_checkpoint(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        checkpoint::remove(&self.client.group, election, self.client.timeout).await
+    }
+
+    async fn send(&self, _: &Sessions<Self>, election: &ElectionName, to: &str, request: &str) -> Result<()> {
+        // No candidacy has such a key.
+        let Some(to) = CandidacyId::parse(to) else { return Ok(()) };
+        let request = Request::Send { election: election.as_str().into(), to, request: request.into() };
+        let sent = self.client.group.call(request, self.client.timeout).await;
+        sent.map(drop).map_err(|failed| error::group(&failed, Operation::Transfer))
     }
 
     /// Connects as a client, even if that process was a member. With TLS it needs a certificate of the same name.

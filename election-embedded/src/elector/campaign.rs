@@ -1,4 +1,4 @@
-//! [`Record`]: the requests that queue a candidate, change its value and withdraw it.
+//! [`Record`]: the requests that queue a candidate, change its value, save its checkpoint and withdraw it.
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
@@ -7,15 +7,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, RequestLimiter, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter, log_waiting};
 use election_core::{
-    Candidate, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
 use futures::future::pending;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
 use super::candidacies::CandidacyStatus;
+use super::checkpoint;
 use super::session::Session;
 use crate::error;
 use crate::network::limits::QUOTA_WRITES;
@@ -58,6 +59,7 @@ pub struct Record {
     changes: AtomicU64,
     /// Whether an earlier withdrawal, whose response was lost, may have removed the record.
     withdrawn: AtomicBool,
+    mailbox: Mailbox,
 }
 
 impl Record {
@@ -75,13 +77,14 @@ impl Record {
             registration: OnceLock::new(),
             changes: AtomicU64::new(0),
             withdrawn: AtomicBool::new(false),
+            mailbox: Mailbox::default(),
         }
     }
 
     /// The candidacy's number and status. It is registered with its first request and no sooner: a record that is
     /// dropped before that is not removed, and its number would hold back the session's floor.
     fn registration(&self) -> &(u64, watch::Receiver<CandidacyStatus>) {
-        self.registration.get_or_init(|| self.session.candidacies.register())
+        self.registration.get_or_init(|| self.session.candidacies.register(self.mailbox.clone()))
     }
 
     fn id(&self) -> CandidacyId {
@@ -102,12 +105,15 @@ impl Record {
     /// Sends the `Campaign` command.
     async fn enqueue(&self) -> Result<Joined<()>> {
         let candidacy = self.id();
-        let command = Command::Campaign {
-            candidacy,
-            floor: self.session.candidacies.floor(),
-            election: self.election.as_str().into(),
-            id: self.candidate.id().as_str().into(),
-            value: self.candidate.value().clone(),
+        let floor = self.session.candidacies.floor();
+        let election = self.election.as_str().into();
+        let id = self.candidate.id().as_str().into();
+        let value = self.candidate.value().clone();
+        let attributes = self.candidate.attributes();
+        let command = if attributes.is_empty() {
+            Command::Campaign { candidacy, floor, election, id, value }
+        } else {
+            Command::CampaignWithAttributes { candidacy, floor, election, id, value, attributes }
         };
         let request = Request::Write { key: self.session.key, command };
         Err(match self.campaigns.group.call(request, self.session.timeout).await {
@@ -133,6 +139,22 @@ impl Record {
                 session_lost(format!("{error}: campaign again"))
             }
             Err(error) => error::group(&error, Operation::Campaign),
+        })
+    }
+
+    /// Sends a command that takes effect only while the record is queued.
+    async fn update(&self, command: Command, operation: Operation) -> Result<()> {
+        let request = Request::Write { key: self.session.key, command };
+        let not_leader = || Error::new(Kind::NotLeader, operation);
+        Err(match self.campaigns.group.call(request, self.session.timeout).await {
+            Ok(Response::Written { outcome: Outcome::Queued { .. } | Outcome::Saved, .. }) => return Ok(()),
+            Ok(Response::Written { outcome: Outcome::Absent, .. }) => not_leader(),
+            Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
+                error::refusal(refusal, operation)
+            }
+            Ok(other) => error::unexpected(operation, other),
+            Err(error) if self.session.end_if_rejected(&error) => not_leader(),
+            Err(error) => error::group(&error, operation),
         })
     }
 
@@ -200,18 +222,26 @@ impl CandidateRecord for Record {
             election: self.election.as_str().into(),
             value,
         };
-        let request = Request::Write { key: self.session.key, command };
-        let not_leader = || Error::new(Kind::NotLeader, Operation::SetValue);
-        Err(match self.campaigns.group.call(request, self.session.timeout).await {
-            Ok(Response::Written { outcome: Outcome::Queued { .. }, .. }) => return Ok(()),
-            Ok(Response::Written { outcome: Outcome::Absent, .. }) => not_leader(),
-            Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
-                error::refusal(refusal, Operation::SetValue)
-            }
-            Ok(other) => error::unexpected(Operation::SetValue, other),
-            Err(error) if self.session.end_if_rejected(&error) => not_leader(),
-            Err(error) => error::group(&error, Operation::SetValue),
-        })
+        self.update(command, Operation::SetValue).await
+    }
+
+    async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        checkpoint::read(&self.campaigns.group, &self.election, self.session.timeout).await
+    }
+
+    /// The state machine takes the token from the record.
+    async fn save_checkpoint(&self, _: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
+        let election = self.election.as_str().into();
+        let command = Command::SaveCheckpoint { candidacy: self.id(), sequence, election, value };
+        self.update(command, Operation::Checkpoint).await
+    }
+
+    fn key(&self) -> String {
+        self.id().to_string()
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {

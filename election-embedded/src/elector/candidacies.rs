@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use election_core::LeadershipHandle;
-use election_core::backend::{Mutex, depose};
+use election_core::backend::{Mailbox, Mutex, depose};
 use tokio::sync::watch;
 
 use crate::state_machine::{CandidacyState, SessionEvent};
@@ -28,6 +28,7 @@ struct Slot {
     missing_at: Option<u64>,
     /// The leadership to end when the record is removed.
     leadership: Option<LeadershipHandle>,
+    mailbox: Mailbox,
 }
 
 impl Slot {
@@ -59,14 +60,20 @@ struct Inner {
 }
 
 impl Candidacies {
+    pub(super) fn starting_at(number: u64) -> Self {
+        Self(Mutex::new(Inner { next: number, ..Inner::default() }))
+    }
+
     /// Registers a candidacy, and returns its number and status.
-    pub(super) fn register(&self) -> (u64, watch::Receiver<CandidacyStatus>) {
+    pub(super) fn register(&self, mailbox: Mailbox) -> (u64, watch::Receiver<CandidacyStatus>) {
         let mut inner = self.0.lock();
         let number = inner.next;
         inner.next += 1;
         inner.in_flight.insert(number);
         let (status, receiver) = watch::channel(CandidacyStatus::Waiting);
-        inner.slots.insert(number, Slot { status, queued_at: None, missing_at: None, leadership: None });
+        inner
+            .slots
+            .insert(number, Slot { status, queued_at: None, missing_at: None, leadership: None, mailbox });
         (number, receiver)
     }
 
@@ -134,6 +141,11 @@ impl Candidacies {
             SessionEvent::Granted { number, token } => self.granted(number, token),
             SessionEvent::Deposed { number } => self.deposed(number),
             SessionEvent::Gone => return false,
+            SessionEvent::Request { number, request } => {
+                if let Some(slot) = self.0.lock().slots.get(&number) {
+                    slot.mailbox.deliver(request);
+                }
+            }
         }
         true
     }
@@ -165,7 +177,7 @@ mod tests {
     #[test]
     fn a_candidacy_that_is_missing_from_a_later_state_was_removed() {
         let candidacies = Candidacies::default();
-        let status: Vec<_> = (0..4).map(|_| candidacies.register().1).collect();
+        let status: Vec<_> = (0..4).map(|_| candidacies.register(Mailbox::default()).1).collect();
         candidacies.queued(0, 10);
         candidacies.queued(1, 11);
         candidacies.queued(2, 30);
@@ -187,7 +199,7 @@ mod tests {
     fn a_grant_is_void_if_a_later_state_lacks_the_record() {
         let read = |index, token, states: &[u64], answer_first: bool| {
             let candidacies = Candidacies::default();
-            let (number, status) = candidacies.register();
+            let (number, status) = candidacies.register(Mailbox::default());
             let answered = || {
                 candidacies.queued(number, index);
                 candidacies.granted(number, token);
@@ -217,7 +229,7 @@ mod tests {
     #[test]
     fn the_token_stands_in_for_the_index_of_a_lost_response() {
         let candidacies = Candidacies::default();
-        let (number, status) = candidacies.register();
+        let (number, status) = candidacies.register(Mailbox::default());
         candidacies.apply(SessionEvent::State { at: 40, candidacies: vec![] });
         candidacies.apply(SessionEvent::Granted { number, token: 41 });
         assert_eq!(*status.borrow(), CandidacyStatus::Granted(41));
@@ -228,7 +240,7 @@ mod tests {
     #[test]
     fn a_late_grant_does_not_revive_a_deposed_candidacy() {
         let candidacies = Candidacies::default();
-        let (number, status) = candidacies.register();
+        let (number, status) = candidacies.register(Mailbox::default());
         candidacies.apply(SessionEvent::Deposed { number });
         candidacies.apply(SessionEvent::Granted { number, token: 7 });
         assert_eq!(*status.borrow(), CandidacyStatus::Deposed);
@@ -237,7 +249,7 @@ mod tests {
     #[test]
     fn the_floor_is_the_lowest_number_in_flight() {
         let candidacies = Candidacies::default();
-        (0..3).for_each(|_| drop(candidacies.register()));
+        (0..3).for_each(|_| drop(candidacies.register(Mailbox::default())));
         candidacies.queued(1, 5);
         assert_eq!(candidacies.floor(), 0);
         candidacies.remove(0);

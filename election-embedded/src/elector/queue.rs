@@ -1,32 +1,93 @@
-//! Reads an election's queue.
+//! Reads and watches an election's queue, and reads the leaders of many elections.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use election_core::{ElectionName, Operation, Result};
+use election_core::{ElectionName, FencingToken, Leader, Operation, Result};
+use tokio::sync::Notify;
 
 use crate::error;
 use crate::network::{ClusterClient, Request, Response};
 use crate::state_machine::QueueEntry;
 
-/// Reads the queue of an election page by page, the leader first. Each page may take up to `timeout`.
+/// How often a queue is read if the group leader has protocol version 1, which cannot watch one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reads the queue of an election page by page, the leader first. Each page may take up to `timeout`. An entry has its
+/// attributes if a request to yield can reach its owner.
 pub(crate) async fn read_queue(
     client: &ClusterClient,
     election: &ElectionName,
     timeout: Duration,
-) -> Result<Vec<QueueEntry>> {
-    let mut queue: Vec<QueueEntry> = Vec::new();
+) -> Result<Vec<(QueueEntry, Option<String>)>> {
+    let mut queue: Vec<(QueueEntry, Option<String>)> = Vec::new();
     loop {
-        let after = queue.last().map_or(0, |last| last.position);
+        let after = queue.last().map_or(0, |(last, _)| last.position);
         let response =
-            client.call(Request::Candidates { election: election.as_str().into(), after }, timeout).await;
+            client.call(Request::Queue { election: election.as_str().into(), after }, timeout).await;
+        let length = queue.len();
         match response.map_err(|failed| error::group(&failed, Operation::Observe).with_election(election))? {
-            Response::Candidates(page) if page.is_empty() => return Ok(queue),
-            Response::Candidates(mut page) => {
-                // A candidate elected since the first page must not appear as a second leader.
-                page.iter_mut().skip(usize::from(after == 0)).for_each(|entry| entry.token = None);
-                queue.extend(page);
-            }
+            Response::Queue(page) => queue.extend(page.into_iter().map(|(entry, attributes)| {
+                let attributes = entry.candidacy.receives_requests().then_some(attributes);
+                (entry, attributes)
+            })),
+            Response::Candidates(page) => queue.extend(page.into_iter().map(|entry| (entry, None))),
             other => return Err(error::unexpected(Operation::Observe, other).with_election(election)),
+        }
+        if queue.len() == length {
+            // A candidate elected since the first page must not appear as a second leader.
+            queue.iter_mut().skip(1).for_each(|(entry, _)| entry.token = None);
+            return Ok(queue);
+        }
+    }
+}
+
+/// Notifies `changed` at once and after each change of the queue, until the stream ends.
+pub(super) async fn watch_queue(
+    client: &ClusterClient,
+    election: &ElectionName,
+    changed: &Notify,
+    timeout: Duration,
+) -> Result<()> {
+    match client.stream(Request::WatchQueue { election: election.as_str().into() }, timeout).await {
+        Ok(mut items) => {
+            while items.next().await.is_some() {
+                changed.notify_one();
+            }
+        }
+        Err(failed) if failed.is_outdated() => {
+            changed.notify_one();
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Err(failed) => return Err(error::group(&failed, Operation::Observe)),
+    }
+    Ok(())
+}
+
+/// Reads the leaders of the elections whose names begin with `prefix`. Each page may take up to `timeout`.
+pub(super) async fn read_leaders(
+    client: &ClusterClient,
+    prefix: &str,
+    timeout: Duration,
+) -> Result<BTreeMap<ElectionName, Leader>> {
+    let mut leaders = BTreeMap::new();
+    let mut after = String::new();
+    loop {
+        let response =
+            client.call(Request::Leaders { prefix: prefix.into(), after: after.clone() }, timeout).await;
+        let (page, more) = match response.map_err(|failed| error::group(&failed, Operation::Observe))? {
+            Response::Leaders { page, more } => (page, more),
+            other => return Err(error::unexpected(Operation::Observe, other)),
+        };
+        for (name, leader) in page {
+            if let Ok(election) = ElectionName::new(&name) {
+                leaders
+                    .insert(election, Leader::new(leader.id, leader.value, FencingToken::new(leader.token)));
+            }
+            after = name;
+        }
+        if !more {
+            return Ok(leaders);
         }
     }
 }

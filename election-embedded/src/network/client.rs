@@ -15,7 +15,7 @@ use super::client_connection::{Connection, Reply};
 use super::connect;
 use super::error::CallError;
 use super::handshake::{self, Transport};
-use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response};
+use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response, VERSION};
 use super::tls::{PeerCertificates, REVALIDATE_INTERVAL, Security, Verdict};
 use crate::spawn;
 use crate::state_machine::NodeId;
@@ -62,6 +62,8 @@ struct Inner {
     refused: Mutex<Option<HandshakeError>>,
     /// The process at the other end of the latest connection.
     process: Mutex<Option<BootInfo>>,
+    /// The protocol version in the latest handshake.
+    version: Mutex<Option<u16>>,
 }
 
 /// A client of one node. Clones share the connection.
@@ -72,7 +74,13 @@ impl NodeClient {
     /// Creates a client without connecting.
     pub fn new(config: NodeClientConfig) -> Self {
         let state = watch::Sender::new(State::Idle);
-        Self(Arc::new(Inner { config, state, refused: Mutex::default(), process: Mutex::default() }))
+        Self(Arc::new(Inner {
+            config,
+            state,
+            refused: Mutex::default(),
+            process: Mutex::default(),
+            version: Mutex::default(),
+        }))
     }
 
     /// The node's `host:port`.
@@ -83,6 +91,11 @@ impl NodeClient {
     /// Why the node refused this process, if it did on the last attempt.
     pub fn refused(&self) -> Option<HandshakeError> {
         self.0.refused.lock().clone()
+    }
+
+    /// The protocol version that the node had when it was last reached; `None` if it never was.
+    pub fn version(&self) -> Option<u16> {
+        *self.0.version.lock()
     }
 
     fn set_refused(&self, refused: Option<&HandshakeError>) {
@@ -104,6 +117,12 @@ impl NodeClient {
     pub(super) async fn send(&self, request: Request, within: Duration) -> Result<Reply, CallError> {
         let send = async {
             let connection = self.connection().await?;
+            let request = if connection.version < VERSION { request.downgrade() } else { Some(request) };
+            let Some(request) = request else {
+                // Only the group leader answers a read. Another member redirects, perhaps to one that is upgraded.
+                connection.send(Request::Read { election: "any".into() }).await?;
+                return Err(Failure::Outdated { node: self.0.config.hello.target }.into());
+            };
             let reply = connection.send(request).await;
             // The node says that this process's member was removed from the group after it connected. Close the
             // connection, so that the next handshake confirms or refutes that.
@@ -181,8 +200,8 @@ impl NodeClient {
 
     /// Makes a new connection, and uses it from now on. A failure leaves the state unchanged.
     async fn connect(&self) -> Result<(), CallError> {
-        let (Transport { reader, writer, certificates }, boot) = self.open().await?;
-        let connection = Connection::start(reader, writer, self.0.config.hello.sender)?;
+        let (Transport { reader, writer, certificates, version }, boot) = self.open().await?;
+        let connection = Connection::start(reader, writer, self.0.config.hello.sender, version)?;
         self.set_refused(None);
         *self.0.process.lock() = Some(boot);
         self.0.state.send_replace(State::Ready(connection.clone()));
@@ -215,6 +234,7 @@ impl NodeClient {
             if let Some(verify) = verify_peer {
                 verify(hello.target, boot).await.map_err(CallError::WrongDataDirectory)?;
             }
+            *self.0.version.lock() = Some(transport.version);
             Ok((transport, boot))
         };
         let result =

@@ -58,6 +58,8 @@ fn fail_all(pending: &Pending, why: String) {
 
 /// One connection to one node. It closes when it is dropped.
 pub(crate) struct Connection {
+    /// The node's protocol version.
+    pub(crate) version: u16,
     frames: mpsc::Sender<Bytes>,
     pending: Arc<Pending>,
     next_id: AtomicU64,
@@ -67,7 +69,12 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Spawns the tasks that read and write a socket whose handshake is complete.
-    pub(crate) fn start(reader: FrameReader, writer: FrameWriter, sender: Sender) -> io::Result<Arc<Self>> {
+    pub(crate) fn start(
+        reader: FrameReader,
+        writer: FrameWriter,
+        sender: Sender,
+        version: u16,
+    ) -> io::Result<Arc<Self>> {
         let (frames, queue) = mpsc::channel(frame::SEND_QUEUE);
         let writing = spawn(writer.run(queue, frame::encode(&ClientMessage::Ping)?, sender).map(drop));
         let pending = Arc::new(Mutex::new(Ok(HashMap::new())));
@@ -83,6 +90,7 @@ impl Connection {
             writing.abort();
         });
         Ok(Arc::new(Self {
+            version,
             frames,
             pending,
             next_id: AtomicU64::default(),

@@ -260,12 +260,19 @@ impl ClusterClient {
             self.check_single_cluster()?;
         }
         let (limiter, weight) = match request {
-            Request::Write {
-                command: Command::Campaign { value, .. } | Command::SetValue { value, .. },
-                ..
-            } => (&self.campaigns, value.len().div_ceil(BYTES_PER_WRITE).max(1)),
             Request::Write { command: Command::Withdraw { .. }, .. } => (&self.withdrawals, 1),
-            Request::Read { .. } | Request::Observe { .. } | Request::Candidates { .. } => (&self.reads, 1),
+            Request::Write { command, .. } if command.value().is_some() => {
+                (&self.campaigns, value_bytes(request).div_ceil(BYTES_PER_WRITE).max(1))
+            }
+            Request::Read { .. }
+            | Request::Observe { .. }
+            | Request::Candidates { .. }
+            | Request::Queue { .. }
+            | Request::WatchQueue { .. }
+            | Request::Leaders { .. }
+            | Request::Checkpoint { .. }
+            | Request::Checkpoints { .. }
+            | Request::Send { .. } => (&self.reads, 1),
             // Not limited. That includes `CloseSession`: it removes all the session's candidacies, so it need not queue
             // behind their withdrawals.
             _ => return Ok(None),
@@ -285,7 +292,11 @@ impl ClusterClient {
     ) -> Result<Reply, CallError> {
         // A large value may take long on a slow link. If it were sent again, the copy would queue behind it, and take
         // even longer. The session's renewals notice a member that hangs.
-        let within = if has_large_value(&request) { time_left } else { self.attempt_timeout.min(time_left) };
+        let within = if value_bytes(&request) > BYTES_PER_WRITE {
+            time_left
+        } else {
+            self.attempt_timeout.min(time_left)
+        };
         let Some((_, node)) = self.local.as_ref().filter(|(own, _)| *own == target) else {
             return client.send(request, within).await;
         };
@@ -472,7 +483,9 @@ impl Retry {
                 Failure::Forbidden { .. }
                 | Failure::ChangeNotPossibleNow { .. }
                 | Failure::InvalidChange { .. }
-                | Failure::Removed(_) => Self::Never,
+                | Failure::Removed(_)
+                | Failure::Outdated { .. }
+                | Failure::VersionUnknown { .. } => Self::Never,
             },
             CallError::Connection(_) | CallError::WrongDataDirectory(_) | CallError::Timeout(_) => {
                 Self::NextMemberMaybeApplied
@@ -490,12 +503,9 @@ impl Retry {
     }
 }
 
-fn has_large_value(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Write { command: Command::Campaign { value, .. } | Command::SetValue { value, .. }, .. }
-            if value.len() > BYTES_PER_WRITE
-    )
+fn value_bytes(request: &Request) -> usize {
+    let Request::Write { command, .. } = request else { return 0 };
+    command.value().map_or(0, bytes::Bytes::len)
 }
 
 /// An exceeded limit tells the user more than a later "not leader" or timeout.

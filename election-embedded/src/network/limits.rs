@@ -10,7 +10,7 @@
 //! | node | pending writes | backpressure |
 //!
 //! The server also bounds the number of connections. The state machine bounds sessions,
-//! candidacies and their values.
+//! candidacies, their values and checkpoints.
 
 use std::time::Duration;
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use election_core::backend::MAX_REQUEST_BYTES;
 use election_core::{CandidateId, ElectionName};
-use futures::future::BoxFuture;
+use futures::future::{self, BoxFuture};
 use futures::{FutureExt, StreamExt, stream};
 use tokio::runtime::Handle;
 use tokio::sync::{AcquireError, Mutex, Semaphore};
@@ -17,8 +18,11 @@ use super::session_auth;
 use crate::engine::Engine;
 use crate::metrics;
 use crate::network::limits::{MAX_PENDING_WRITES, QUOTA_WRITES};
+use crate::network::protocol::VERSION;
 use crate::network::{Answer, Failure, Item, Request, Response, SessionKey};
-use crate::state_machine::{Command, MemberState, Outcome, Refusal, Replica, SessionId};
+use crate::state_machine::{
+    Command, MemberState, Outcome, QueueEntry, Refusal, Replica, SessionEvent, SessionId, State,
+};
 
 /// Elections per page.
 const ELECTIONS_PAGE: usize = 1000;
@@ -51,23 +55,32 @@ impl ClientService {
     pub async fn serve(&self, caller: &ConnectionInfo, request: Request) -> Result<Answer, Failure> {
         let response = match request {
             Request::Open { key, ttl_ms } => {
+                // Upgrade before it is needed: by then a member may be down, and its version unknown.
+                if !self.replica.is_upgraded() && self.check_versions().is_ok() {
+                    self.write(caller, Command::Upgrade).await?;
+                }
                 let nonce = session_auth::nonce(key, &caller.principal);
                 self.write(caller, Command::OpenSession { nonce, ttl_ms }).await?
             }
             Request::Write { key, command } => {
                 let (session, if_missing) = match &command {
-                    Command::Campaign { candidacy, .. } => (candidacy.session, Outcome::NoSession),
-                    Command::Withdraw { candidacy, .. } | Command::SetValue { candidacy, .. } => {
-                        (candidacy.session, Outcome::Absent)
+                    Command::Campaign { candidacy, .. }
+                    | Command::CampaignWithAttributes { candidacy, .. } => {
+                        (candidacy.session, Outcome::NoSession)
                     }
+                    Command::Withdraw { candidacy, .. }
+                    | Command::SetValue { candidacy, .. }
+                    | Command::SaveCheckpoint { candidacy, .. } => (candidacy.session, Outcome::Absent),
                     Command::CloseSession { session } => (*session, Outcome::Absent),
                     Command::OpenSession { .. }
                     | Command::ExpireSessions { .. }
                     | Command::Remove { .. }
                     | Command::Enroll { .. }
-                    | Command::RaiseEpoch { .. } => {
+                    | Command::RaiseEpoch { .. }
+                    | Command::Upgrade
+                    | Command::RemoveCheckpoint { .. } => {
                         return forbidden(
-                            "a client may only campaign, set a value, withdraw, or close its own session",
+                            "a client may only campaign, set a value, save a checkpoint, withdraw, or close its own session",
                         );
                     }
                 };
@@ -81,8 +94,13 @@ impl ClientService {
             }
             Request::Administer(command) => {
                 self.require_admin(caller)?;
-                if !matches!(command, Command::Remove { .. } | Command::CloseSession { .. }) {
-                    return forbidden("an administrator may only remove candidacies and close sessions");
+                if !matches!(
+                    command,
+                    Command::Remove { .. } | Command::RemoveCheckpoint { .. } | Command::CloseSession { .. }
+                ) {
+                    return forbidden(
+                        "an administrator may only remove candidacies and checkpoints, and close sessions",
+                    );
                 }
                 self.write(caller, command).await?
             }
@@ -104,12 +122,46 @@ impl ClientService {
                     self.run_expensive(|| self.replica.summaries(&after, ELECTIONS_PAGE)).await,
                 )
             }
-            Request::WatchSession { session, key } => {
+            Request::Queue { election, after } => {
+                self.confirm_read(&election).await?;
+                Response::Queue(self.query(|state| queue(state, &election, after)).await)
+            }
+            Request::Leaders { prefix, after } => {
+                self.reads.confirm().await?;
+                let (page, more) = self.query(|state| state.leaders(&prefix, &after)).await;
+                Response::Leaders { page, more }
+            }
+            Request::Checkpoint { election } => self.checkpoint(&election).await?,
+            Request::Checkpoints { after } => {
+                self.reads.confirm().await?;
+                Response::Checkpoints(self.query(|state| state.checkpoints(&after, ELECTIONS_PAGE)).await)
+            }
+            // Any client may send one, as any may campaign. The receiver decides whether it yields.
+            Request::Send { election, to, request } => {
+                if request.len() > MAX_REQUEST_BYTES {
+                    return forbidden(format!(
+                        "a request to yield may have at most {MAX_REQUEST_BYTES} bytes"
+                    ));
+                }
+                self.confirm_read(&election).await?;
+                self.replica.deliver(&election, to, request);
+                Response::Done
+            }
+            Request::WatchQueue { election } => {
+                self.confirm_read(&election).await?;
+                let queue = self.replica.watch_queue(&election).ok_or_else(|| self.not_leader())?;
+                return Ok(Answer::Stream(changes(queue).map(|()| Item::QueueChanged).boxed()));
+            }
+            Request::WatchSession { session, key } | Request::WatchSessionAndMailbox { session, key } => {
+                let has_mailbox = matches!(request, Request::WatchSessionAndMailbox { .. });
+                let is_understood = move |event: &SessionEvent| {
+                    future::ready(has_mailbox || !matches!(event, SessionEvent::Request { .. }))
+                };
                 // `authorize` runs a quorum round before an unknown session is reported as gone. A deposed group leader
                 // does not know the sessions that its successor opened, and a false report would end their leaderships.
                 self.authorize(caller, session, key).await?;
                 let events = self.replica.watch_session(session).ok_or_else(|| self.not_leader())?;
-                return Ok(Answer::Stream(events.map(Item::Session).boxed()));
+                return Ok(Answer::Stream(events.filter(is_understood).map(Item::Session).boxed()));
             }
             Request::Observe { election } => {
                 self.confirm_read(&election).await?;
@@ -125,6 +177,28 @@ impl ClientService {
             }
         };
         Ok(Answer::Once(Ok(response)))
+    }
+
+    async fn checkpoint(&self, election: &str) -> Result<Response, Failure> {
+        self.confirm_read(election).await?;
+        // A leader should learn before its work that it could not save.
+        self.check_versions()?;
+        let (saved, has_new_epoch) =
+            self.replica.with_state(|state| (state.checkpoint(election), state.has_new_epoch(election)));
+        let may_be_stale = has_new_epoch || (saved.is_none() && !self.engine.is_durable());
+        Ok(Response::Checkpoint { saved, may_be_stale })
+    }
+
+    /// Fails unless the group is upgraded, or can be.
+    fn check_versions(&self) -> Result<(), Failure> {
+        if self.replica.is_upgraded() {
+            return Ok(());
+        }
+        self.engine.versions().into_iter().try_for_each(|(node, version)| match version {
+            Some(VERSION..) => Ok(()),
+            Some(_) => Err(Failure::Outdated { node }),
+            None => Err(Failure::VersionUnknown { node }),
+        })
     }
 
     /// Whether this replica knows the session. Fails if it belongs to another client.
@@ -181,6 +255,10 @@ impl ClientService {
         if let Err(refusal) = command.check().and_then(|()| check_names(&command)) {
             return Ok(Response::Written { position: 0, outcome: Outcome::Refused(refusal) });
         }
+        let command = match command.needs_upgrade().then(|| self.check_versions()) {
+            Some(Err(failure)) => command.downgrade().ok_or(failure)?,
+            Some(Ok(())) | None => command,
+        };
         // Take the caller's own permit before the node-wide one. A busy client's excess writes then wait in its own
         // queue, not in the one that all clients share.
         let acquire = async {
@@ -218,9 +296,13 @@ impl ClientService {
         query()
     }
 
+    async fn query<T>(&self, query: impl FnOnce(&State) -> T) -> T {
+        self.run_expensive(|| self.replica.with_state(query)).await
+    }
+
     /// Validates the election's name, and has a quorum confirm that this replica is current.
     async fn confirm_read(&self, election: &str) -> Result<(), Failure> {
-        if let Err(error) = ElectionName::new(election) {
+        if let Err(error) = check_election(election) {
             return forbidden(error.to_string());
         }
         self.reads.confirm().await
@@ -229,6 +311,20 @@ impl ClientService {
     fn not_leader(&self) -> Failure {
         Failure::NotLeader { leader: self.engine.leader() }
     }
+}
+
+/// One page of an election's queue, with the attributes.
+fn queue(state: &State, election: &str, after: u64) -> Vec<(QueueEntry, String)> {
+    let with_attributes = |entry: QueueEntry| {
+        let attributes = state.attributes(entry.candidacy).to_owned();
+        (entry, attributes)
+    };
+    state.candidates(election, after).into_iter().map(with_attributes).collect()
+}
+
+/// Accepts a user's name, and one of the library's own elections, which has a dot in front.
+fn check_election(election: &str) -> election_core::Result<()> {
+    ElectionName::new(election.strip_prefix('.').unwrap_or(election)).map(drop)
 }
 
 /// The current value of a watch channel, then its changes. Intermediate values may be skipped.
@@ -248,8 +344,8 @@ fn changes<T: Clone + Send + Sync + 'static>(
 /// proposal, not when the entry is applied, because an earlier version may have logged such names.
 fn check_names(command: &Command) -> Result<(), Refusal> {
     match command {
-        Command::Campaign { election, id, .. }
-            if ElectionName::new(election).is_err() || CandidateId::new(id).is_err() =>
+        Command::Campaign { election, id, .. } | Command::CampaignWithAttributes { election, id, .. }
+            if check_election(election).is_err() || CandidateId::new(id).is_err() =>
         {
             Err(Refusal::Name)
         }
@@ -282,16 +378,26 @@ impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+
     use super::*;
     use crate::network::{Principal, Sender};
-    use crate::state_machine::NodeId;
+    use crate::state_machine::{CandidacyId, NodeId};
+    use crate::testing::messages::campaign_with_attributes;
 
     /// Accepts every write, as a new leader's log does even before the leader's barrier.
-    struct Log(Replica);
+    #[derive(Default)]
+    struct Log {
+        replica: Replica,
+        index: AtomicU64,
+        /// The version of the other member; 0 if it is unknown.
+        version: AtomicU16,
+    }
 
     impl Engine for Log {
         fn write(&self, command: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>> {
-            async move { Ok((1, self.0.apply(1, &command))) }.boxed()
+            let index = self.index.fetch_add(1, Ordering::Relaxed) + 1;
+            async move { Ok((index, self.replica.apply(index, &command))) }.boxed()
         }
 
         fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>> {
@@ -301,19 +407,94 @@ mod tests {
         fn leader(&self) -> Option<NodeId> {
             None
         }
+
+        fn versions(&self) -> Vec<(NodeId, Option<u16>)> {
+            vec![(2, Some(self.version.load(Ordering::Relaxed)).filter(|version| *version > 0))]
+        }
+
+        fn is_durable(&self) -> bool {
+            true
+        }
+    }
+
+    fn service(log: &Arc<Log>) -> ClientService {
+        let timeout = Duration::from_secs(10);
+        let reads = ReadIndex::start(log.clone(), log.replica.clone(), timeout);
+        ClientService::new(log.clone(), log.replica.clone(), reads, timeout)
+    }
+
+    fn caller() -> ConnectionInfo {
+        ConnectionInfo::new(Sender::Client, Principal::Address([10, 0, 0, 1].into()))
+    }
+
+    #[tokio::test]
+    async fn the_log_gets_no_new_command_until_all_members_can_read_it() {
+        let log = Arc::<Log>::default();
+        let service = service(&log);
+        log.replica.start_leading();
+        let call = async |request| service.serve(&caller(), request).await.map(drop);
+        let key = SessionKey::of(1);
+        let open = || call(Request::Open { key, ttl_ms: 1000 });
+        let candidacy = CandidacyId { session: 1, number: 1 };
+        let election = || String::from("billing");
+        let save =
+            Command::SaveCheckpoint { candidacy, sequence: 1, election: election(), value: "x".into() };
+        let save = || call(Request::Write { key, command: save.clone() });
+        for (version, failure) in
+            [(0, Failure::VersionUnknown { node: 2 }), (1, Failure::Outdated { node: 2 })]
+        {
+            log.version.store(version, Ordering::Relaxed);
+            open().await.unwrap();
+            call(Request::Write { key, command: campaign_with_attributes(candidacy) }).await.unwrap();
+            assert_eq!(save().await, Err(failure.clone()));
+            assert_eq!(call(Request::Checkpoint { election: election() }).await, Err(failure.clone()));
+            let remove = Command::RemoveCheckpoint { election: election(), token: None };
+            assert_eq!(call(Request::Administer(remove)).await, Err(failure));
+            assert!(!log.replica.is_upgraded() && log.replica.view("billing").leader.is_some());
+        }
+        log.version.store(VERSION, Ordering::Relaxed);
+        open().await.unwrap();
+        // A later group leader need not know the versions.
+        log.version.store(0, Ordering::Relaxed);
+        let before = log.index.load(Ordering::Relaxed);
+        save().await.unwrap();
+        assert_eq!(log.index.load(Ordering::Relaxed), before + 1, "a save is one entry");
+    }
+
+    #[tokio::test]
+    async fn a_request_to_yield_is_not_logged_and_reaches_no_client_of_version_1() {
+        let log = Arc::<Log>::default();
+        let service = service(&log);
+        log.replica.start_leading();
+        let call = async |request| service.serve(&caller(), request).await.unwrap();
+        let key = SessionKey::of(1);
+        let session = 1;
+        let to = CandidacyId { session, number: 1 };
+        call(Request::Open { key, ttl_ms: 1000 }).await;
+        call(Request::Write { key, command: campaign_with_attributes(to) }).await;
+        let Answer::Stream(old) = call(Request::WatchSession { session, key }).await else { panic!() };
+        let Answer::Stream(new) = call(Request::WatchSessionAndMailbox { session, key }).await else {
+            panic!()
+        };
+        for election in ["other", "billing"] {
+            call(Request::Send { election: election.into(), to, request: election.into() }).await;
+        }
+        assert_eq!(log.index.load(Ordering::Relaxed), 2);
+        call(Request::Write { key, command: Command::CloseSession { session } }).await;
+        let gone = Item::Session(SessionEvent::Gone);
+        let request = Item::Session(SessionEvent::Request { number: 1, request: "billing".into() });
+        assert_eq!(new.skip(1).collect::<Vec<_>>().await, [request, gone.clone()]);
+        assert_eq!(old.skip(1).collect::<Vec<_>>().await, [gone]);
     }
 
     #[tokio::test]
     async fn nothing_is_written_before_the_leader_serves() {
-        let replica = Replica::default();
-        let timeout = Duration::from_secs(10);
-        let log = Arc::new(Log(replica.clone()));
-        let reads = ReadIndex::start(log.clone(), replica.clone(), timeout);
-        let service = ClientService::new(log, replica.clone(), reads, timeout);
-        let caller = ConnectionInfo::new(Sender::Client, Principal::Address([10, 0, 0, 1].into()));
+        let log = Arc::<Log>::default();
+        let service = service(&log);
+        let caller = caller();
         let open = || service.serve(&caller, Request::Open { key: SessionKey::random(), ttl_ms: 1000 });
         assert!(matches!(open().await, Err(Failure::NotLeader { .. })));
-        replica.start_leading();
+        log.replica.start_leading();
         assert!(matches!(open().await, Ok(Answer::Once(Ok(Response::Written { position: 1, .. })))));
     }
 }

@@ -171,7 +171,7 @@ pub(super) async fn serve_connection(
     context: &ServerContext,
 ) -> io::Result<()> {
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out");
-    let (Transport { mut reader, writer, certificates }, caller, _permit) =
+    let (Transport { mut reader, writer, certificates, .. }, caller, _permit) =
         timeout(limits::HANDSHAKE_TIMEOUT, admit(socket, from, context)).await.map_err(timed_out)??;
     drop(handshake_permit);
     reader.set_max_length(match caller.sender {
@@ -305,6 +305,7 @@ fn charge(
         request,
         Request::Renew { .. }
             | Request::WatchSession { .. }
+            | Request::WatchSessionAndMailbox { .. }
             | Request::Write { command: Command::Withdraw { .. } | Command::CloseSession { .. }, .. }
     );
     if request.is_stream() && !essential && open_streams >= limits::MAX_STREAMS {
@@ -340,7 +341,11 @@ async fn respond(
     let list_permit = match request {
         Request::Candidates { .. }
         | Request::Elections { .. }
+        | Request::Queue { .. }
+        | Request::Leaders { .. }
+        | Request::Checkpoints { .. }
         | Request::WatchSession { .. }
+        | Request::WatchSessionAndMailbox { .. }
         | Request::Status => caller.quota.lists.acquire().await.ok(),
         // A follower passes this one on, over the connection that also carries its votes.
         Request::Confirm if caller.sender == Sender::Client => caller.quota.lists.acquire().await.ok(),

@@ -120,9 +120,9 @@ impl Server {
 }
 
 async fn open(socket: Socket, hello: &Hello) -> Result<Arc<Connection>, CallError> {
-    let (Transport { reader, writer, .. }, _) =
+    let (Transport { reader, writer, version, .. }, _) =
         handshake::connect(socket, hello, &Security::Plaintext).await?;
-    Ok(Connection::start(reader, writer, hello.sender)?)
+    Ok(Connection::start(reader, writer, hello.sender, version)?)
 }
 
 async fn write(pipe: &mut DuplexStream, message: &impl serde::Serialize) -> io::Result<()> {

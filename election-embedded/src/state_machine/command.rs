@@ -3,7 +3,8 @@
 use std::fmt;
 
 use bytes::Bytes;
-use election_core::{MAX_NAME_BYTES, MAX_VALUE_BYTES};
+use election_core::backend::log_due;
+use election_core::{MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
 
 /// A member's id. Never reused.
@@ -26,6 +27,25 @@ pub struct CandidacyId {
     pub session: SessionId,
     /// The number within the session.
     pub number: u64,
+}
+
+/// Clients that receive requests to yield number their candidacies from here, and those of protocol version 1 from 0.
+/// Members of any version store this mark, so a candidacy that was queued during an upgrade has it afterwards.
+pub(crate) const FIRST_NUMBER: u64 = 1 << 48;
+
+/// The maximum length of a candidate's attributes, in bytes.
+const MAX_ATTRIBUTES_BYTES: usize = 64;
+
+impl CandidacyId {
+    /// The inverse of `Display`.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (session, number) = text.split_once('/')?;
+        Some(Self { session: session.parse().ok()?, number: number.parse().ok()? })
+    }
+
+    pub(crate) fn receives_requests(self) -> bool {
+        self.number >= FIRST_NUMBER
+    }
 }
 
 impl fmt::Display for CandidacyId {
@@ -109,29 +129,112 @@ pub enum Command {
         /// The new value.
         value: Bytes,
     },
+    /// Records that all members have protocol version 2. So does each of the commands below.
+    Upgrade,
+    /// A [`Campaign`](Self::Campaign) of a candidate that has attributes, such as a priority.
+    CampaignWithAttributes {
+        /// The candidacy.
+        candidacy: CandidacyId,
+        /// As in [`Command::Campaign`].
+        floor: u64,
+        /// The election.
+        election: String,
+        /// The candidate's id.
+        id: String,
+        /// The candidate's value.
+        value: Bytes,
+        /// Opaque to the group.
+        attributes: String,
+    },
+    /// Saves the election's checkpoint, if the candidacy leads.
+    SaveCheckpoint {
+        /// The candidacy.
+        candidacy: CandidacyId,
+        /// Counts the leadership's saves. One that arrives after a newer one is ignored.
+        sequence: u64,
+        /// The election.
+        election: String,
+        /// The checkpoint's value.
+        value: Bytes,
+    },
+    /// Removes the checkpoint of an election without candidates, at an administrator's request.
+    RemoveCheckpoint {
+        /// The election.
+        election: String,
+        /// The token of the checkpoint that the administrator has read, so that a late duplicate removes no later one.
+        token: Option<u64>,
+    },
 }
 
 /// The shortest and the longest TTL of a session, in milliseconds.
 pub(crate) const TTL_BOUNDS_MS: std::ops::RangeInclusive<u64> = 20..=3_600_000;
 
 impl Command {
+    /// Whether a member of protocol version 1 cannot read it.
+    pub fn needs_upgrade(&self) -> bool {
+        matches!(
+            self,
+            Self::Upgrade
+                | Self::CampaignWithAttributes { .. }
+                | Self::SaveCheckpoint { .. }
+                | Self::RemoveCheckpoint { .. }
+        )
+    }
+
+    /// The command for a group that is not upgraded, if there is one: a campaign goes on without its attributes.
+    pub(crate) fn downgrade(self) -> Option<Self> {
+        let Self::CampaignWithAttributes { candidacy, floor, election, id, value, attributes } = self else {
+            return Some(self).filter(|command| !command.needs_upgrade());
+        };
+        if log_due("attributes dropped") {
+            tracing::warn!(
+                election,
+                attributes,
+                "a candidate joins without its priority: upgrade all members of the group, and restart the candidate"
+            );
+        }
+        Some(Self::Campaign { candidacy, floor, election, id, value })
+    }
+
+    /// The value that it carries, if any.
+    pub(crate) fn value(&self) -> Option<&Bytes> {
+        match self {
+            Self::Campaign { value, .. }
+            | Self::CampaignWithAttributes { value, .. }
+            | Self::SetValue { value, .. }
+            | Self::SaveCheckpoint { value, .. } => Some(value),
+            _ => None,
+        }
+    }
+
     /// Validates the command's arguments. Called before it is proposed, to keep garbage out of the log, and again when
     /// it is applied, because an earlier version may have written the log.
     pub fn check(&self) -> Result<(), Refusal> {
         let names: &[&str] = match self {
             Self::OpenSession { ttl_ms, .. } if !TTL_BOUNDS_MS.contains(ttl_ms) => return Err(Refusal::Ttl),
-            Self::Campaign { value, .. } | Self::SetValue { value, .. } if value.len() > MAX_VALUE_BYTES => {
+            Self::SaveCheckpoint { value, .. } if value.len() > MAX_CHECKPOINT_BYTES => {
+                return Err(Refusal::Checkpoint);
+            }
+            Self::CampaignWithAttributes { attributes, .. } if attributes.len() > MAX_ATTRIBUTES_BYTES => {
+                return Err(Refusal::Attributes);
+            }
+            _ if self.value().is_some_and(|value| value.len() > MAX_VALUE_BYTES) => {
                 return Err(Refusal::Value);
             }
             Self::OpenSession { .. }
             | Self::CloseSession { .. }
             | Self::ExpireSessions { .. }
             | Self::Enroll { .. }
-            | Self::RaiseEpoch { .. } => &[],
-            Self::Campaign { election, id, .. } => &[election, id],
+            | Self::RaiseEpoch { .. }
+            | Self::Upgrade => &[],
+            Self::Campaign { election, id, .. } | Self::CampaignWithAttributes { election, id, .. } => {
+                &[election, id]
+            }
             Self::Withdraw { election, .. }
             | Self::Remove { election, .. }
-            | Self::SetValue { election, .. } => &[election],
+            | Self::SetValue { election, .. }
+            | Self::SaveCheckpoint { election, .. }
+            | Self::RemoveCheckpoint { election, .. } => &[election],
         };
         let good = |name: &&str| (1..=MAX_NAME_BYTES).contains(&name.len());
         if names.iter().all(good) { Ok(()) } else { Err(Refusal::Name) }
@@ -141,13 +244,21 @@ impl Command {
     pub fn size(&self) -> usize {
         32 + match self {
             Self::Campaign { election, id, value, .. } => election.len() + id.len() + value.len(),
-            Self::SetValue { election, value, .. } => election.len() + value.len(),
-            Self::Withdraw { election, .. } | Self::Remove { election, .. } => election.len(),
+            Self::CampaignWithAttributes { election, id, value, attributes, .. } => {
+                election.len() + id.len() + value.len() + attributes.len()
+            }
+            Self::SetValue { election, value, .. } | Self::SaveCheckpoint { election, value, .. } => {
+                election.len() + value.len()
+            }
+            Self::Withdraw { election, .. }
+            | Self::Remove { election, .. }
+            | Self::RemoveCheckpoint { election, .. } => election.len(),
             Self::ExpireSessions { sessions } => 8 * sessions.len(),
             Self::OpenSession { .. }
             | Self::CloseSession { .. }
             | Self::Enroll { .. }
-            | Self::RaiseEpoch { .. } => 0,
+            | Self::RaiseEpoch { .. }
+            | Self::Upgrade => 0,
         }
     }
 }
@@ -158,12 +269,20 @@ impl fmt::Display for Command {
             Self::OpenSession { ttl_ms, .. } => write!(f, "open session of {ttl_ms} ms"),
             Self::CloseSession { session } => write!(f, "close session {session}"),
             Self::ExpireSessions { sessions } => write!(f, "expire {} sessions", sessions.len()),
-            Self::Campaign { candidacy, election, .. } => write!(f, "campaign {candidacy} in {election}"),
+            Self::Campaign { candidacy, election, .. }
+            | Self::CampaignWithAttributes { candidacy, election, .. } => {
+                write!(f, "campaign {candidacy} in {election}")
+            }
             Self::Withdraw { candidacy, election, .. } => write!(f, "withdraw {candidacy} from {election}"),
             Self::Remove { candidacy, election } => write!(f, "remove {candidacy} from {election}"),
             Self::Enroll { node, .. } => write!(f, "enroll node {node}"),
             Self::RaiseEpoch { epoch } => write!(f, "raise the epoch to {epoch}"),
             Self::SetValue { candidacy, election, .. } => write!(f, "set value of {candidacy} in {election}"),
+            Self::Upgrade => f.write_str("upgrade the group"),
+            Self::SaveCheckpoint { candidacy, election, .. } => {
+                write!(f, "save checkpoint of {candidacy} in {election}")
+            }
+            Self::RemoveCheckpoint { election, .. } => write!(f, "remove checkpoint of {election}"),
         }
     }
 }
@@ -187,9 +306,9 @@ pub enum Outcome {
     },
     /// The candidacy was already withdrawn; this campaign is a late duplicate.
     Withdrawn,
-    /// The candidacy or session was removed.
+    /// The candidacy, session or checkpoint was removed.
     Removed,
-    /// The candidacy or session does not exist.
+    /// The candidacy or session does not exist; or, for a save, the candidacy does not lead.
     Absent,
     /// The campaign's session does not exist.
     NoSession,
@@ -197,6 +316,10 @@ pub enum Outcome {
     Refused(Refusal),
     /// The member id is now bound to the data directory.
     Enrolled,
+    /// The checkpoint has this save, or a later one of the same leadership.
+    Saved,
+    /// The checkpoint stays: its election has candidates, or another leader has saved it.
+    InUse,
 }
 
 /// Why a command was refused.
@@ -228,6 +351,14 @@ pub enum Refusal {
     IdTaken,
     /// The id belonged to a member that was removed.
     IdRemoved,
+    /// The attributes have more than 64 bytes.
+    Attributes,
+    /// The checkpoint has more than 4 KiB.
+    Checkpoint,
+    /// There are too many checkpoints in the cluster.
+    Checkpoints,
+    /// One client has created too many checkpoints.
+    ClientCheckpoints,
 }
 
 impl Refusal {
@@ -241,6 +372,8 @@ impl Refusal {
             Self::Records => "candidacies",
             Self::Bytes => "bytes",
             Self::ClientBytes => "client_bytes",
+            Self::Checkpoints => "checkpoints",
+            Self::ClientCheckpoints => "client_checkpoints",
             _ => "other",
         }
     }
@@ -279,6 +412,15 @@ impl fmt::Display for Refusal {
             Self::ClientBytes => {
                 "this client's candidacies are at their limit of 128 MiB: use shorter values, or withdraw some"
             }
+            Self::Attributes => "a candidate's attributes may have at most 64 bytes",
+            Self::Checkpoint => "a checkpoint may have at most 4 KiB",
+            Self::Checkpoints => {
+                "the group is at its limit of 32,768 checkpoints: remove some of retired elections, as an administrator"
+            }
+            Self::ClientCheckpoints => {
+                "this client (by certificate name or address) is at its limit of 16,384 checkpoints: remove some of \
+                 retired elections, as an administrator"
+            }
         })
     }
 }
@@ -312,6 +454,11 @@ pub enum Effect {
     },
     /// An election has a new leader, or none.
     LeaderChanged {
+        /// The election.
+        election: String,
+    },
+    /// A waiting candidate has joined or left.
+    QueueChanged {
         /// The election.
         election: String,
     },

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::command::{CandidacyId, Command};
 use super::replica::Replica;
 use super::state::State;
-use crate::testing::state;
+use crate::testing::messages::upgraded_state as state;
 
 fn finish(work: impl Future) {
     let mut work = Box::pin(work);
@@ -40,12 +40,19 @@ fn live_with(state: State) {
         let election = format!("e{}", number % 2);
         let value = Bytes::new();
         apply(Command::SetValue { candidacy, change: 1, election: election.clone(), value: value.clone() });
+        apply(Command::SaveCheckpoint {
+            candidacy,
+            sequence: 2,
+            election: election.clone(),
+            value: value.clone(),
+        });
         apply(Command::Campaign { candidacy, floor: 1, election: election.clone(), id: "c".into(), value });
         apply(Command::Remove { candidacy, election: election.clone() });
         apply(Command::Withdraw { candidacy, floor: 2, election });
     }
     apply(Command::OpenSession { nonce: 1, ttl_ms: 1000 });
     apply(Command::ExpireSessions { sessions: vec![1, 2, 3, u64::MAX] });
+    apply(Command::RemoveCheckpoint { election: "e0".into(), token: Some(4) });
 }
 
 #[test]

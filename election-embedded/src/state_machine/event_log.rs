@@ -69,6 +69,7 @@ impl EventLog {
                 Effect::LeaderChanged { .. }
                     if (!involuntary || *elections > LINES_PER_SECOND)
                         && !tracing::enabled!(tracing::Level::DEBUG) => {}
+                Effect::QueueChanged { .. } => {}
                 Effect::ValueChanged { election } => tracing::debug!(election, "a value has changed"),
                 Effect::LeaderChanged { election } => match state.leader(election) {
                     Some(leader) => {

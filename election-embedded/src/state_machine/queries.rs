@@ -6,11 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::checkpoints::Save;
 use super::command::{CandidacyId, SessionId};
 use super::quotas::record_bytes;
 use super::state::{Queue, QueueEntry, State};
 
-/// The size of a page of candidates, in bytes. The last record may exceed it.
+/// The size of a page of candidates or leaders, in bytes. The last record may exceed it.
 const CANDIDATES_BYTES: usize = 1024 * 1024;
 /// How many of a session's candidacies are read under one lock, which takes about a millisecond.
 const CANDIDACY_BATCH: usize = 500;
@@ -94,6 +95,49 @@ impl State {
             fits
         };
         rest.map(|(_, entry)| &**entry).take_while(fits).cloned().collect()
+    }
+
+    /// A candidacy's attributes; empty if it has none.
+    pub(crate) fn attributes(&self, candidacy: CandidacyId) -> &str {
+        self.upgraded.as_ref().and_then(|upgraded| upgraded.attributes.get(&candidacy)).map_or("", |it| it)
+    }
+
+    /// One page of the leaders of the elections whose names begin with `prefix` and sort after `after`, and whether there
+    /// are more.
+    pub(crate) fn leaders(&self, prefix: &str, after: &str) -> (Vec<(String, LeaderRecord)>, bool) {
+        let from = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let names = self.elections.range::<str, _>((from, Bound::Unbounded)).map(|(name, _)| name);
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        for name in names.take_while(|name| name.starts_with(prefix)) {
+            let Some(leader) = self.leader(name) else { continue };
+            if bytes >= CANDIDATES_BYTES {
+                return (page, true);
+            }
+            bytes += name.len() + record_bytes(&leader.id, &leader.value);
+            page.push((name.to_string(), leader));
+        }
+        (page, false)
+    }
+
+    fn last_save(&self, election: &str) -> Option<&Save> {
+        self.upgraded.as_ref()?.checkpoints.get(election)
+    }
+
+    /// The token and the value of an election's checkpoint.
+    pub(crate) fn checkpoint(&self, election: &str) -> Option<(u64, Bytes)> {
+        self.last_save(election).map(|save| (save.token, save.value.clone()))
+    }
+
+    /// Whether the epoch was raised since the election's last save, or ever if it has none.
+    pub(crate) fn has_new_epoch(&self, election: &str) -> bool {
+        self.last_save(election).map_or(0, |save| save.epoch) < self.epoch()
+    }
+
+    /// Up to `limit` elections that have a checkpoint, and whose names sort after `after`.
+    pub(crate) fn checkpoints(&self, after: &str, limit: usize) -> Vec<String> {
+        let elections = self.upgraded.iter().flat_map(|upgraded| upgraded.checkpoints.elections(after));
+        elections.take(limit).map(str::to_owned).collect()
     }
 
     /// Up to `limit` elections whose names sort after `after`.

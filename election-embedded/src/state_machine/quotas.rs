@@ -1,4 +1,4 @@
-//! [`Quotas`]: limits on sessions and candidacies, for the cluster and for each client.
+//! [`Quotas`]: limits on sessions, candidacies and checkpoints, for the cluster and for each client.
 //!
 //! All members apply the same entries and therefore count alike, so they all refuse the same commands.
 
@@ -16,6 +16,8 @@ const BYTES: (usize, usize) = (256 * 1024 * 1024, 128 * 1024 * 1024);
 const RECORD_BYTES: usize = 128;
 /// Tombstones of withdrawn candidacies per cluster, and per client. A correct client has few: it raises its floor.
 const TOMBSTONES: (usize, usize) = (1_000_000, 100_000);
+/// Checkpoints per cluster, and per client. With the largest values they take 128 MiB.
+pub(super) const CHECKPOINTS: (usize, usize) = (32_768, 16_384);
 
 /// Identifies a client: the high bits of its sessions' nonces.
 pub(super) type Client = u64;
@@ -26,6 +28,7 @@ struct Usage {
     records: usize,
     bytes: usize,
     tombstones: usize,
+    checkpoints: usize,
 }
 
 /// The current usage.
@@ -75,6 +78,24 @@ impl Quotas {
             return Err(Refusal::ClientBytes);
         }
         Ok(())
+    }
+
+    pub(super) fn check_checkpoint(&self, client: Client) -> Result<(), Refusal> {
+        if self.all.checkpoints >= CHECKPOINTS.0 {
+            return Err(Refusal::Checkpoints);
+        }
+        if self.of(client).checkpoints >= CHECKPOINTS.1 {
+            return Err(Refusal::ClientCheckpoints);
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_checkpoint(&mut self, client: Client) {
+        self.change(client, |usage| usage.checkpoints += 1);
+    }
+
+    pub(super) fn drop_checkpoint(&mut self, client: Client) {
+        self.change(client, |usage| usage.checkpoints = usage.checkpoints.saturating_sub(1));
     }
 
     pub(super) fn has_room_for_tombstone(&self, client: Client) -> bool {

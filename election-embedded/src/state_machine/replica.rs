@@ -7,7 +7,7 @@ use election_core::clock::Instant;
 use futures::{Stream, StreamExt, stream};
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::command::{Command, Effect, Incarnation, NodeId, Outcome, SessionId};
+use super::command::{CandidacyId, Command, Effect, Incarnation, NodeId, Outcome, SessionId};
 use super::deadlines::Deadlines;
 use super::event_log::EventLog;
 use super::members::MemberState;
@@ -88,6 +88,7 @@ impl Replica {
                     Effect::Granted { .. }
                     | Effect::Deposed { .. }
                     | Effect::LeaderChanged { .. }
+                    | Effect::QueueChanged { .. }
                     | Effect::ValueChanged { .. } => {}
                 }
             }
@@ -234,6 +235,26 @@ impl Replica {
         inner.leading.as_ref()?;
         let view = View { at: inner.at(), leader: inner.state.leader(election) };
         Some(inner.watchers.watch_election(election, view))
+    }
+
+    /// Watches an election's queue. `None` if this node does not serve as group leader.
+    pub(crate) fn watch_queue(&self, election: &str) -> Option<watch::Receiver<()>> {
+        let mut inner = self.lock();
+        inner.leading.as_ref()?;
+        Some(inner.watchers.watch_queue(election))
+    }
+
+    /// Passes a request to yield to the watchers of the candidacy's session, if it is queued in this election.
+    pub(crate) fn deliver(&self, election: &str, to: CandidacyId, request: String) {
+        let inner = self.lock();
+        if inner.state.elections.get(election).is_some_and(|queue| queue.get(to).is_some()) {
+            inner.watchers.deliver(to, request);
+        }
+    }
+
+    /// See [`State::is_upgraded`].
+    pub fn is_upgraded(&self) -> bool {
+        self.lock().state.is_upgraded()
     }
 
     /// The numbers of sessions, elections and candidacies.

@@ -1,4 +1,4 @@
-//! The replicated state: sessions, elections and their queues.
+//! The replicated state: sessions, elections, their queues and their checkpoints.
 //!
 //! Applying an entry is a pure function of the state and the entry. It reads no clock and draws no random number, so
 //! members that apply the same log have the same state. Time enters only through entries: the group leader *proposes*
@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::checkpoints::{Checkpoints, Save};
 use super::command::{CandidacyId, Command, Effect, NodeId, Outcome, Refusal, SessionId};
 use super::members::MemberIds;
 
@@ -32,6 +33,10 @@ pub const MAX_EPOCH: u64 = (1 << (63 - INDEX_BITS)) - 1;
 /// The low bits of a session's nonce hold the digest of its key. The high bits identify its client.
 pub(crate) const KEY_BITS: u32 = 80;
 
+/// Begins the snapshot of an upgraded group. Version 1 expects a varint here, and this is none, so it cannot misread the
+/// rest.
+const UPGRADED: [u8; 10] = [0xff; 10];
+
 /// Sessions and elections.
 ///
 /// Sessions and queues are copy-on-write. A snapshot clones the state while renewals wait for the lock, so cloning must
@@ -51,6 +56,25 @@ pub struct State {
     /// Derived from the rest, so it is not in snapshots.
     #[serde(skip)]
     quotas: Quotas,
+    /// `None` until the group is upgraded. See [`Snapshot`] for its encoding.
+    #[serde(skip)]
+    pub(super) upgraded: Option<Upgraded>,
+}
+
+/// What protocol version 2 has added to the state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Upgraded {
+    /// Of the queued candidacies that have any.
+    pub(super) attributes: BTreeMap<CandidacyId, Arc<str>>,
+    pub(super) checkpoints: Checkpoints,
+}
+
+/// The encoding of a state. Until the group is upgraded, members of version 1 can read it.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Snapshot<'a> {
+    Version1(&'a State),
+    Version2([u8; UPGRADED.len()], &'a Upgraded, &'a State),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,15 +179,38 @@ impl Queue {
 impl State {
     /// Encodes a snapshot.
     pub fn encode(&self) -> postcard::Result<Vec<u8>> {
-        postcard::to_stdvec(self)
+        postcard::to_stdvec(&self.snapshot())
+    }
+
+    /// What [`encode`](Self::encode) encodes.
+    pub fn snapshot(&self) -> impl Serialize {
+        match &self.upgraded {
+            None => Snapshot::Version1(self),
+            Some(upgraded) => Snapshot::Version2(UPGRADED, upgraded, self),
+        }
+    }
+
+    /// Whether a member of protocol version 1 cannot read this snapshot.
+    pub fn needs_upgrade(snapshot: &[u8]) -> bool {
+        snapshot.starts_with(&UPGRADED)
+    }
+
+    /// Whether the log has had an entry that members of protocol version 1 cannot read.
+    pub fn is_upgraded(&self) -> bool {
+        self.upgraded.is_some()
     }
 
     /// Decodes a snapshot.
     pub fn decode(snapshot: &[u8]) -> postcard::Result<Self> {
-        let (mut state, rest) = postcard::take_from_bytes::<Self>(snapshot)?;
+        let (upgraded, rest) = match snapshot.strip_prefix(&UPGRADED) {
+            Some(rest) => postcard::take_from_bytes::<Upgraded>(rest).map(|(it, rest)| (Some(it), rest))?,
+            None => (None, snapshot),
+        };
+        let (mut state, rest) = postcard::take_from_bytes::<Self>(rest)?;
         if !rest.is_empty() {
             return Err(postcard::Error::DeserializeBadEncoding);
         }
+        state.upgraded = upgraded.inspect(|upgraded| upgraded.checkpoints.charge(&mut state.quotas));
         for session in state.sessions.values() {
             state.quotas.add_session(session.client());
             state.quotas.add_tombstones(session.client(), session.tombstones.len());
@@ -194,6 +241,9 @@ impl State {
 
     /// Applies the log entry at `index`, which must grow from call to call. Appends the changes to `effects`.
     pub fn apply(&mut self, index: u64, command: &Command, effects: &mut Vec<Effect>) -> Outcome {
+        if command.needs_upgrade() {
+            self.upgraded.get_or_insert_default();
+        }
         if let Err(refusal) = command.check() {
             return Outcome::Refused(refusal);
         }
@@ -238,7 +288,50 @@ impl State {
                 self.epoch = self.epoch.max(*epoch);
                 Outcome::Nothing
             }
+            Command::Upgrade => Outcome::Nothing,
+            Command::CampaignWithAttributes { candidacy, floor, election, id, value, attributes } => {
+                let outcome = self.campaign(position, *candidacy, *floor, election, id, value, effects);
+                // A retry changes nothing.
+                if matches!(outcome, Outcome::Queued { position: queued, .. } if queued == position) {
+                    self.upgraded
+                        .get_or_insert_default()
+                        .attributes
+                        .insert(*candidacy, attributes.as_str().into());
+                }
+                outcome
+            }
+            Command::SaveCheckpoint { candidacy, sequence, election, value } => {
+                self.save_checkpoint(*candidacy, *sequence, election, value)
+            }
+            Command::RemoveCheckpoint { election, token } => self.remove_checkpoint(election, *token),
         }
+    }
+
+    fn save_checkpoint(
+        &mut self,
+        candidacy: CandidacyId,
+        sequence: u64,
+        election: &str,
+        value: &Bytes,
+    ) -> Outcome {
+        // The candidacy of an ended session may still be queued, but no longer leads.
+        let session = self.sessions.get(&candidacy.session);
+        let token = self.elections.get(election).and_then(|queue| queue.get(candidacy)?.token);
+        let (Some(session), Some(token)) = (session, token) else { return Outcome::Absent };
+        let save =
+            Save { token, sequence, epoch: self.epoch, client: session.client(), value: value.clone() };
+        let checkpoints = &mut self.upgraded.get_or_insert_default().checkpoints;
+        checkpoints.save(election, save, &mut self.quotas).map_or_else(Outcome::Refused, |()| Outcome::Saved)
+    }
+
+    fn remove_checkpoint(&mut self, election: &str, token: Option<u64>) -> Outcome {
+        let checkpoints = &mut self.upgraded.get_or_insert_default().checkpoints;
+        let is_another = checkpoints.get(election).is_some_and(|save| Some(save.token) != token);
+        if is_another || self.elections.contains_key(election) {
+            return Outcome::InUse;
+        }
+        checkpoints.remove(election, &mut self.quotas);
+        Outcome::Removed
     }
 
     fn open(&mut self, position: u64, nonce: u128, ttl_ms: u64, effects: &mut Vec<Effect>) -> Outcome {
@@ -341,6 +434,9 @@ impl State {
         let entry = QueueEntry { position, candidacy, id, value, token: None, change: 0 };
         Arc::make_mut(self.elections.entry(name).or_default()).push(entry);
         let leads = self.grant(position, election, effects) == Some(candidacy);
+        if !leads {
+            effects.push(Effect::QueueChanged { election: election.to_owned() });
+        }
         Outcome::Queued { position, token: leads.then_some(position) }
     }
 
@@ -423,8 +519,13 @@ impl State {
         let ended = self.ended.get(&candidacy.session).map(|session| session.client());
         let client = session.map(|session| session.client()).or(ended);
         self.quotas.drop_record(client.unwrap_or(0), &entry.id, &entry.value);
+        if let Some(upgraded) = &mut self.upgraded {
+            upgraded.attributes.remove(&candidacy);
+        }
         if was_first {
             self.grant(position, election, effects);
+        } else {
+            effects.push(Effect::QueueChanged { election: election.to_owned() });
         }
         true
     }

@@ -208,13 +208,52 @@ fn a_higher_epoch_makes_tokens_grow() {
 }
 
 #[test]
-fn withdrawing_a_waiter_has_no_effects() {
+fn withdrawing_a_waiter_changes_only_the_queue() {
     let mut machine = Machine::default();
     let session = machine.open();
     machine.campaign(session, 0, "e");
     machine.campaign(session, 1, "e");
     assert_eq!(machine.withdraw(session, 1, "e"), Outcome::Removed);
-    assert!(machine.effects.is_empty());
+    assert_eq!(machine.effects, [Effect::QueueChanged { election: "e".into() }]);
+}
+
+#[test]
+fn attributes_last_as_long_as_their_candidacy() {
+    let mut machine = Machine::default();
+    let session = machine.open();
+    let candidacy = CandidacyId { session, number: 0 };
+    let with = |attributes: &str| Command::CampaignWithAttributes {
+        candidacy,
+        floor: 0,
+        election: "e".into(),
+        id: "c".into(),
+        value: Bytes::new(),
+        attributes: attributes.into(),
+    };
+    assert_eq!(machine.apply(with(&"x".repeat(65))), Outcome::Refused(Refusal::Attributes));
+    machine.apply(with("p=1"));
+    assert_eq!(machine.state.attributes(candidacy), "p=1");
+    machine.apply(Command::CloseSession { session });
+    machine.apply(with("p=1"));
+    assert_eq!(machine.state.attributes(candidacy), "");
+}
+
+#[test]
+fn leaders_are_listed_by_prefix_in_pages() {
+    let mut machine = Machine::default();
+    let session = machine.open();
+    let names: Vec<String> = (0..20).map(|number| format!("s.{number:02}")).collect();
+    for (number, election) in (0..).zip(names.iter().map(String::as_str).chain(["r", "t"])) {
+        machine.campaign(session, number, election);
+        let candidacy = CandidacyId { session, number };
+        let value = vec![0; election_core::MAX_VALUE_BYTES].into();
+        machine.apply(Command::SetValue { candidacy, change: 1, election: election.into(), value });
+    }
+    let (first, more) = machine.state.leaders("s.", "");
+    assert!(more);
+    let (second, more) = machine.state.leaders("s.", &first.last().unwrap().0);
+    assert!(!more);
+    assert_eq!(first.into_iter().chain(second).map(|(name, _)| name).collect::<Vec<_>>(), names);
 }
 
 #[test]
@@ -374,6 +413,14 @@ fn any_command() -> impl Strategy<Value = Command> {
         2 => (candidacy(), 0..4u64, election(), 0..3usize).prop_map(|(candidacy, change, election, size)| {
             Command::SetValue { candidacy, change, election, value: vec![0; size].into() }
         }),
+        2 => (candidacy(), election()).prop_map(|(candidacy, election)| Command::CampaignWithAttributes {
+            candidacy, floor: 0, election, id: "c".into(), value: Bytes::new(), attributes: "p=1".into(),
+        }),
+        2 => (candidacy(), 1..4u64, election()).prop_map(|(candidacy, sequence, election)| {
+            Command::SaveCheckpoint { candidacy, sequence, election, value: vec![0].into() }
+        }),
+        1 => (election(), prop::option::of(1..12u64))
+            .prop_map(|(election, token)| Command::RemoveCheckpoint { election, token }),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! [`Watchers`] of sessions and elections. Only the group leader has any.
+//! [`Watchers`] of sessions, elections and queues. Only the group leader has any.
 
 use std::collections::HashMap;
 
@@ -37,6 +37,13 @@ pub enum SessionEvent {
     },
     /// The session is gone. The last item.
     Gone,
+    /// A request to yield. It is not in the log, and only `Request::WatchSessionAndMailbox` yields it.
+    Request {
+        /// The number of the candidacy within the session.
+        number: u64,
+        /// Opaque to the group.
+        request: String,
+    },
 }
 
 impl SessionEvent {
@@ -44,7 +51,7 @@ impl SessionEvent {
     pub(crate) fn at(&self) -> Option<u64> {
         match self {
             Self::State { at, .. } | Self::Granted { token: at, .. } => Some(*at),
-            Self::Deposed { .. } | Self::Gone => None,
+            Self::Deposed { .. } | Self::Gone | Self::Request { .. } => None,
         }
     }
 }
@@ -58,18 +65,62 @@ pub struct View {
     pub leader: Option<LeaderRecord>,
 }
 
-/// The watchers of sessions and of elections.
+/// The watchers of sessions, of elections' leaders and of their queues.
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
     sessions: HashMap<SessionId, Vec<mpsc::Sender<SessionEvent>>>,
-    /// A `watch` channel keeps only the latest state, so a slow observer costs no memory.
-    elections: HashMap<String, watch::Sender<View>>,
-    /// The size of `elections` at which unwatched entries are next swept.
+    elections: Channels<View>,
+    queues: Channels<()>,
+}
+
+/// A `watch` channel for each watched election. It keeps only the latest state, so a slow observer costs no memory.
+#[derive(Debug)]
+struct Channels<T> {
+    senders: HashMap<String, watch::Sender<T>>,
+    /// The size of `senders` at which unwatched entries are next swept.
     sweep_at: usize,
 }
 
-/// The lower bound of [`Watchers::sweep_at`].
+/// The lower bound of [`Channels::sweep_at`].
 const MIN_SWEEP_SIZE: usize = 64;
+
+impl<T> Default for Channels<T> {
+    fn default() -> Self {
+        Self { senders: HashMap::new(), sweep_at: 0 }
+    }
+}
+
+impl<T> Channels<T> {
+    fn subscribe(&mut self, election: &str, current: T) -> watch::Receiver<T> {
+        if let Some(sender) = self.senders.get(election) {
+            // Store the newer log position for the new subscriber, without waking the existing ones: they have already
+            // been told of this state.
+            sender.send_if_modified(|known| {
+                *known = current;
+                false
+            });
+            return sender.subscribe();
+        }
+        // `announce` removes unwatched entries only when their election changes. Sweep the rest whenever the map has
+        // doubled, which is amortised O(1).
+        if self.senders.len() >= self.sweep_at {
+            self.senders.retain(|_, sender| sender.receiver_count() > 0);
+            self.sweep_at = MIN_SWEEP_SIZE.max(self.senders.len() * 2);
+        }
+        let (sender, receiver) = watch::channel(current);
+        self.senders.insert(election.to_owned(), sender);
+        receiver
+    }
+
+    fn announce(&mut self, election: &str, current: impl FnOnce() -> T) {
+        let Some(sender) = self.senders.get(election) else { return };
+        if sender.receiver_count() == 0 {
+            self.senders.remove(election);
+        } else {
+            sender.send_replace(current());
+        }
+    }
+}
 
 impl Watchers {
     /// Watches a session's future events.
@@ -88,24 +139,21 @@ impl Watchers {
 
     /// Watches an election whose current state is `view`.
     pub(super) fn watch_election(&mut self, election: &str, view: View) -> watch::Receiver<View> {
-        if let Some(views) = self.elections.get(election) {
-            // Store the newer log position for the new subscriber, without waking the existing ones: they have already
-            // been told of this leader.
-            views.send_if_modified(|known| {
-                *known = view;
-                false
-            });
-            return views.subscribe();
+        self.elections.subscribe(election, view)
+    }
+
+    pub(super) fn watch_queue(&mut self, election: &str) -> watch::Receiver<()> {
+        self.queues.subscribe(election, ())
+    }
+
+    /// Passes on a request to yield. It is dropped if the watcher lags, so that other clients cannot crowd out a grant.
+    pub(super) fn deliver(&self, to: CandidacyId, request: String) {
+        let event = SessionEvent::Request { number: to.number, request };
+        for watcher in self.sessions.get(&to.session).into_iter().flatten() {
+            if watcher.capacity() > BACKLOG / 2 {
+                watcher.try_send(event.clone()).ok();
+            }
         }
-        // `announce` removes unwatched entries only when their election changes. Sweep the rest whenever the map has
-        // doubled, which is amortised O(1).
-        if self.elections.len() >= self.sweep_at {
-            self.elections.retain(|_, views| views.receiver_count() > 0);
-            self.sweep_at = MIN_SWEEP_SIZE.max(self.elections.len() * 2);
-        }
-        let (views, receiver) = watch::channel(view);
-        self.elections.insert(election.to_owned(), views);
-        receiver
     }
 
     /// Notifies the watchers of the effects of the entry at log position `at`.
@@ -124,8 +172,10 @@ impl Watchers {
                     self.send(*session, &SessionEvent::Deposed { number: *number });
                 }
                 Effect::LeaderChanged { election } | Effect::ValueChanged { election } => {
-                    self.announce(at, election, state);
+                    self.elections.announce(election, || View { at, leader: state.leader(election) });
+                    self.queues.announce(election, || ());
                 }
+                Effect::QueueChanged { election } => self.queues.announce(election, || ()),
             }
         }
     }
@@ -136,24 +186,14 @@ impl Watchers {
         }
     }
 
-    fn announce(&mut self, at: u64, election: &str, state: &State) {
-        let Some(views) = self.elections.get(election) else { return };
-        if views.receiver_count() == 0 {
-            self.elections.remove(election);
-        } else {
-            views.send_replace(View { at, leader: state.leader(election) });
-        }
-    }
-
     /// The number of election watchers.
     pub(super) fn observers(&self) -> usize {
-        self.elections.values().map(watch::Sender::receiver_count).sum()
+        self.elections.senders.values().map(watch::Sender::receiver_count).sum()
     }
 
     /// Ends all streams, because this node is no longer the group leader and its state may be stale.
     pub(super) fn clear(&mut self) {
-        self.sessions.clear();
-        self.elections.clear();
+        *self = Self::default();
     }
 }
 
@@ -168,9 +208,9 @@ mod tests {
         let kept = watchers.watch_election("kept", view.clone());
         for i in 0..10 * MIN_SWEEP_SIZE {
             drop(watchers.watch_election(&format!("e{i}"), view.clone()));
-            assert!(watchers.elections.len() <= MIN_SWEEP_SIZE);
+            assert!(watchers.elections.senders.len() <= MIN_SWEEP_SIZE);
         }
-        assert!(watchers.elections.contains_key("kept"));
+        assert!(watchers.elections.senders.contains_key("kept"));
         drop(kept);
     }
 
@@ -181,6 +221,16 @@ mod tests {
         let later = watchers.watch_election("e", View { at: 9, leader: None });
         assert_eq!(later.borrow().at, 9);
         assert!(!first.has_changed().unwrap());
+    }
+
+    #[test]
+    fn a_flood_of_requests_to_yield_does_not_end_a_watch() {
+        let mut watchers = Watchers::default();
+        let mut events = watchers.watch_session(7);
+        (0..2 * BACKLOG)
+            .for_each(|_| watchers.deliver(CandidacyId { session: 7, number: 0 }, "yield".into()));
+        watchers.send(7, &SessionEvent::Gone);
+        assert_eq!(std::iter::from_fn(|| events.try_recv().ok()).last(), Some(SessionEvent::Gone));
     }
 
     #[test]

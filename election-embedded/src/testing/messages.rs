@@ -58,6 +58,31 @@ pub fn state_with_members() -> State {
     state
 }
 
+/// The same, with a checkpoint and attributes.
+pub fn upgraded_state() -> State {
+    let mut state = state();
+    let candidacy = CandidacyId { session: 1, number: 0 };
+    let value = Bytes::from_static(b"saved");
+    state.apply(
+        50,
+        &Command::SaveCheckpoint { candidacy, sequence: 1, election: text("e0"), value },
+        &mut Vec::new(),
+    );
+    state.apply(51, &campaign_with_attributes(CandidacyId { session: 1, number: 9 }), &mut Vec::new());
+    state
+}
+
+pub fn campaign_with_attributes(candidacy: CandidacyId) -> Command {
+    Command::CampaignWithAttributes {
+        candidacy,
+        floor: 1,
+        election: text("billing"),
+        id: text("worker-1"),
+        value: Bytes::from_static(b"10.0.0.1:80"),
+        attributes: text("p=7"),
+    }
+}
+
 pub fn commands() -> Vec<Command> {
     let candidacy = CANDIDACY;
     let election = text("billing");
@@ -76,7 +101,21 @@ pub fn commands() -> Vec<Command> {
         Command::Remove { candidacy, election: election.clone() },
         Command::Enroll { node: 4, incarnation: u128::MAX / 9 },
         Command::RaiseEpoch { epoch: 2 },
-        Command::SetValue { candidacy, change: 3, election, value: Bytes::from_static(b"10.0.0.2:80") },
+        Command::SetValue {
+            candidacy,
+            change: 3,
+            election: election.clone(),
+            value: Bytes::from_static(b"10.0.0.2:80"),
+        },
+        Command::Upgrade,
+        campaign_with_attributes(candidacy),
+        Command::SaveCheckpoint {
+            candidacy,
+            sequence: 3,
+            election: election.clone(),
+            value: Bytes::from_static(b"saved"),
+        },
+        Command::RemoveCheckpoint { election, token: Some(299) },
     ]
 }
 
@@ -102,7 +141,14 @@ pub fn requests() -> Vec<Request> {
         Request::Confirm,
         Request::WatchMembers,
         Request::Elections { after: election.clone() },
-        Request::Candidates { election, after: 300 },
+        Request::Candidates { election: election.clone(), after: 300 },
+        Request::WatchSessionAndMailbox { session, key },
+        Request::Queue { election: election.clone(), after: 300 },
+        Request::WatchQueue { election: election.clone() },
+        Request::Leaders { prefix: text("b"), after: election.clone() },
+        Request::Checkpoint { election: election.clone() },
+        Request::Checkpoints { after: election.clone() },
+        Request::Send { election, to: CANDIDACY, request: text("yield") },
     ];
     requests.extend(changes().into_iter().map(Request::ChangeMembership));
     requests.extend(commands().into_iter().map(|command| Request::Write { key, command }));
@@ -160,6 +206,10 @@ pub fn refusals() -> Vec<Refusal> {
         Refusal::ClientBytes,
         Refusal::IdTaken,
         Refusal::IdRemoved,
+        Refusal::Attributes,
+        Refusal::Checkpoint,
+        Refusal::Checkpoints,
+        Refusal::ClientCheckpoints,
     ]
 }
 
@@ -173,6 +223,8 @@ pub fn outcomes() -> Vec<Outcome> {
         Outcome::Absent,
         Outcome::NoSession,
         Outcome::Enrolled,
+        Outcome::Saved,
+        Outcome::InUse,
     ];
     outcomes.extend(refusals().into_iter().map(Outcome::Refused));
     outcomes
@@ -230,7 +282,14 @@ pub fn responses() -> Vec<Response> {
         Response::Confirmed(301),
         Response::Members(vec![member()]),
         Response::Elections(vec![election]),
-        Response::Candidates(vec![entry]),
+        Response::Candidates(vec![entry.clone()]),
+        Response::Queue(vec![(entry, text("p=7"))]),
+        Response::Leaders {
+            page: Vec::from_iter(view().leader.map(|leader| (text("billing"), leader))),
+            more: true,
+        },
+        Response::Checkpoint { saved: Some((299, Bytes::from_static(b"saved"))), may_be_stale: true },
+        Response::Checkpoints(vec![text("billing")]),
     ];
     responses.extend(outcomes().into_iter().map(|outcome| Response::Written { position: 303, outcome }));
     responses
@@ -249,6 +308,8 @@ pub fn failures() -> Vec<Failure> {
         Failure::ChangeNotPossibleNow { why: text("because") },
         Failure::InvalidChange { why: text("because") },
         Failure::Removed(HandshakeError::Removed { id: 2, free: 5 }),
+        Failure::Outdated { node: 2 },
+        Failure::VersionUnknown { node: 2 },
     ]
 }
 
@@ -258,12 +319,13 @@ pub fn session_events() -> Vec<SessionEvent> {
         SessionEvent::Granted { number: 1, token: 8 },
         SessionEvent::Deposed { number: 1 },
         SessionEvent::Gone,
+        SessionEvent::Request { number: 1, request: text("yield") },
     ]
 }
 
 pub fn items() -> Vec<Item> {
     let session = session_events().into_iter().map(Item::Session);
-    session.chain([Item::View(view()), Item::Members(vec![member()])]).collect()
+    session.chain([Item::View(view()), Item::Members(vec![member()]), Item::QueueChanged]).collect()
 }
 
 pub fn downs() -> Vec<ServerMessage> {

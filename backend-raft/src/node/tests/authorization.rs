@@ -32,6 +32,11 @@ async fn internal_commands_are_refused_from_clients() {
     let remove = Command::Remove { candidacy, election: "e".into() };
     assert!(matches!(write(&node, 1, remove.clone()).await, Err(Failure::Forbidden { .. })));
     assert_eq!(administer(remove).await.unwrap(), Outcome::Absent);
+    for command in [Command::Upgrade, Command::RemoveCheckpoint { election: "e".into(), token: None }] {
+        assert!(matches!(write(&node, 1, command).await, Err(Failure::Forbidden { .. })));
+    }
+    let save = Command::SaveCheckpoint { candidacy, sequence: 1, election: "e".into(), value: "x".into() };
+    assert!(matches!(administer(save).await, Err(Failure::Forbidden { .. })));
     let name = Request::Observe { election: "x".repeat(1000) };
     assert!(matches!(node.service.clone().call(name).await, Answer::Once(Err(Failure::Forbidden { .. }))));
     node.shutdown().await;
@@ -46,7 +51,10 @@ async fn a_session_accepts_only_its_own_key() {
     let other = SessionKey::of(2);
     let withdraw =
         Command::Withdraw { candidacy: CandidacyId { session, number: 0 }, floor: 0, election: "e".into() };
-    for command in [campaign(session, 1), withdraw.clone(), Command::CloseSession { session }] {
+    let candidacy = CandidacyId { session, number: 0 };
+    let save = Command::SaveCheckpoint { candidacy, sequence: 1, election: "e".into(), value: "x".into() };
+    let join = election_embedded::testing::messages::campaign_with_attributes(candidacy);
+    for command in [campaign(session, 1), join, save, withdraw.clone(), Command::CloseSession { session }] {
         let refused = write(&node, 2, command.clone()).await;
         assert!(matches!(refused, Err(Failure::Forbidden { .. })), "{command}: {refused:?}");
     }
@@ -56,6 +64,8 @@ async fn a_session_accepts_only_its_own_key() {
     let watch = |key| node.service.clone().call(Request::WatchSession { session, key });
     assert!(matches!(watch(other).await, Answer::Once(Err(Failure::Forbidden { .. }))));
     assert!(matches!(watch(own).await, Answer::Stream(_)));
+    let mailbox = node.service.clone().call(Request::WatchSessionAndMailbox { session, key: other }).await;
+    assert!(matches!(mailbox, Answer::Once(Err(Failure::Forbidden { .. }))));
     // A request for an unknown session writes nothing to the log, whatever its key.
     for (command, expected) in [
         (campaign(session + 100, 0), Outcome::NoSession),
@@ -103,7 +113,7 @@ async fn a_candidacy_with_an_invalid_name_is_refused() {
         id: id.into(),
         value: Default::default(),
     };
-    for (election, id) in [("a b", "c"), (".e", "c"), ("e", "\u{1b}[2J")] {
+    for (election, id) in [("a b", "c"), ("..e", "c"), ("e", "\u{1b}[2J")] {
         let refused = write(&node, 1, named(election, id)).await.unwrap();
         assert_eq!(refused, Outcome::Refused(Refusal::Name), "{election:?} {id:?}");
     }

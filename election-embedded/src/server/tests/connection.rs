@@ -70,7 +70,7 @@ async fn a_rejected_client_learns_the_reason() {
         rejected(Hello { cluster: "wrong".into(), ..hello() }).await,
         "the node belongs to cluster \"right\", not \"wrong\": correct the address or the cluster name"
     );
-    let error = rejected(Hello { version: hello().version + 1, ..hello() }).await;
+    let error = rejected(Hello { version: crate::network::protocol::VERSION + 1, ..hello() }).await;
     assert!(error.contains("version"), "{error}");
 }
 

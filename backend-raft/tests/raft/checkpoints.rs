@@ -1,0 +1,64 @@
+//! Checkpoints through snapshots, restarts and epochs, and who may remove one.
+
+use std::time::Duration;
+
+use election_core::{Checkpoint, Coordinator, Kind};
+use election_raft::RaftCoordinator;
+
+use crate::common::{Cluster, eventually, secured, win};
+
+const TTL: Duration = Duration::from_secs(60);
+
+async fn read(client: &RaftCoordinator, election: &str) -> Checkpoint {
+    eventually("a checkpoint", async || client.checkpoint(election).await.ok()).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_checkpoint_survives_snapshots_and_restarts_and_may_be_stale_in_a_new_epoch() {
+    let mut cluster = Cluster::start("profile=wan&snapshot_every=20&keep_entries=5");
+    let client = cluster.client(TTL).await;
+    assert_eq!(read(&client, "e").await, Checkpoint::default(), "a first group has forgotten nothing");
+    let lagging = cluster.follower();
+    cluster.kill(lagging);
+    let leadership = win(&client, "e").await;
+    leadership.save_checkpoint("invoice 7").await.unwrap();
+    let saved = Checkpoint::new("invoice 7", leadership.token());
+    leadership.resign().await.unwrap();
+    let other = win(&client, "other").await;
+    for _ in 0..60 {
+        other.save_checkpoint("more entries").await.unwrap();
+    }
+    cluster.start_node(lagging);
+    cluster.node(lagging).logs("a snapshot is on disk").await;
+
+    (1..=3).for_each(|id| cluster.kill(id));
+    (1..=3).for_each(|id| cluster.start_node(id));
+    assert_eq!(read(&client, "e").await, saved);
+
+    (1..=3).for_each(|id| cluster.kill(id));
+    cluster.add_parameter("epoch=1");
+    (1..=3).for_each(|id| cluster.start_node(id));
+    assert_eq!(read(&client, "e").await, saved.stale_if(true));
+    assert_eq!(read(&client, "unused").await, Checkpoint::default().stale_if(true));
+    let next = win(&client, "e").await;
+    next.save_checkpoint("invoice 8").await.unwrap();
+    assert_eq!(next.load_checkpoint().await.unwrap(), Checkpoint::new("invoice 8", next.token()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_reads_and_saves_a_checkpoint_and_only_an_administrator_removes_it() {
+    let cluster = Cluster::start_secure("profile=wan");
+    let client = cluster.client(TTL).await;
+    let leadership = win(&client, "e").await;
+    leadership.save_checkpoint("saved").await.unwrap();
+    leadership.resign().await.unwrap();
+    let refused = client.remove_checkpoint("e").await.unwrap_err();
+    assert_eq!(refused.kind(), Kind::PermissionDenied, "{refused}");
+    assert!(refused.to_string().contains("an administrator's"), "{refused}");
+    assert_eq!(read(&client, "e").await.value, "saved");
+
+    let files = cluster.authority().admin("ops", "election");
+    let admin = RaftCoordinator::connect(secured(cluster.client_config(), &files)).await.unwrap();
+    admin.remove_checkpoint("e").await.unwrap();
+    assert_eq!(read(&client, "e").await, Checkpoint::default());
+}

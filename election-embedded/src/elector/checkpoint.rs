@@ -1,0 +1,56 @@
+//! Reads and removes checkpoints. A save is a request of the leader's [`Record`](super::campaign::Record).
+
+use std::time::Duration;
+
+use election_core::{Checkpoint, ElectionName, FencingToken, Operation, Result};
+
+use crate::error;
+use crate::network::{ClusterClient, Request, Response};
+use crate::state_machine::{Command, Outcome};
+
+async fn call(group: &ClusterClient, request: Request, timeout: Duration) -> Result<Response> {
+    group.call(request, timeout).await.map_err(|failed| error::group(&failed, Operation::Checkpoint))
+}
+
+pub(super) async fn read(
+    group: &ClusterClient,
+    election: &ElectionName,
+    timeout: Duration,
+) -> Result<Checkpoint> {
+    match call(group, Request::Checkpoint { election: election.as_str().into() }, timeout).await? {
+        Response::Checkpoint { saved, may_be_stale } => {
+            let saved = saved.map(|(token, value)| Checkpoint::new(value, FencingToken::new(token)));
+            Ok(saved.unwrap_or_default().stale_if(may_be_stale))
+        }
+        other => Err(error::unexpected(Operation::Checkpoint, other)),
+    }
+}
+
+/// The elections that have a checkpoint. Each page may take up to `timeout`.
+pub(super) async fn list(group: &ClusterClient, timeout: Duration) -> Result<Vec<ElectionName>> {
+    let mut names: Vec<String> = Vec::new();
+    loop {
+        let after = names.last().cloned().unwrap_or_default();
+        match call(group, Request::Checkpoints { after }, timeout).await? {
+            Response::Checkpoints(page) if page.is_empty() => break,
+            Response::Checkpoints(page) => names.extend(page),
+            other => return Err(error::unexpected(Operation::Checkpoint, other)),
+        }
+    }
+    Ok(names.iter().filter_map(|name| ElectionName::new(name).ok()).collect())
+}
+
+/// False if the election has candidates, or has had a leader that saved since the call began.
+pub(super) async fn remove(
+    group: &ClusterClient,
+    election: &ElectionName,
+    timeout: Duration,
+) -> Result<bool> {
+    let token = read(group, election, timeout).await?.token.map(FencingToken::get);
+    let command = Command::RemoveCheckpoint { election: election.as_str().into(), token };
+    match call(group, Request::Administer(command), timeout).await? {
+        Response::Written { outcome: Outcome::Removed, .. } => Ok(true),
+        Response::Written { outcome: Outcome::InUse, .. } => Ok(false),
+        other => Err(error::unexpected(Operation::Checkpoint, other)),
+    }
+}
