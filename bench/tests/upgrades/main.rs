@@ -9,8 +9,9 @@ use anyhow::{Context, Result, ensure};
 use bench::clock;
 use bench::driver_process::Driver;
 use bench::environment::{Environment, Setting, is_available};
+use election_core::{Candidate, Coordinator, Kind};
 use serde_json::Value;
-use testkit::Backend;
+use testkit::{Backend, until};
 
 /// Long enough to join the queue, and for a wrongly elected candidate to report it.
 const A_WHILE: Duration = Duration::from_millis(500);
@@ -119,7 +120,23 @@ async fn two_builds_contend_on_zookeeper() -> Result<()> {
     contend(&environment, drivers).await
 }
 
-/// Upgrades member by member, while clients of both builds pass the leadership back and forth.
+/// Saves a checkpoint, and returns the error if that fails for good.
+async fn save(client: &dyn Coordinator) -> Result<Option<String>> {
+    let attempt = async || {
+        let leadership = client.elector("saving")?.campaign(Candidate::new("c")?.with_priority(1)).await?;
+        leadership.save_checkpoint("saved").await
+    };
+    until("a save or its refusal", TTL * 10, || async {
+        Ok(match attempt().await {
+            Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => None,
+            saved => Some(saved.err().map(|error| error.to_string())),
+        })
+    })
+    .await
+}
+
+/// Upgrades member by member, while clients of both builds pass the leadership back and forth. Checkpoints work only
+/// after the last member.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_raft_group_is_upgraded_while_elections_go_on() -> Result<()> {
     let Some((environment, [earlier, present])) = start(Backend::Raft, 3).await? else { return Ok(()) };
@@ -135,7 +152,11 @@ async fn a_raft_group_is_upgraded_while_elections_go_on() -> Result<()> {
     let mut next = Build::start(&environment, present, "present").await?;
     leader.campaign().await?;
     leader.leads(&mut next, 0, &mut last).await?;
+    let client = environment.remote().await?;
     for i in 0..members.len() {
+        let refusal =
+            save(&*client).await?.context("an earlier member has got an entry that it cannot read")?;
+        ensure!(refusal.contains("upgrade all members"), "{refusal}");
         next.campaign().await?;
         members.remove(i).end().await?;
         members.insert(i, member(present, i)?);
@@ -143,6 +164,7 @@ async fn a_raft_group_is_upgraded_while_elections_go_on() -> Result<()> {
         leader.resign_to(&mut next, &mut last).await?;
         std::mem::swap(&mut leader, &mut next);
     }
+    until("the upgrade", TTL * 10, || async { Ok(save(&*client).await?.is_none().then_some(())) }).await?;
     leader.candidate.end().await?;
     drop(next);
     contend(&environment, [earlier, present]).await
