@@ -3,6 +3,8 @@
 //! Its data is the line `<format> <token>`, and then the value. A znode without data counts as never saved, so an
 //! administrator can create it beforehand, with an ACL of its own.
 
+use std::sync::OnceLock;
+
 use election_core::backend::Mutex;
 use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
 use zookeeper_client as zk;
@@ -62,7 +64,7 @@ impl<'a> CheckpointNode<'a> {
             // Forgotten until the response has come.
             let last = std::mem::take(&mut *seen.lock());
             let version = match last {
-                Seen::Nothing => self.version().await?,
+                Seen::Nothing => self.stat().await?.map(|stat| stat.version),
                 Seen::Absent => None,
                 Seen::Version(version) => Some(version),
             };
@@ -87,19 +89,23 @@ impl<'a> CheckpointNode<'a> {
         }
     }
 
-    /// Deletes it, unless the election with the znode `election` has candidates.
-    pub(crate) async fn remove(&self, election: &str) -> Result<bool> {
+    /// Deletes it, unless the election with the znode `election` has candidates, or one has saved since the removal began.
+    ///
+    /// All attempts of one removal share `first_seen`, the zxid of the save that it is meant to delete.
+    pub(crate) async fn remove(&self, election: &str, first_seen: &OnceLock<Option<i64>>) -> Result<bool> {
         let client = &self.session.client;
         self.session.catch_up(Operation::Checkpoint).await?;
         loop {
-            let version = self.version().await?;
+            let saved = self.stat().await?;
+            let meant = *first_seen.get_or_init(|| saved.map(|stat| stat.mzxid));
             let before_listing = client.check_stat(election).await;
             let before_listing = before_listing.map_err(|error| ClientError(Operation::Checkpoint, error))?;
             if !listing::queue(self.session, election).await?.is_empty() {
                 return Ok(false);
             }
-            if version.is_none() {
-                return Ok(true);
+            let Some(saved) = saved else { return Ok(true) };
+            if Some(saved.mzxid) != meant {
+                return Ok(false);
             }
             // Each join writes to the election's znode, so this fails if a candidate has joined since the listing.
             let removed = async {
@@ -115,7 +121,7 @@ impl<'a> CheckpointNode<'a> {
                     )?;
                     write.add_delete(election, None)?;
                 }
-                write.add_delete(&self.path, version)?;
+                write.add_delete(&self.path, Some(saved.version))?;
                 write.commit().await.map_err(zk::Error::from)
             };
             match removed.await {
@@ -126,10 +132,9 @@ impl<'a> CheckpointNode<'a> {
         }
     }
 
-    /// The version at our server, which may lag. `None` if the znode is absent.
-    async fn version(&self) -> Result<Option<i32>> {
-        let stat = self.session.client.check_stat(&self.path).await.map_err(|error| self.failed(error))?;
-        Ok(stat.map(|stat| stat.version))
+    /// The znode's metadata at our server, which may lag. `None` if it is absent.
+    async fn stat(&self) -> Result<Option<zk::Stat>> {
+        self.session.client.check_stat(&self.path).await.map_err(|error| self.failed(error))
     }
 
     /// Replaces `version`, or creates the znode. Returns the new version.
@@ -151,8 +156,8 @@ impl<'a> CheckpointNode<'a> {
         })
     }
 
-    /// Creates `<root>/.checkpoints` with the ACL of the root. Our own would lock out the other users of a shared root,
-    /// and an open one would let any client delete checkpoints.
+    /// Creates `<root>/.checkpoints` with the ACL of the root. Our own would lock out the other users of a shared root.
+    /// So under an open root, any client can delete a checkpoint, also one that it can neither read nor write.
     async fn create_parent(&self) -> Result<(), zk::Error> {
         let client = &self.session.client;
         let of_root = match client.get_acl(self.root).await {
@@ -227,7 +232,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_late_duplicate_of_a_save_changes_nothing() -> anyhow::Result<()> {
+    async fn a_late_duplicate_of_a_save_or_a_removal_changes_nothing() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {
             return Ok(());
         }
@@ -247,6 +252,14 @@ mod tests {
             node.write(&own.path, version, b"1 1\nlate").await.unwrap_err();
         }
         assert_eq!(leadership.load_checkpoint().await?.value, "third");
+
+        // The same removal is attempted before and after a leader saves and resigns.
+        let first_seen = OnceLock::new();
+        assert!(!node.remove("/election/e", &first_seen).await?);
+        leadership.save_checkpoint("fourth").await?;
+        leadership.resign().await?;
+        assert!(!node.remove("/election/e", &first_seen).await?);
+        assert_eq!(coordinator.checkpoint("e").await?.value, "fourth");
         Ok(())
     }
 

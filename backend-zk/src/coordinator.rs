@@ -1,8 +1,8 @@
 //! [`ZkCoordinator`]: core's coordinator on this backend.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, SessionService, Sessions};
 use election_core::{
@@ -140,8 +140,9 @@ impl Backend for Zk {
 
     async fn remove_checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
         let path = &self.config.path(election);
+        let first_seen = &OnceLock::new();
         self.request(sessions, Operation::Checkpoint, |session| async move {
-            CheckpointNode::new(&session, &self.config.root, election.as_str()).remove(path).await
+            CheckpointNode::new(&session, &self.config.root, election.as_str()).remove(path, first_seen).await
         })
         .await
     }
