@@ -99,8 +99,11 @@ impl RecordFence {
     /// }
     /// ```
     ///
-    /// The leadership's other saves wait until the transaction has ended, so do not await one inside it. The commit is as
-    /// durable as the transaction's `synchronous_commit` makes it.
+    /// The leadership's other saves wait until the transaction has ended, so do not await one inside it. If the transaction's
+    /// `synchronous_commit` is `off`, this turns it on, because a crash would lose the save without a sign.
+    ///
+    /// **Do not use this in the election of a scheduled job.** Its checkpoint is the schedule's state, which this would
+    /// replace, so that ticks may be repeated or skipped. Use [`lock`](Self::lock) there, and a table of your own.
     ///
     /// # Errors
     /// As [`lock`](Self::lock) and [`save_checkpoint_sql`](Self::save_checkpoint_sql).
@@ -117,7 +120,8 @@ impl RecordFence {
         transaction.batch_execute(&sql).await.map_err(|error| self.failed(error, Operation::Checkpoint))
     }
 
-    /// Saves the checkpoint in a transaction of sqlx.
+    /// Saves the checkpoint in a transaction of sqlx, as [`save_checkpoint`](Self::save_checkpoint) does. Do not use it in
+    /// the election of a scheduled job.
     ///
     /// # Errors
     /// As [`save_checkpoint`](Self::save_checkpoint).
@@ -136,7 +140,8 @@ impl RecordFence {
 
     /// Returns the leadership's next save as a statement for any client:
     /// `SELECT "election".save_checkpoint('billing', 17592186044417, 1, decode('37', 'hex'))`. It fails with SQLSTATE
-    /// `EL003` if that token does not lead, and with `EL008` if this save or a later one has committed.
+    /// `EL003` if that token does not lead, and with `EL008` if this save or a later one has committed. Like
+    /// [`save_checkpoint`](Self::save_checkpoint), it must not be used in the election of a scheduled job.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if the value has more than 4 KiB. That and

@@ -564,7 +564,8 @@ BEGIN
 END $$;
 
 -- Saves an election's checkpoint in the caller's transaction, and fences that. So the next leader is elected, and loads,
--- only after the transaction has ended. It fails unless _sequence is above that of the token's last save.
+-- only after the transaction has ended. Unless _sequence is above that of the token's last save, it changes nothing, and
+-- fails if not _may_repeat.
 CREATE OR REPLACE FUNCTION @schema@.save_checkpoint(_election text, _token bigint, _sequence bigint, _value bytea,
                                          _may_repeat boolean DEFAULT false) RETURNS void LANGUAGE plpgsql
 SET row_security = off AS $$
@@ -574,11 +575,13 @@ BEGIN
         USING ERRCODE = '22001';
     END IF;
     PERFORM @schema@.fence(_election, _token);
+    -- A crash begins no epoch, so it would lose the save without a sign.
+    IF current_setting('synchronous_commit') = 'off' THEN PERFORM set_config('synchronous_commit', 'on', true); END IF;
     -- Under the fence, any other token is of a leadership that has ended.
     INSERT INTO @schema@.checkpoints AS c (election, token, sequence, value) VALUES (_election, _token, _sequence, _value)
     ON CONFLICT (election) DO UPDATE SET token = _token, sequence = _sequence, value = _value
-    WHERE c.token <> _token OR c.sequence < _sequence OR _may_repeat AND c.sequence = _sequence;
-    IF NOT FOUND THEN
+    WHERE c.token <> _token OR c.sequence < _sequence;
+    IF NOT FOUND AND NOT _may_repeat THEN
         RAISE 'save % of token % in the election % is superseded', _sequence, _token, _election USING ERRCODE = 'EL008';
     END IF;
 END $$;

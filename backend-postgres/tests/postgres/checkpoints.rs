@@ -45,8 +45,13 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
 
     // A retry of the last save succeeds.
     ensure!(postgres.sql(0, &saves[1]).await? == "t");
-    ensure!(postgres.sql(0, &saves[0]).await.is_err(), "SAFETY BROKEN: an earlier save was accepted");
-    ensure!(leader.load_checkpoint().await?.value == "second");
+    postgres.sql(0, &saves[0]).await?;
+    ensure!(leader.load_checkpoint().await?.value == "second", "SAFETY BROKEN: an earlier save took effect");
+
+    // So does that of one which a save in a transaction has overtaken.
+    postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"overtaking")?).await?;
+    ensure!(postgres.sql(0, &saves[1]).await? == "t");
+    ensure!(leader.load_checkpoint().await?.value == "overtaking");
 
     leader.resign().await?;
     let successor = lead(&coordinator, "e").await?;
@@ -68,9 +73,14 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
     let fence = RecordFence::new(&leader)?;
     ensure!(fence.save_checkpoint_sql(&[0; 4097]).unwrap_err().kind() == Kind::InvalidConfig);
 
-    let transaction = connection.transaction().await?;
-    fence.save_checkpoint(&transaction, b"rolled back").await?;
-    transaction.rollback().await?;
+    for (given, used) in [("off", "on"), ("remote_apply", "remote_apply")] {
+        let transaction = connection.transaction().await?;
+        transaction.batch_execute(&format!("SET LOCAL synchronous_commit = {given}")).await?;
+        fence.save_checkpoint(&transaction, b"rolled back").await?;
+        let setting = transaction.query_one("SHOW synchronous_commit", &[]).await?;
+        ensure!(setting.get::<_, &str>(0) == used, "the save would commit with the wrong durability");
+        transaction.rollback().await?;
+    }
     ensure!(leader.load_checkpoint().await?.token.is_none());
 
     // A superseded save aborts its transaction, and so does a second copy of one that has committed.
