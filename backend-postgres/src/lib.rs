@@ -53,7 +53,8 @@
 //!
 //! The same SQL migrates a schema of format 1 or 2 to format 3, while processes of any version run; `create=yes` does so if
 //! the role owns the schema. It grants nothing, so **repeat the grants after a migration**. Until then a role with the
-//! grants of format 2 still campaigns and observes, but gets an error for the checkpoint.
+//! grants of format 2 still campaigns and observes, but gets an error for the checkpoint. The migration of format 2, if an
+//! earlier version applies it again, takes nothing away. This one refuses a schema of a later format.
 //!
 //! On a schema of an earlier format, or without the right to execute the new routines, a process logs a warning and works as
 //! earlier versions did. Loading or saving a checkpoint, listing all elections, a transfer and a campaign with a priority then fail with

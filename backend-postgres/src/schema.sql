@@ -1,6 +1,7 @@
 -- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 3.
 -- Run this in one transaction. It creates the schema, or migrates one of format 1 or 2, also while processes of any
 -- format use it, and can be run again. The database's clock never decides who leads.
+-- The script of format 2 may be run after this one, and puts its own routines back: format 3 needs no change in them.
 -- A routine of an earlier format never uses a routine or table of a later one, to which its caller may have no right.
 
 -- The tables of format 1.
@@ -89,9 +90,16 @@ ALTER TABLE @schema@.sessions
 
 -- The columns and the table of format 3. Only checkpoints need new grants on a table.
 ALTER TABLE @schema@.cluster
+    ADD IF NOT EXISTS format int NOT NULL DEFAULT 3,  -- a later script raises it
     ADD IF NOT EXISTS first_epoch bigint;  -- no checkpoint was saved before it
+DO $$ BEGIN
+    IF EXISTS (SELECT FROM @schema@.cluster c WHERE c.format > 3) THEN
+        RAISE 'the schema @schema@ has a later format than 3, which this script would undo' USING ERRCODE = 'EL004';
+    END IF;
+END $$;
 ALTER TABLE @schema@.candidates
-    ADD IF NOT EXISTS attributes text,  -- NULL unless the row's owner receives requests to yield
+    -- NULL unless the row's owner receives requests to yield: see join_queue().
+    ADD IF NOT EXISTS attributes text DEFAULT substr(nullif(current_setting('election.attributes', true), ''), 2),
     ADD IF NOT EXISTS request text,     -- the latest of them
     ADD IF NOT EXISTS requests bigint;  -- their number, so that one that repeats the last is delivered too
 CREATE INDEX IF NOT EXISTS candidates_with_request ON @schema@.candidates (session) WHERE request IS NOT NULL;
@@ -366,9 +374,8 @@ BEGIN
     PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, hashtext(_election));
     PERFORM FROM @schema@.sessions s WHERE s.id = _session FOR KEY SHARE;
     PERFORM @schema@.enter(_session, _epoch);
-    INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value, attributes)
-    VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value,
-            substr(nullif(current_setting('election.attributes', true), ''), 2))
+    INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value)
+    VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value)
     ON CONFLICT DO NOTHING RETURNING c.token INTO new_token;
     -- The sequence was set back, and this row would overtake a leader. Only a new epoch ends that one in time.
     IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token >= new_token
@@ -387,7 +394,7 @@ CREATE OR REPLACE FUNCTION @schema@.join_queue(_session bigint, _epoch bigint, _
                                     _value bytea, _attributes text, OUT new_token bigint, OUT leads boolean)
 LANGUAGE plpgsql AS $$
 BEGIN
-    -- A later UPDATE would notify. The prefix tells empty attributes from a setting that was reset.
+    -- For the column's default: a later UPDATE would notify. The prefix tells empty attributes from a setting that was reset.
     PERFORM set_config('election.attributes', '+' || _attributes, true);
     SELECT * INTO new_token, leads FROM @schema@.join_queue(_session, _epoch, _serial, _election, _id, _value);
 END $$;

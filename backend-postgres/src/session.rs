@@ -105,6 +105,17 @@ impl Postgres {
         })
     }
 
+    /// Whether this role can use the routines of format 3. They remain if an earlier version applies its migration again,
+    /// although its `open_session` then refuses that format.
+    async fn has_format_3(&self) -> Result<bool> {
+        let sql = format!(
+            "SELECT bool_or(proname = 'list_queues') AND bool_and(has_function_privilege(oid, 'EXECUTE')) FROM pg_proc \
+             WHERE proname IN ('join_queue', 'poll', 'list_queues') AND pronamespace = '{}'::regnamespace",
+            self.database.schema
+        );
+        Row::only(self.database.run(Operation::Connect, &sql).await?)?.flag(0)
+    }
+
     /// Creates or migrates the schema, and opens a session.
     async fn migrate_and_open(&self) -> Result<Session> {
         let migrated = self.database.run(Operation::Connect, &self.database.config.migration()?).await;
@@ -179,10 +190,13 @@ impl SessionService for Postgres {
             opened = self.migrate_and_open().await;
         }
         if let Some((format, warning)) = opened.as_ref().err().and_then(fallback) {
-            if is_first {
+            let usable = if format == Format::V2 && self.has_format_3().await? {
+                Format::V3
+            } else {
                 tracing::warn!("{warning}; then restart this process");
-            }
-            opened = self.try_open(format).await;
+                format
+            };
+            opened = self.try_open(format).await.map(|session| Session { format: usable, ..session });
         }
         opened.map_err(|error| self.advise(error))
     }

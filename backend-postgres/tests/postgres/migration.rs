@@ -107,6 +107,22 @@ async fn format_2_is_migrated_under_a_role_that_gets_no_right_to_what_is_new() -
     second.close().await?;
     let loaded = last.succeeds(&successor).await?.load_checkpoint().await?;
     ensure!(loaded.value == "2" && !loaded.may_be_stale, "{loaded:?}");
+    // Nor does it take anything from an old session, or a new one.
+    for coordinator in [owner, connect_to(&url).await?] {
+        let leader = coordinator.elector("other")?.campaign(preferred.clone()).await?;
+        ensure!(coordinator.candidates("other").await?[0].priority == 1);
+        leader.resign().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_migration_refuses_a_schema_of_a_later_format() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let migration = Config::default().migration()?;
+    postgres.sql(0, &format!("{migration}; UPDATE election.cluster SET format = 4")).await?;
+    let error = client(&postgres.url()).await?.batch_execute(&migration).await.unwrap_err();
+    ensure!(error.as_db_error().is_some_and(|error| error.message().contains("later format")), "{error:?}");
     Ok(())
 }
 
