@@ -8,7 +8,7 @@
 use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
 
 use crate::database::{Row, bytea};
-use crate::error::{NO_FUNCTION, has_code};
+use crate::error::{DENIED, NO_FUNCTION, has_code};
 use crate::observe;
 use crate::session_row::{Format, Session};
 
@@ -42,7 +42,14 @@ pub(crate) async fn read(session: &Session, election: &ElectionName) -> Result<C
 }
 
 pub(crate) async fn names(session: &Session) -> Result<Vec<ElectionName>> {
-    let rows = none_before_migration(session, session.call_limited(OPERATION, "list_checkpoints", "").await)?;
+    let rows = match session.call_limited(OPERATION, "list_checkpoints", "").await {
+        // A role with the grants of format 2 can still list the elections that have a leader.
+        Err(error) if has_code(&error, &[DENIED]) => {
+            tracing::warn!(%error, "elections that have a checkpoint but no leader are not listed");
+            Vec::new()
+        }
+        rows => none_before_migration(session, rows)?,
+    };
     Ok(rows.iter().filter_map(|row| ElectionName::new(row.get::<String>(0).ok()?).ok()).collect())
 }
 

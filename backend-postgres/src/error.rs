@@ -17,6 +17,7 @@ const TABLES_IN_USE: &str = "EL006";
 const NOT_OWNER: &str = "EL007";
 const SUPERSEDED: &str = "EL008";
 
+pub(crate) const DENIED: &str = "42501";
 pub(crate) const NO_FUNCTION: &str = "42883";
 
 /// The SQLSTATEs for a missing schema, function or table, and for a `cluster` without its row.
@@ -106,11 +107,11 @@ fn classify_pooler(code: &str, message: &str) -> Option<(Kind, &'static str)> {
 /// `insufficient_privilege` has several remedies. In another language than English, the general one is given.
 fn classify_denial(code: &str, message: &str) -> Option<(Kind, &'static str)> {
     let advice = match code {
-        "42501" if message.contains("row-level security") => {
+        DENIED if message.contains("row-level security") => {
             "a role must see all candidates: run ALTER TABLE … DISABLE ROW LEVEL SECURITY on the schema's tables, or use \
              their owner"
         }
-        "42501" if message.contains("for database") => {
+        DENIED if message.contains("for database") => {
             "the role needs GRANT CONNECT ON DATABASE to log in, and GRANT CREATE ON DATABASE for create=yes"
         }
         _ => return None,
@@ -149,7 +150,7 @@ fn classify(code: &str) -> (Kind, &'static str) {
         ("0A000", _) => (Kind::InvalidConfig, "this server lacks a feature of PostgreSQL: use another one"),
         ("3D000", _) => (Kind::InvalidConfig, "check the name of the database"),
         (NOT_OWNER, _) => (Kind::PermissionDenied, "start a process with create=yes as that role"),
-        ("42501", _) => (
+        (DENIED, _) => (
             Kind::PermissionDenied,
             "check the role's grants: it needs USAGE on the schema and its sequences and, again after each migration, \
              SELECT, INSERT, UPDATE, DELETE ON ALL TABLES and EXECUTE ON ALL ROUTINES in it",

@@ -57,8 +57,9 @@
 //! earlier version applies it again, takes nothing away. This one refuses a schema of a later format.
 //!
 //! On a schema of an earlier format, or without the right to execute the new routines, a process logs a warning and works as
-//! earlier versions did. Loading or saving a checkpoint, listing all elections, a transfer and a campaign with a priority then fail with
-//! an error that names the remedy. The first two work once the schema is migrated and the rights are granted. Priorities and
+//! earlier versions did. Loading or saving a checkpoint, a transfer and a campaign with a priority then fail with
+//! an error that names the remedy. Checkpoints work once the schema is migrated and the rights are granted; until then,
+//! a list of all elections has only those with a leader. Priorities and
 //! requests to yield work from the process's next session on, so restart it.
 //!
 //! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. To raise that limit to

@@ -23,14 +23,15 @@ enum Scope {
     Leader,
     /// All rows of an election.
     Queue,
-    /// The first rows of all elections with a prefix.
+    /// The first rows of all elections with a prefix. Before format 3, of one election.
     Leaders,
 }
 
 /// Reads the live candidates of the election or prefix `name`.
 ///
 /// It waits until an overdue leader has renewed or expired, and up to `patience` for a closed epoch. Otherwise
-/// processes that only read and exit would report a dead leader, or none, for ever.
+/// processes that only read and exit would report a dead leader, or none, for ever. A listing waits for no leader: one
+/// dead process would hold up the news of all other elections, and the polls end it in any case.
 async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -> Result<Vec<Row>> {
     let gives_up_at = Instant::now() + patience;
     let list = if session.format >= Format::V2 { "list_checked" } else { "list" };
@@ -38,10 +39,11 @@ async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -
         Scope::Leader => (list, format!("'{name}', 1")),
         Scope::Queue if session.format < Format::V3 => (list, format!("'{name}', NULL")),
         Scope::Queue => ("list_queues", format!("'{name}', '{name}', false")),
+        Scope::Leaders if session.format < Format::V3 => ("list", format!("'{name}', 1")),
         // The tilde sorts after all characters of a name.
         Scope::Leaders => ("list_queues", format!("'{name}', '{name}~', true")),
     };
-    let mut watches = HashMap::new();
+    let mut watched = None;
     loop {
         let rows = session.call_limited(Operation::Observe, function, &arguments).await?;
         // Not a vacancy: a leader of the previous epoch may still be valid, and its row may be lost.
@@ -50,13 +52,11 @@ async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -
             let why = "the leader is unknown until max_ttl has passed since the failover";
             return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
         }
-        let overdue = rows.iter().find(|row| matches!(row.flag(5), Ok(true)));
-        if !is_closed && overdue.is_none() {
+        let is_overdue = rows.first().is_some_and(|row| matches!(row.flag(5), Ok(true)));
+        if !is_closed && (!is_overdue || matches!(scope, Scope::Leaders)) {
             return Ok(rows);
         }
-        let election = overdue.and_then(|row| row.get(6).ok()).unwrap_or_else(|| name.to_owned());
-        let (_, polls) =
-            watches.entry(election).or_insert_with_key(|election| watch(session, election, Subject::Leader));
+        let (_, polls) = watched.get_or_insert_with(|| watch(session, name, Subject::Leader));
         tokio::select! {
             _ = polls.changed() => {}
             () = sleep(gives_up_at.saturating_duration_since(Instant::now())), if is_closed => {}
@@ -91,13 +91,31 @@ pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<V
 
 pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
     let mut leaders = BTreeMap::new();
-    for row in read(session, prefix, Scope::Leaders, session.database.config.session.timeout).await? {
-        if let Ok(election) = ElectionName::new(row.get::<String>(6)?) {
-            let token = FencingToken::new(row.get(0)?);
-            leaders.insert(election, Leader::new(row.get::<String>(3)?, row.bytes(4)?, token));
+    let names =
+        if session.format < Format::V3 { elections(session, prefix).await? } else { vec![prefix.to_owned()] };
+    for name in &names {
+        for row in read(session, name, Scope::Leaders, session.database.config.session.timeout).await? {
+            // Only `list_queues` returns that column.
+            if let Ok(election) = ElectionName::new(row.get(6).unwrap_or_else(|_| name.clone())) {
+                let token = FencingToken::new(row.get(0)?);
+                leaders.insert(election, Leader::new(row.get::<String>(3)?, row.bytes(4)?, token));
+            }
         }
     }
     Ok(leaders)
+}
+
+/// Reads the valid names of the elections that have candidates, for which formats 1 and 2 have no routine.
+async fn elections(session: &Session, prefix: &str) -> Result<Vec<String>> {
+    let schema = &session.database.schema;
+    let sql =
+        format!("SELECT DISTINCT election FROM {schema}.candidates WHERE starts_with(election, '{prefix}')");
+    let rows = session.database.run(Operation::Observe, &sql).await?;
+    Ok(rows
+        .iter()
+        .filter_map(|row| row.get::<String>(0).ok())
+        .filter(|name| ElectionName::new(name).is_ok())
+        .collect())
 }
 
 /// Waits until the first row of the queue is of a session that has renewed or joined since the call, or there is none.

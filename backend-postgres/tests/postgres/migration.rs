@@ -74,11 +74,12 @@ async fn format_2_is_migrated_under_a_role_that_gets_no_right_to_what_is_new() -
     let leader = lead(&first, "e").await?;
     ensure!(within("the next list", HANG, lists.try_next()).await??.is_some_and(|list| list.len() == 1));
     ensure!(first.checkpoint("e").await?.token.is_none());
+    ensure!(first.leaders("").await?["e"].token == leader.token() && first.leaders("f").await?.is_empty());
+    ensure!(first.elections().await?.len() == 1);
     let preferred = Candidate::new("a")?.with_priority(1);
     for error in [
         leader.load_checkpoint().await.unwrap_err(),
         leader.save_checkpoint("1").await.unwrap_err(),
-        first.leaders("").await.unwrap_err(),
         first.elector("e")?.campaign(preferred.clone()).await.unwrap_err(),
     ] {
         ensure!(error.kind() == Kind::InvalidConfig && error.to_string().contains("create=yes"), "{error}");
@@ -95,6 +96,7 @@ async fn format_2_is_migrated_under_a_role_that_gets_no_right_to_what_is_new() -
     let successor = waiting.succeeds(&leader).await?;
 
     for missing in ["EXECUTE ON ALL ROUTINES", "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES"] {
+        ensure!(connect_to(&url).await?.elections().await?.len() == 1);
         let error = successor.save_checkpoint("2").await.unwrap_err();
         ensure!(error.kind() == Kind::PermissionDenied && error.to_string().contains(missing), "{error}");
         postgres.sql(0, &format!("GRANT {missing} IN SCHEMA election TO app")).await?;

@@ -114,7 +114,7 @@ async fn a_transfer_past_a_candidate_of_format_2_is_refused() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_dead_leader_is_not_listed_and_does_not_keep_a_checkpoint() -> Result<()> {
+async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     let _leader = lead(&coordinator, "shard_1").await?;
@@ -122,7 +122,11 @@ async fn a_dead_leader_is_not_listed_and_does_not_keep_a_checkpoint() -> Result<
     let overdue =
         "UPDATE election.sessions SET timed_renewals = 0, left_ms = 500, renewed = '2000-01-01' WHERE id < 9";
     join_and_die(&postgres, 1, "shard_2", Duration::from_secs(60)).await?;
+    postgres.sql(0, "UPDATE election.sessions SET renewed = '2000-01-01' WHERE id = 1").await?;
+    ensure!(within("the listing", HANG, coordinator.leaders("shard_")).await??.len() == 2);
+    // The polls end it, although its election is not watched.
     postgres.sql(0, overdue).await?;
+    shows(&postgres, "SELECT count(*) FROM election.candidates WHERE session = 1", "0").await?;
     let leaders = coordinator.leaders("shard_").await?;
     ensure!(leaders.keys().map(|name| name.as_str()).eq(["shard_1"]), "{leaders:?}");
 
