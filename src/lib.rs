@@ -154,6 +154,7 @@ pub async fn shutdown_signal() {
 #[doc = include_str!("../docs/fencing.md")]
 #[doc = include_str!("../docs/operations.md")]
 #[doc = include_str!("../docs/shards.md")]
+#[doc = include_str!("../docs/who-leads.md")]
 struct Documents;
 
 #[cfg(all(doctest, feature = "schedule"))]

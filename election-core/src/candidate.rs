@@ -235,7 +235,7 @@ impl Candidate {
     }
 
     /// Lets this candidate ask a leader with a lower [priority](Self::with_priority) to
-    /// [step down](crate::StepDown::Preempted), once it has been next in the queue for `after`. By default a leader stays.
+    /// [step down](crate::StepDown::Preempted), once it has been next in the queue for `after`, and has waited for a TTL. By default a leader stays.
     #[must_use]
     pub fn with_preemption(mut self, after: Duration) -> Self {
         self.preempt_after = Some(after);

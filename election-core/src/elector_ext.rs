@@ -174,8 +174,13 @@ pub trait ElectorExt: Elector {
                     Ok(_) if shutdown.peek().is_some() => return Ok(()),
                     Ok(Err(error)) if error.is_retryable() => continue,
                     Ok(Err(error)) => return Err(error),
-                    // Work that is told to stop often returns the error of its check.
-                    Ok(Ok(_)) if handle.step_down().is_some() => continue,
+                    Ok(Ok(returned)) if handle.step_down().is_some() => {
+                        // No failure, because it is often the error of a check. But it may be that of the last save.
+                        if let Err(error) = returned {
+                            tracing::info!(%election, error = format!("{error:#}"), "the work has stopped");
+                        }
+                        continue;
+                    }
                     Ok(Ok(Ok(()))) => backoff.reset(),
                     Ok(Ok(Err(error))) => {
                         tracing::error!(%election, error = format!("{error:#}"), "the leader's work failed");

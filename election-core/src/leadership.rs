@@ -592,23 +592,31 @@ impl LeadershipHandle {
     /// ignore it. After the end of the leadership no request comes, so wait for [`lost`](Self::lost) as well.
     ///
     /// # Cancel safety
-    /// Cancel safe: a request is repeated while it is needed.
+    /// Dropping the future loses the request that it is checking with the service. That is repeated, but a future that
+    /// never lives for two round trips never completes: in a loop with `select!`, create and pin it before the loop.
     pub async fn step_down_requested(&self) -> StepDown {
         let requested = || async {
-            let request = self.0.record.lock().as_ref().map(|record| record.step_down_requested());
-            tokio::select! {
-                biased;
-                reason = self.candidate().unfit() => {
-                    tracing::warn!(election = %self.election(), reason, "unfit to lead");
-                    Ok(StepDown::Unfit)
-                }
-                // A shard's owner may refuse, so that request is not remembered.
-                why = request.unwrap_or_else(|| Box::pin(pending())) => {
-                    if why == StepDown::Rebalanced { Err(why) } else { Ok(why) }
+            loop {
+                tokio::select! {
+                    biased;
+                    reason = self.candidate().unfit() => {
+                        tracing::warn!(election = %self.election(), reason, "unfit to lead");
+                        return StepDown::Unfit;
+                    }
+                    // Only a shard group can decide on that.
+                    why = self.next_request() => if why != StepDown::Rebalanced { return why },
                 }
             }
         };
-        self.0.step_down.get_or_try_init(requested).await.copied().unwrap_or_else(|why| why)
+        *self.0.step_down.get_or_init(requested).await
+    }
+
+    fn next_request(&self) -> BoxFuture<'static, StepDown> {
+        self.0
+            .record
+            .lock()
+            .as_ref()
+            .map_or_else(|| Box::pin(pending()) as _, |record| record.step_down_requested())
     }
 
     /// Returns what [`step_down_requested`](Self::step_down_requested) has returned.
@@ -618,12 +626,7 @@ impl LeadershipHandle {
 
     /// Waits until another member of the shard group asks for this shard, and ignores all other requests.
     pub(crate) async fn rebalance_requested(&self) {
-        loop {
-            let request = self.0.record.lock().as_ref().map(|record| record.step_down_requested());
-            if request.unwrap_or_else(|| Box::pin(pending())).await == StepDown::Rebalanced {
-                return;
-            }
-        }
+        while self.next_request().await != StepDown::Rebalanced {}
     }
 
     /// Records that the shard's owner grants that request, for the log and the metrics.

@@ -25,7 +25,7 @@ use crate::session_options::SessionOptions;
 /// need not name the backend, the operation or the election: the coordinator adds these.
 ///
 /// The library has elections of its own, whose names begin with a dot, such as `.transfer.billing`. Treat them like any
-/// other. It never uses the names `.checkpoints` and `.mailboxes`, which are left to the backend.
+/// other. It never uses the names `.checkpoints`, `.mailboxes` and `.sessions`, which are left to the backend.
 pub trait Backend: SessionService + Sized {
     /// The settings.
     type Config: Send + 'static;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::Backend;
 use super::shared::Shared;
@@ -24,28 +24,48 @@ pub(super) async fn transfer<B: Backend>(
     to: Option<&str>,
     timeout: Duration,
 ) -> Result<Leader> {
-    let began = Instant::now();
+    let mut obstacle = None;
+    let outcome = tokio::time::timeout(timeout, attempt(shared, election, lock, to, &mut obstacle)).await;
+    outcome.unwrap_or_else(|_| {
+        let obstacle = obstacle.as_deref().unwrap_or(
+            "it has not begun: the service is slow, or a killed requester's transfer has yet to expire",
+        );
+        Err(Error::new(Kind::Timeout, Operation::Transfer)
+            .with_message(format!("not done within {:?}: {obstacle}", rounded(timeout))))
+    })
+}
+
+/// Transfers without a time limit, and keeps in `obstacle` what it waits for.
+async fn attempt<B: Backend>(
+    shared: &Arc<Shared<B>>,
+    election: &ElectionName,
+    lock: &dyn Elector,
+    to: Option<&str>,
+    obstacle: &mut Option<String>,
+) -> Result<Leader> {
     let queue = shared.list(election).await?;
     let Some(leader) = queue.first().and_then(CandidateStatus::as_leader) else {
         return Err(refused("the election has no leader: check its name, and that its candidates run"));
     };
     let place = find_target(&queue, to)?;
     if place == 0 {
-        return Ok(leader);
+        *obstacle = Some(format!("{:?} leads already, but has not been seen to renew", leader.id));
+        let is_alive = shared.confirm_leader(election).await?;
+        let dead = || refused(format!("candidate {:?} has died: name one that runs", queue[0].id));
+        return is_alive.then_some(leader).ok_or_else(dead);
     }
-    check_yielding(&queue, place, to.is_some())?;
-    let goal = match to {
-        Some(_) => Goal::Target(&queue[place]),
-        None => Goal::AnyBut(&queue[0]),
-    };
+    // A successor that can ask for itself shows that it is alive.
+    let is_asked = to.is_some() || queue[place].yields();
+    check_yielding(&queue, place, is_asked)?;
+    let goal = if is_asked { Goal::Target(&queue[place]) } else { Goal::AnyBut(&queue[0]) };
     let requester = Candidate::new("transfer")?.with_value(goal.key().to_owned())?;
     let Some(lock) = lock.try_campaign(requester).await? else {
         return Err(refused(
             "another transfer is under way: wait for it, or for a TTL if its process was killed",
         ));
     };
-    let outcome =
-        goal.pursue(shared, election, &lock, timeout.saturating_sub(began.elapsed()), timeout).await;
+    *obstacle = Some(goal.obstacle(&queue));
+    let outcome = goal.pursue(shared, election, &lock, obstacle).await;
     // The lock goes with the session at the latest.
     let _ = lock.resign().await;
     outcome
@@ -76,8 +96,8 @@ fn find_target(queue: &[CandidateStatus], to: Option<&str>) -> Result<usize> {
 }
 
 /// Refuses a transfer to the candidate at `place` that cannot succeed, or would not last.
-fn check_yielding(queue: &[CandidateStatus], place: usize, is_named: bool) -> Result<()> {
-    let needed = if is_named { &queue[..=place] } else { &queue[..1] };
+fn check_yielding(queue: &[CandidateStatus], place: usize, is_asked: bool) -> Result<()> {
+    let needed = if is_asked { &queue[..=place] } else { &queue[..1] };
     if let Some(CandidateStatus { id, .. }) = needed.iter().find(|candidate| !candidate.yields()) {
         return Err(refused(format!(
             "candidate {id:?} takes no part in transfers, because it is of another client or an earlier version, or lacks \
@@ -98,7 +118,7 @@ fn check_yielding(queue: &[CandidateStatus], place: usize, is_named: bool) -> Re
 #[derive(Clone, Copy)]
 enum Goal<'a> {
     Target(&'a CandidateStatus),
-    /// Any other than this leader.
+    /// Any other than this leader, because the next candidate takes no requests.
     AnyBut(&'a CandidateStatus),
 }
 
@@ -111,16 +131,14 @@ impl<'a> Goal<'a> {
         }
     }
 
-    /// Repeats the request until the goal is reached, for the time that is `left` of the `timeout`.
+    /// Repeats the request until the goal is reached.
     async fn pursue<B: Backend>(
         self,
         shared: &Arc<Shared<B>>,
         election: &ElectionName,
         lock: &Leadership,
-        left: Duration,
-        timeout: Duration,
+        obstacle: &mut Option<String>,
     ) -> Result<Leader> {
-        let began = Instant::now();
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
         let (receiver, request) = match self {
             Self::Target(target) => (target, Request::Advance),
@@ -133,20 +151,17 @@ impl<'a> Goal<'a> {
                 sleep(backoff.next_delay()).await;
                 shared.list(election).await
             };
-            let obstacle = match asked.await {
+            *obstacle = Some(match asked.await {
                 Ok(queue) => match self.reached(&queue)? {
                     Some(leader) => return Ok(leader),
-                    None => self.obstacle(&queue, rounded(timeout)),
+                    None => self.obstacle(&queue),
                 },
                 Err(error) if error.is_retryable() => {
                     sleep(backoff.next_delay()).await;
-                    error
+                    error.reason()
                 }
                 Err(error) => return Err(error),
-            };
-            if began.elapsed() >= left {
-                return Err(obstacle);
-            }
+            });
         }
     }
 
@@ -160,7 +175,7 @@ impl<'a> Goal<'a> {
                 // On Kubernetes, a candidate is not listed between being named and leading.
                 None if leader.is_none() => Ok(None),
                 None => Err(refused(format!(
-                    "candidate {:?} has died or left the queue, and {:?} leads: name one that runs",
+                    "candidate {:?} is no longer queued, because it has died, left, or led and resigned; {:?} leads",
                     target.id, queue[0].id
                 ))),
             },
@@ -168,24 +183,22 @@ impl<'a> Goal<'a> {
     }
 
     /// Says what the transfer still waits for.
-    fn obstacle(self, queue: &[CandidateStatus], timeout: Duration) -> Error {
-        const SLOW: &str =
-            "its work is still stopping, or it hangs, or it holds the leadership without `lead_until`";
-        let message = match (self, place_of(queue, self.key())) {
+    fn obstacle(self, queue: &[CandidateStatus]) -> String {
+        const SLOW: &str = "its work is still stopping, and the queue's order will decide who follows; or it hangs; or it \
+                            holds the leadership without `lead_until`";
+        match (self, place_of(queue, self.key())) {
             (Self::Target(target), Some(2..)) => format!(
-                "{:?}, which waits before {:?}, has not yielded within {timeout:?}: one of the two is dead or hangs",
+                "{:?}, which waits before {:?}, has not yielded: one of the two is dead or hangs",
                 queue[1].id, target.id
             ),
-            (Self::Target(target), Some(1)) => format!(
-                "{:?} has not stepped down within {timeout:?}: {SLOW}; or {:?} is dead or hangs",
-                queue[0].id, target.id
-            ),
-            (Self::AnyBut(old), _) if queue.first().is_some_and(|first| first.token == old.token) => {
-                format!("{:?} has not stepped down within {timeout:?}: {SLOW}", old.id)
+            (Self::Target(target), Some(1)) => {
+                format!("{:?} has not stepped down: {SLOW}; or {:?} is dead or hangs", queue[0].id, target.id)
             }
-            _ => format!("the election has no leader after {timeout:?}: check that its candidates run"),
-        };
-        Error::new(Kind::Timeout, Operation::Transfer).with_message(message)
+            (Self::AnyBut(old), _) if queue.first().is_some_and(|first| first.token == old.token) => {
+                format!("{:?} has not stepped down: {SLOW}", old.id)
+            }
+            _ => "the election has no leader: check that its candidates run".into(),
+        }
     }
 }
 

@@ -165,7 +165,12 @@ impl<B: Backend> Party<B> {
 
     /// Returns the id of the candidacy with this key, if it waits behind this one and has a right to pass it.
     async fn may_pass(&self, key: &str) -> Result<Option<String>> {
-        let is_transfer = self.is_transfer_to(key).await;
+        let target = self.transfer().await;
+        // A request for a higher priority may have been sent before the transfer to this candidacy began.
+        if matches!(&target, Ok(Some(target)) if *target == self.key) && self.is_suspended().await {
+            return Ok(None);
+        }
+        let is_transfer = target.map(|target| target.is_some_and(|target| target == key));
         let queue = self.shared.list(&self.election).await?;
         match (place_of(&queue, &self.key), place_of(&queue, key)) {
             // The first has been elected meanwhile.
@@ -201,7 +206,7 @@ impl<B: Backend> Party<B> {
         if patience.is_none() {
             sleep_until(may_pass).await;
         }
-        let mut backoff = Backoff::new(ttl / 100, ttl / 3);
+        let mut backoff = Backoff::new(ttl / 100, ttl);
         loop {
             let step = async {
                 let Some(ahead) = self.ahead().await? else { return Ok(()) };
@@ -216,13 +221,14 @@ impl<B: Backend> Party<B> {
                     (None, _) | (_, None) => pending().await,
                     // It is not next yet.
                     _ if ahead.len() > 1 => {}
-                    (Some(leader), Some(Duration::ZERO)) => {
+                    (Some(leader), Some(Duration::ZERO)) if Instant::now() >= may_pass => {
                         if !self.is_suspended().await {
                             self.send(leader, Request::StepDown(&self.key)).await?;
                         }
                     }
                     (Some(_), Some(after)) => {
                         sleep(after).await;
+                        sleep_until(may_pass).await;
                         patience = Some(Duration::ZERO);
                         backoff.reset();
                     }
@@ -267,8 +273,12 @@ impl<B: Backend> Party<B> {
 
     /// Returns whether a transfer suspends priorities. On PostgreSQL and Kubernetes the lock outlives its requester.
     async fn is_suspended(&self) -> bool {
-        matches!(self.transfer().await, Ok(Some(_)))
-            && self.shared.confirm_leader(&transfer_lock(&self.election)).await.unwrap_or(true)
+        match self.transfer().await {
+            Ok(None) => false,
+            Ok(Some(_)) => self.shared.confirm_leader(&transfer_lock(&self.election)).await.unwrap_or(true),
+            // Priorities need no right to the lock.
+            Err(error) => error.is_retryable(),
+        }
     }
 }
 
@@ -278,3 +288,6 @@ fn warn(error: &Error) {
         tracing::warn!(%error, "a request to yield was not sent or not answered");
     }
 }
+
+#[cfg(test)]
+mod tests;

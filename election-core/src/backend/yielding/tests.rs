@@ -1,0 +1,359 @@
+//! Transfers, priorities and health on the memory backend, in paused time.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::clock::TokioClock;
+use crate::memory::{MemoryCoordinator, Service};
+use crate::mutex::Mutex;
+use crate::{Candidate, CandidateStatus, Coordinator, ElectorExt, Health, Kind, LeadershipHandle};
+
+const TTL: Duration = Duration::from_secs(10);
+const SECOND: Duration = Duration::from_secs(1);
+
+fn candidate(id: &str, priority: u64) -> Candidate {
+    Candidate::new(id).unwrap().with_priority(priority)
+}
+
+/// Processes in `lead_until`, by id.
+struct World {
+    service: Service,
+    operator: Arc<MemoryCoordinator>,
+    workers: BTreeMap<String, (Arc<MemoryCoordinator>, JoinHandle<()>)>,
+    /// Every leadership, with its start.
+    leaders: Arc<Mutex<Vec<(Instant, LeadershipHandle)>>>,
+    overlaps: Arc<Mutex<usize>>,
+}
+
+impl World {
+    fn new() -> Self {
+        let service = Service::builder().ttl(TTL).clock(TokioClock::new()).build().unwrap();
+        let operator = service.connect();
+        Self {
+            service,
+            operator,
+            workers: BTreeMap::new(),
+            leaders: Arc::default(),
+            overlaps: Arc::default(),
+        }
+    }
+
+    async fn start(&mut self, candidate: Candidate) {
+        let process = self.service.connect();
+        let elector = process.elector("e").unwrap();
+        let leaders = self.leaders.clone();
+        let overlaps = self.overlaps.clone();
+        let work = move |leadership: LeadershipHandle| {
+            *overlaps.lock() += leaders.lock().iter().filter(|(_, old)| old.still_valid().is_ok()).count();
+            leaders.lock().push((Instant::now(), leadership.clone()));
+            async move { Err::<(), _>(leadership.lost().await) }
+        };
+        let id = candidate.id().to_string();
+        let worker =
+            tokio::spawn(async move { elector.lead_until(pending::<()>(), candidate, work).await.unwrap() });
+        assert!(self.workers.insert(id, (process, worker)).is_none());
+        sleep(SECOND / 100).await;
+    }
+
+    fn stop(&mut self, id: &str) {
+        self.workers.remove(id).unwrap().1.abort();
+    }
+
+    fn crash(&mut self, id: &str) {
+        self.workers[id].0.crash();
+        self.stop(id);
+    }
+
+    async fn queue(&self) -> Vec<CandidateStatus> {
+        self.operator.candidates("e").await.unwrap()
+    }
+
+    fn led(&self) -> Vec<String> {
+        self.leaders.lock().iter().map(|(_, leader)| leader.candidate().id().to_string()).collect()
+    }
+
+    /// How long after `since` the latest leadership began.
+    fn latest_after(&self, since: Instant) -> Duration {
+        self.leaders.lock().last().unwrap().0.checked_duration_since(since).expect("a new leader")
+    }
+}
+
+async fn random_run(seed: u64) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut world = World::new();
+    let health: Vec<Health> = (0..rng.random_range(2..7)).map(|_| Health::new(TTL / 2)).collect();
+    let draw = |rng: &mut StdRng, n: usize| {
+        let candidate = candidate(&n.to_string(), rng.random_range(0..4)).with_health(health[n].clone());
+        if rng.random_bool(0.25) {
+            candidate.with_preemption(SECOND * rng.random_range(0..15))
+        } else {
+            candidate
+        }
+    };
+    for n in 0..health.len() {
+        world.start(draw(&mut rng, n)).await;
+    }
+    for _ in 0..12 {
+        let n = rng.random_range(0..health.len());
+        let id = n.to_string();
+        match rng.random_range(0..8) {
+            0 => world.crash(&id),
+            1 => world.stop(&id),
+            2 => world.workers[&id].0.sever(),
+            3 => world.workers.values().for_each(|(process, _)| process.heal()),
+            4 => health[n].set_unfit("sick"),
+            5 => health.iter().for_each(Health::set_fit),
+            _ => {
+                let requester = world.service.connect();
+                let dies_after = SECOND * rng.random_range(0..30);
+                let to = rng.random_bool(0.7).then(|| id.clone());
+                tokio::spawn(async move {
+                    tokio::select! {
+                        biased;
+                        _ = requester.transfer("e", to.as_deref(), TTL * 2) => {}
+                        () = sleep(dies_after) => requester.crash(),
+                    }
+                });
+            }
+        }
+        if !world.workers.contains_key(&id) {
+            world.start(draw(&mut rng, n)).await;
+        }
+        sleep(SECOND / 10 * [0, 1, 20, 120][rng.random_range(0..4)]).await;
+    }
+    world.workers.values().for_each(|(process, _)| process.heal());
+    health.iter().for_each(Health::set_fit);
+    sleep(TTL * 12).await;
+
+    let queue = world.queue().await;
+    assert_eq!(queue.len(), health.len(), "seed {seed}: {queue:?}");
+    assert!(queue[1..].is_sorted_by(|a, b| a.priority >= b.priority), "seed {seed}: {queue:?}");
+    assert!(!queue[1].preempts || queue[1].priority <= queue[0].priority, "seed {seed}: {queue:?}");
+    sleep(TTL * 3).await;
+    assert_eq!(world.queue().await, queue, "seed {seed}: the queue is not at rest");
+
+    // Without faults a transfer succeeds, and no other candidate leads in between.
+    let target = &queue[rng.random_range(1..queue.len())];
+    let before = world.led().len();
+    match world.operator.transfer("e", Some(&target.id), TTL).await {
+        Ok(leader) => {
+            sleep(TTL * 3).await;
+            assert_eq!(leader.id, target.id, "seed {seed}");
+            assert_eq!(world.led()[before..], [leader.id], "seed {seed}");
+        }
+        Err(error) => assert!(error.to_string().contains("would preempt"), "seed {seed}: {error}"),
+    }
+    assert_eq!(*world.overlaps.lock(), 0, "seed {seed}: two leaders");
+}
+
+#[test]
+fn under_random_faults_the_queue_comes_to_rest_sorted() {
+    for seed in 0..2000 {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        runtime.unwrap().block_on(random_run(seed));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_a_build_number_as_priority_a_deployment_changes_the_leader_at_most_twice() {
+    for (priority, starts_first, changes) in [(0, false, 5), (2, false, 2), (2, true, 1)] {
+        let mut world = World::new();
+        for n in 0..5 {
+            world.start(candidate(&format!("old-{n}"), priority / 2)).await;
+        }
+        for n in 0..5 {
+            let old = format!("old-{n}");
+            if !starts_first {
+                world.stop(&old);
+            }
+            world.start(candidate(&format!("new-{n}"), priority)).await;
+            sleep(TTL + SECOND).await;
+            if starts_first {
+                world.stop(&old);
+            }
+        }
+        assert_eq!(world.led().len() - 1, changes, "{:?}", world.led());
+    }
+}
+
+/// kubernetes#138066: no leader, because the preferred candidate had vanished.
+#[tokio::test(start_paused = true)]
+async fn a_preferred_candidate_that_is_dead_or_cut_off_moves_no_other() {
+    for is_dead in [true, false] {
+        let mut world = World::new();
+        world.start(candidate("a", 0)).await;
+        world.start(candidate("b", 0)).await;
+        world.start(candidate("preferred", 9).with_preemption(SECOND)).await;
+        if is_dead {
+            world.crash("preferred")
+        } else {
+            world.workers["preferred"].0.sever()
+        }
+        let error = world.operator.transfer("e", Some("preferred"), TTL / 2).await.unwrap_err();
+        assert!(error.kind() == Kind::Timeout && error.to_string().contains("\"preferred\""), "{error}");
+        let stopped = Instant::now();
+        world.stop("a");
+        sleep(TTL * 2).await;
+        assert_eq!(
+            (world.led(), world.latest_after(stopped)),
+            (vec!["a".into(), "b".into()], Duration::ZERO)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_preferred_candidate_in_a_crash_loop_moves_no_other() {
+    for others in [&["a"][..], &["a", "b"]] {
+        let mut world = World::new();
+        for id in others {
+            world.start(candidate(id, 0)).await;
+        }
+        let queue = world.queue().await;
+        for _ in 0..20 {
+            world.start(candidate("preferred", 9).with_preemption(Duration::ZERO)).await;
+            sleep(TTL - SECOND).await;
+            world.crash("preferred");
+            assert_eq!(world.queue().await[..others.len()], queue);
+            sleep(TTL).await;
+        }
+    }
+}
+
+/// arcadedb#4809: a transfer reported success whenever the leader had lost its leadership.
+#[tokio::test(start_paused = true)]
+async fn a_transfer_without_a_name_does_not_make_way_for_a_dead_candidate() {
+    let mut world = World::new();
+    world.start(candidate("a", 0)).await;
+    world.start(candidate("dead", 0)).await;
+    world.crash("dead");
+    let error = world.operator.transfer("e", None, TTL * 2).await.unwrap_err();
+    assert!(error.kind() == Kind::Refused && error.to_string().contains("\"dead\""), "{error}");
+    assert_eq!(world.led(), ["a"]);
+}
+
+/// hashicorp/raft#696: "transfer in progress" stuck after a change of leader in the middle of one.
+#[tokio::test(start_paused = true)]
+async fn a_transfer_expires_with_its_requester() {
+    let mut world = World::new();
+    for id in ["a", "b", "c"] {
+        world.start(candidate(id, 0)).await;
+    }
+    world.crash("a");
+    let requester = world.service.connect();
+    tokio::select! {
+        _ = requester.transfer("e", Some("b"), TTL) => panic!("a dead leader has stepped down"),
+        () = async { sleep(SECOND).await; requester.crash() } => {}
+    }
+    let error = world.operator.transfer("e", Some("c"), TTL).await.unwrap_err();
+    assert!(error.to_string().contains("another transfer"), "{error}");
+    sleep(TTL).await;
+    assert_eq!(world.operator.transfer("e", Some("c"), TTL).await.unwrap().id, "c");
+}
+
+/// patroni#3496 and tikv/pd#4474: after a restart of the leader, and after a resignation, a lower priority led.
+#[tokio::test(start_paused = true)]
+async fn the_highest_priority_follows_a_restart_and_a_transfer_without_a_name() {
+    let mut world = World::new();
+    for priority in [200, 10, 150] {
+        world.start(candidate(&priority.to_string(), priority)).await;
+    }
+    sleep(TTL * 2).await;
+    world.stop("200");
+    world.start(candidate("200", 200)).await;
+    sleep(TTL * 2).await;
+    world.operator.transfer("e", None, TTL).await.unwrap();
+    assert_eq!(world.led(), ["200", "150", "200"]);
+}
+
+/// vault#3276: a step-down that hung in its teardown kept the standby from taking over.
+#[tokio::test(start_paused = true)]
+async fn work_that_does_not_stop_is_named_and_ended_by_its_watchdog() {
+    let mut world = World::new();
+    let elector = world.service.connect().elector("e").unwrap();
+    let hang = |leadership: LeadershipHandle| async move {
+        leadership.restart_watchdog(TTL * 2);
+        pending::<crate::Result<()>>().await
+    };
+    tokio::spawn(async move { elector.lead_until(pending::<()>(), candidate("hangs", 0), hang).await });
+    sleep(SECOND).await;
+    world.start(candidate("standby", 0)).await;
+    let error = world.operator.transfer("e", None, TTL).await.unwrap_err();
+    assert!(error.to_string().contains("\"hangs\" has not stepped down"), "{error}");
+    sleep(TTL * 2).await;
+    assert_eq!(world.led(), ["standby"]);
+}
+
+/// keepalived#80: the delay of preemption also delayed filling a vacancy.
+#[tokio::test(start_paused = true)]
+async fn the_delay_of_preemption_applies_only_to_a_living_leader() {
+    for (leader_stops, expected) in [(true, TTL), (false, TTL * 6)] {
+        let mut world = World::new();
+        world.start(candidate("low", 0)).await;
+        let joined = Instant::now();
+        world.start(candidate("high", 1).with_preemption(TTL * 6)).await;
+        sleep(TTL).await;
+        if leader_stops {
+            world.stop("low");
+        }
+        sleep(TTL * 6).await;
+        assert_eq!(world.led(), ["low", "high"]);
+        assert_eq!(world.latest_after(joined).as_secs(), expected.as_secs());
+    }
+}
+
+/// istio#47848: two that took the lock from each other for ever. tikv/pd#4402: bursts of elections.
+#[tokio::test(start_paused = true)]
+async fn candidates_that_all_preempt_elect_the_highest_once() {
+    let mut world = World::new();
+    for (id, priority) in [("a", 0), ("b", 1), ("c", 2), ("d", 3), ("e", 3)] {
+        world.start(candidate(id, priority).with_preemption(TTL * 2)).await;
+    }
+    sleep(TTL * 100).await;
+    assert_eq!(world.led(), ["a", "d"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn flapping_health_does_not_make_the_leadership_flap() {
+    let mut world = World::new();
+    let health = Health::new(TTL);
+    world.start(candidate("flapping", 1).with_preemption(TTL).with_health(health.clone())).await;
+    world.start(candidate("steady", 0)).await;
+    for _ in 0..20 {
+        health.set_unfit("sick");
+        // Too short for the campaign to see it.
+        health.set_fit();
+        sleep(TTL - SECOND).await;
+    }
+    assert_eq!(world.led(), ["flapping", "steady"]);
+    // keepalived#296: the delay of preemption was skipped after a fault.
+    sleep(TTL).await;
+    assert_eq!(world.led(), ["flapping", "steady"]);
+    sleep(SECOND * 2).await;
+    assert_eq!(world.led(), ["flapping", "steady", "flapping"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn metrics_say_why_a_leadership_ended() {
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let mut world = World::new();
+    let health = Health::new(TTL);
+    world.start(candidate("a", 0)).await;
+    world.start(candidate("b", 0)).await;
+    world.operator.transfer("e", Some("b"), TTL).await.unwrap();
+    world.start(candidate("c", 1).with_preemption(SECOND).with_health(health.clone())).await;
+    sleep(TTL * 2).await;
+    health.set_unfit("sick");
+    sleep(SECOND).await;
+    let metrics = recorder.handle().render();
+    for why in ["transferred", "preempted", "unfit"] {
+        assert!(metrics.contains(&format!("election_ended_total{{why=\"{why}\"}} 1")), "{metrics}");
+    }
+}
