@@ -1,6 +1,6 @@
 //! The history checker: decides whether a recorded run satisfies the contract.
 //!
-//! [`check`] is a pure function that evaluates the laws S1–S6 and L1–L5 ([`Law`]) on a [`History`] and the harness's
+//! [`check`] is a pure function that evaluates the laws S1–S6, L1–L5, C1–C4, T1 and T2 ([`Law`]) on a [`History`] and the harness's
 //! [`RunMetadata`]. A law without evidence is reported as undecided, and a run whose faults did not take effect as
 //! [`Verdict::NotExercised`]. `claim.rs` explains what a history proves about a [`Claim`], and why the checker has
 //! neither false positives nor blind spots.
@@ -11,6 +11,7 @@
 //! The safety laws (S) compare timestamps of one clock and need no bound. The liveness laws (L) use [`Bounds`], and
 //! apply only while no fault is active.
 
+mod checkpoints;
 mod claim;
 mod faked_clocks;
 mod fault_coverage;
@@ -22,6 +23,7 @@ mod run_metadata;
 mod safety;
 #[cfg(test)]
 mod tests;
+mod ticks;
 mod timeline;
 mod violation;
 
@@ -58,6 +60,9 @@ pub fn check(history: &History, metadata: &RunMetadata) -> Report {
             None => report.undecided.push(law),
         }
     }
+    // Only some runs have a checkpoint or jobs, so these laws are never undecided: see the report's counts.
+    report.violations.extend(checkpoints::check(&run));
+    report.violations.extend(ticks::check(&run));
     report.safety_broken =
         report.violations.iter().any(|found| found.law.is_safety()) || observers::saw_wrong_state(&run);
     report.not_exercised = fault_coverage::check(&run, metadata);

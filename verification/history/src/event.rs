@@ -25,6 +25,12 @@ pub enum Op {
     Close,
     /// A unit of work written to the sink: `ok` is committed, `fail` was refused and rolled back, `info` is unknown.
     Unit,
+    /// The save of the checkpoint that is number `unit` in its leadership. Unless it is `ok`, its outcome is unknown.
+    Save,
+    /// A successful load of the checkpoint, started at `began_ns`, with what was `loaded`.
+    Load,
+    /// A scheduled job's attempt at the tick `unit`: `invoke` is its start, `ok` its completion.
+    Tick,
     /// An observation: `invoke` opens a stream, each `info` is an item with its `view`, `ok` means the observer dropped
     /// the stream, and `fail` that it ended by itself.
     Observe,
@@ -85,6 +91,25 @@ impl From<LeaderEvent> for View {
             }
         }
     }
+}
+
+/// What a load of the checkpoint returned.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loaded {
+    /// The token of the leadership that saved it, and the number of that save. `None` if it was never saved.
+    pub save: Option<(u64, u64)>,
+    /// Whether the backend said that a later save may be lost.
+    pub may_be_stale: bool,
+}
+
+/// What a scheduled job promises.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Guarantee {
+    /// No tick starts twice.
+    AtMostOnce,
+    /// Every tick is completed.
+    AtLeastOnce,
 }
 
 /// An injected fault and its target.
@@ -171,6 +196,12 @@ pub struct Event {
     /// The unit of work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unit: Option<u64>,
+    /// What a load of the checkpoint returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loaded: Option<Loaded>,
+    /// The job that a tick belongs to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<Guarantee>,
     /// What an observer saw.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub view: Option<View>,
@@ -209,6 +240,8 @@ impl Event {
             token: None,
             valid_until: None,
             unit: None,
+            loaded: None,
+            job: None,
             view: None,
             fault: None,
             records: None,

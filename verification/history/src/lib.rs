@@ -72,7 +72,7 @@ mod recording_elector;
 mod tests;
 
 pub use clock::{Stamp, wall_ns};
-pub use event::{Effect, Event, Fault, Op, Phase, View};
+pub use event::{Effect, Event, Fault, Guarantee, Loaded, Op, Phase, View};
 pub use leader_tracker::LeaderTracker;
 pub use reader::History;
 pub use recorder::{Identity, Injection, Recorder, next_incarnation};

@@ -2,7 +2,9 @@
 //! simulation.
 
 use std::{
+    convert::Infallible,
     fmt,
+    future::pending,
     pin::pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -11,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use async_trait::async_trait;
 use election_core::{
     Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, LeaderStatus, Leadership,
@@ -19,9 +21,9 @@ use election_core::{
 };
 use futures::FutureExt;
 use rand::RngExt;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::{Event, Op, Phase, Recorder, Stamp};
+use super::{Event, Loaded, Op, Phase, Recorder, Stamp};
 
 /// A destination for the history events of one process. (The name is the verb; this is not a candidate's record.)
 pub trait Record: Send + Sync {
@@ -125,6 +127,38 @@ impl RecordedHandle {
         }
     }
 
+    /// Loads the checkpoint and saves it, again and again with this pause, and records both. Every fourth save is
+    /// dropped within milliseconds. It returns only with an error.
+    ///
+    /// # Errors
+    /// If an event cannot be recorded, or a request fails for another reason than an outage or a lost leadership.
+    pub async fn keep_checkpoint(&self, pause: Duration) -> Result<Infallible> {
+        for number in 1.. {
+            if number % 3 == 1 {
+                let began_ns = Some(self.recorder.now_ns());
+                if let Some(checkpoint) = answered(self.leadership.load_checkpoint().await)? {
+                    let number = String::from_utf8_lossy(&checkpoint.value).parse();
+                    let save =
+                        checkpoint.token.map(|token| number.map(|number| (token.get(), number))).transpose();
+                    let save = save.with_context(|| format!("no worker has saved {checkpoint:?}"))?;
+                    let loaded = Some(Loaded { save, may_be_stale: checkpoint.may_be_stale });
+                    self.recorder.record(Event { began_ns, loaded, ..self.event(Op::Load, Phase::Ok) })?;
+                }
+            }
+            let event = |phase| Event { unit: Some(number), ..self.event(Op::Save, phase) };
+            self.recorder.record(event(Phase::Invoke))?;
+            let patience =
+                if number % 4 == 0 { Duration::from_millis(number % 5) } else { Duration::from_secs(60) };
+            if let Ok(saved) = timeout(patience, self.leadership.save_checkpoint(number.to_string())).await
+                && answered(saved)?.is_some()
+            {
+                self.recorder.record(event(Phase::Ok))?;
+            }
+            sleep(pause).await;
+        }
+        pending().await
+    }
+
     /// Records the start or the outcome of a fenced unit of work.
     ///
     /// # Errors
@@ -137,6 +171,14 @@ impl RecordedHandle {
     fn event(&self, op: Op, phase: Phase) -> Event {
         let token = Some(self.leadership.token().get());
         Event { token, number: Some(self.campaign), ..Event::new(op, phase) }
+    }
+}
+
+/// Returns `None` after an outage or the loss of the leadership.
+fn answered<T>(answer: election_core::Result<T>) -> Result<Option<T>> {
+    match answer {
+        Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => Ok(None),
+        answer => Ok(Some(answer?)),
     }
 }
 

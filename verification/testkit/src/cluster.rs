@@ -91,6 +91,8 @@ pub struct Settings {
     /// Whether leaders keep leading until they lose the leadership. Otherwise they resign every few seconds, often
     /// before a fault hits them.
     pub steadfast: bool,
+    /// Whether leaders also run two scheduled jobs.
+    pub jobs: bool,
     /// The kind of addresses of all hosts.
     pub family: Family,
     /// The servers' timeouts.
@@ -117,6 +119,7 @@ impl Settings {
             observers,
             members,
             steadfast,
+            jobs: false,
             family,
             tuning,
             ttl,
@@ -134,6 +137,12 @@ impl Settings {
     #[must_use]
     pub fn with_members(self) -> Self {
         Self { candidates: 2, members: true, ..self }
+    }
+
+    /// Five candidates, whose leader runs two scheduled jobs.
+    #[must_use]
+    pub fn with_jobs(self) -> Self {
+        Self { candidates: if self.members { self.candidates } else { 5 }, observers: 1, jobs: true, ..self }
     }
 
     /// The folder of all `*.jsonl` files.

@@ -116,7 +116,11 @@ impl Row {
 
     /// Embedded Raft has no separate servers. hashicorp/raft also has no records or sessions, and its Raft leader is
     /// the election's leader. On Kubernetes there is one API server, and client-go has no queue and no sessions.
+    /// Only this library is asked for a transfer.
     fn applies_to(&self, library: Library) -> bool {
+        if self.fault == "transfer" {
+            return library.name().starts_with("ours");
+        }
         if library.backend() == Backend::Kubernetes {
             return ["kill-leader", "pause-leader", "cut-leader", "cut-one-way"].contains(&self.fault);
         }
@@ -130,7 +134,7 @@ impl Row {
     }
 }
 
-static ROWS: [Row; 10] = [
+static ROWS: [Row; 11] = [
     Row::new("kill-leader", "Leader killed"),
     Row::new("pause-leader", "Leader paused until another one leads"),
     Row::new("cut-leader", "Leader's host cut off"),
@@ -139,6 +143,7 @@ static ROWS: [Row; 10] = [
     Row::new("cut-leaders-server", "Leader's server cut off from the other servers").patience(25),
     Row::new("pause-server-leader", "Leading server paused until it is replaced").patience(5),
     Row::new("rolling-restart", "All servers restarted, one after the other").patience(0),
+    Row::new("transfer", "An operator moves the leadership"),
     Row::new("delete-leader", "Leader's record deleted by an administrator"),
     Row::new("end-session", "Leader's session ended by an administrator"),
     Row::new("end-waiter", "Next candidate's session ended, then the leader resigns"),

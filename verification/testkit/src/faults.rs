@@ -22,7 +22,7 @@ use crate::{
     need::{self, Tool},
 };
 use Area::{Network, Servers, Store, Workers};
-use administrator::{Compaction, Removal, Removed};
+use administrator::{Compaction, Removal, Removed, Transfer};
 use clock::{ClockFault, FalseClock, SteppedFounding};
 use network::{BadLinks, Link, Partition, Shape};
 use processes::{Act, FullDisk, Processes, RollingRestart, Target};
@@ -315,6 +315,7 @@ pub static KINDS: &[Kind] = &[
         |rng| BadLinks::boxed(Link::HalfOpen, rng)),
     Kind::new("lost-replies", Network, PAUSE, "requests arrive, and their answers come late or never",
         |rng| BadLinks::boxed(Link::NoReplies, rng)).deposes(),
+    Kind::new("transfer", Store, ONCE, "an operator moves the leadership to another candidate", Transfer::boxed),
     Kind::new("delete-leader", Store, ONCE, "the leader's record deleted by an administrator",
         |_| Removal::boxed(Role::Leader, Removed::Record)),
     Kind::new("delete-waiter", Store, ONCE, "a waiting record deleted by an administrator",

@@ -2,13 +2,14 @@
 //!
 //! A candidate campaigns repeatedly, either with `campaign` and `resign` or with
 //! [`ElectorExt::lead`](election_core::ElectorExt::lead). While it leads, it checks every few milliseconds and writes
-//! numbered units of work through a fence. Its seed decides whether it then resigns, drops the leadership or keeps it,
+//! numbered units of work through a fence, and saves and loads the checkpoint. It steps down when it is asked to. Its seed decides whether it then resigns, drops the leadership or keeps it,
 //! and when it cancels a campaign or `lead`. Its value is `<id>/<incarnation>/<campaign>`.
 //!
 //! The worker survives every outage of the service. On SIGTERM or SIGINT it resigns, closes its coordinator and exits.
 //! On SIGUSR1 it stops campaigning but keeps running: it may embed a Raft member, which the others still need.
 
 mod candidate;
+mod jobs;
 mod sink;
 
 use std::{convert::Infallible, path::PathBuf, pin::pin, str::FromStr, sync::Arc, time::Duration};
@@ -58,6 +59,12 @@ pub struct Args {
     /// The time between two units of work
     #[arg(long, default_value = "20ms", value_parser = humantime::parse_duration)]
     pub work_every: Duration,
+    /// The time between two saves of the checkpoint
+    #[arg(long, default_value = "100ms", value_parser = humantime::parse_duration)]
+    pub save_every: Duration,
+    /// While it leads, run two scheduled jobs with a tick each second: one at most once, one at least once
+    #[arg(long)]
+    pub jobs: bool,
     /// How long a leadership is held before the worker decides whether to give it up
     #[arg(long, default_value = "500ms..6s")]
     pub hold: Range,

@@ -60,6 +60,12 @@ pub struct Counts {
     pub units: usize,
     /// Units of work refused by the fence.
     pub fenced: usize,
+    /// Saves of the checkpoint that were acknowledged.
+    pub saves: usize,
+    /// Loads of the checkpoint.
+    pub loads: usize,
+    /// Attempts at ticks of scheduled jobs.
+    pub ticks: usize,
     /// Observation streams opened.
     pub observations: usize,
     /// Events that those streams delivered.
@@ -117,6 +123,9 @@ impl Counts {
         for event in &run.events {
             match (event.op, event.phase) {
                 (Op::Check, _) => counts.checks += 1,
+                (Op::Save, Phase::Ok) => counts.saves += 1,
+                (Op::Load, _) => counts.loads += 1,
+                (Op::Tick, Phase::Invoke) => counts.ticks += 1,
                 (Op::Unit, Phase::Ok) => counts.units += 1,
                 (Op::Unit, Phase::Fail) if event.reason.as_deref() == Some("fenced") => counts.fenced += 1,
                 _ => {}
@@ -211,6 +220,12 @@ impl fmt::Display for Report {
         )?;
         writeln!(f, "checks         {}", counts.checks)?;
         writeln!(f, "units of work  {} committed, {} fenced", counts.units, counts.fenced)?;
+        if counts.loads > 0 {
+            writeln!(f, "checkpoint     {} saves, {} loads", counts.saves, counts.loads)?;
+        }
+        if counts.ticks > 0 {
+            writeln!(f, "ticks          {} started", counts.ticks)?;
+        }
         writeln!(f, "observations   {}, which saw {} events", counts.observations, counts.seen)?;
         let faults: Vec<String> = counts.faults.iter().map(|(kind, n)| format!("{n} × {kind}")).collect();
         writeln!(

@@ -4,6 +4,7 @@ mod faked_clocks;
 mod fault_coverage;
 mod liveness;
 mod observers;
+mod once;
 mod proptests;
 mod safety;
 mod scenario;

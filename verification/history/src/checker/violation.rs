@@ -29,11 +29,23 @@ pub enum Law {
     L4,
     /// A candidate without a record never claims.
     L5,
+    /// A load returns a save that was made, and none older than an acknowledged one, unless it says that it may be stale.
+    C1,
+    /// After a leadership's load, no save of an earlier one takes effect.
+    C2,
+    /// The saves of one leadership take effect in their order.
+    C3,
+    /// A checkpoint that may be stale says so until the next save, and no longer.
+    C4,
+    /// At most once: no tick starts twice.
+    T1,
+    /// At least once: no tick is lost, and only an interrupted one is repeated.
+    T2,
 }
 
 impl Law {
     /// Every law, in order.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 17] = [
         Self::S1,
         Self::S2,
         Self::S3,
@@ -45,6 +57,12 @@ impl Law {
         Self::L3,
         Self::L4,
         Self::L5,
+        Self::C1,
+        Self::C2,
+        Self::C3,
+        Self::C4,
+        Self::T1,
+        Self::T2,
     ];
 
     /// Whether the law is purely about safety. The others include a time bound, which a busy machine can miss; S5 has
@@ -70,6 +88,14 @@ impl Law {
             Self::L3 => "no record is left behind",
             Self::L4 => "resign ends the leadership, once, and harms no successor",
             Self::L5 => "a candidate without a record never claims",
+            Self::C1 => {
+                "a load returns a save that was made, and none older than an acknowledged one, unless it says that it may be stale"
+            }
+            Self::C2 => "after a leadership's load, no save of an earlier one takes effect",
+            Self::C3 => "the saves of one leadership take effect in their order",
+            Self::C4 => "a checkpoint that may be stale says so until the next save, and no longer",
+            Self::T1 => "at most once: no tick starts twice",
+            Self::T2 => "at least once: no tick is lost, and only an interrupted one is repeated",
         }
     }
 }

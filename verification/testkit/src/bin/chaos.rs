@@ -63,6 +63,7 @@ async fn run(args: &Args, kinds: &[&'static Kind], length: Length, progress: &Pr
     let settings =
         Settings { servers: args.servers, family: args.family(), ..settings }.with_tuning(args.tuning);
     let settings = if args.members { settings.with_members() } else { settings };
+    let settings = if args.jobs { settings.with_jobs() } else { settings };
     chaos::run(settings, kinds, length, args.at_once, progress).await
 }
 

@@ -46,6 +46,9 @@ pub struct Args {
     /// On raft and paxos: each member also runs a candidate, in addition to two clients
     #[arg(long)]
     pub members: bool,
+    /// Five candidates, whose leader runs two jobs with a tick each second: one at most once, one at least once
+    #[arg(long)]
+    pub jobs: bool,
     /// The servers' timeouts, and with them the sessions' TTL
     #[arg(long, value_enum, default_value_t)]
     pub tuning: Tuning,
@@ -134,6 +137,9 @@ impl Args {
         }
         if self.members {
             command += " --members";
+        }
+        if self.jobs {
+            command += " --jobs";
         }
         if let Some(tuning) = self.tuning.to_possible_value().filter(|_| self.tuning != Tuning::default()) {
             command += &format!(" --tuning {}", tuning.get_name());

@@ -110,7 +110,8 @@ pub(super) fn arguments(
         ("mode", if mode == Mode::Lead { "lead" } else { "observe" }.to_owned()),
         ("seed", settings.seed.to_string()),
     ];
-    args.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]).collect()
+    let args = args.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]);
+    args.chain(settings.jobs.then(|| "--jobs".to_owned())).collect()
 }
 
 /// A process that campaigns or observes on its own host, and keeps its id across restarts.

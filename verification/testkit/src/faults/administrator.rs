@@ -1,14 +1,55 @@
-//! An administrator's actions as faults: deleting a record, ending a session, compacting the store.
+//! An administrator's actions as faults: transferring the leadership, deleting a record, ending a session, compacting the store.
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use async_trait::async_trait;
 use history::Effect;
+use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Aim, Exercise, Fault, Injected, Role, Victim, no_target};
-use crate::{Record, cluster::Cluster};
+use super::{Aim, Exercise, Fault, Injected, Role, Victim, another, no_target};
+use crate::{
+    Record,
+    cluster::{Cluster, ROOT},
+};
+
+/// Moves the leadership to a random candidate that does not lead.
+pub(super) struct Transfer {
+    rng: StdRng,
+    to: String,
+}
+
+impl Transfer {
+    pub(super) fn boxed(rng: StdRng) -> Box<dyn Fault> {
+        Box::new(Self { rng, to: String::new() })
+    }
+}
+
+#[async_trait]
+impl Fault for Transfer {
+    async fn aim(&mut self, cluster: &Cluster) -> Result<Aim> {
+        let leader = Victim::find(cluster, Role::Leader).await?.entry.worker;
+        let candidates = cluster.candidates();
+        candidates[another(&mut self.rng, candidates.len(), leader)].id().clone_into(&mut self.to);
+        Ok(Aim { target: format!("to {}", self.to), ..Aim::default() })
+    }
+
+    async fn inject(&mut self, cluster: &Cluster) -> Result<()> {
+        let service = cluster.service();
+        let operator = election::connect(&service.url(&service.endpoints().join(","), ROOT)).await?;
+        let leader = operator.transfer(cluster.election().as_str(), Some(&self.to), 3 * cluster.ttl()).await;
+        // Its session expires otherwise.
+        let _ = operator.close().await;
+        let leader = leader?.id;
+        ensure!(leader == self.to, "{leader} leads");
+        Ok(())
+    }
+
+    async fn heal(&mut self, _cluster: &Cluster, _injected: Injected) -> Result<Exercise> {
+        Ok(Exercise::Done)
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removed {

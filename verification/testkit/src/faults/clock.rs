@@ -24,7 +24,10 @@ const RATE_TOLERANCE: f64 = 0.05;
 
 /// The steps of the wall clock, in seconds, and how exactly they must be seen.
 const STEPS: [i64; 2] = [3600, -3600];
-const STEP_TOLERANCE: f64 = 60.0;
+const STEP_TOLERANCE: f64 = 5.0;
+
+/// The steps in a run with jobs: beyond their tolerance, yet so small that the ticks go on within the run.
+const STEPS_WITH_JOBS: [i64; 2] = [15, -15];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClockFault {
@@ -100,7 +103,7 @@ impl Fault for FalseClock {
                 if (seen - rate).abs() <= RATE_TOLERANCE { cut } else { Exercise::Missed(why) }
             }
             ClockFault::Steps => {
-                for seconds in STEPS {
+                for seconds in if cluster.settings().jobs { STEPS_WITH_JOBS } else { STEPS } {
                     worker.step_clock(seconds)?;
                     let what = format!("{worker} to lead with its wall clock {seconds} s off");
                     until(&what, LEADS_WITHIN, || async {

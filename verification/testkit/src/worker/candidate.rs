@@ -11,14 +11,16 @@ use std::{
 
 use anyhow::Result;
 use election_core::{Backoff, Candidate, Elector, ElectorExt, Kind, LeadershipHandle};
+use futures::FutureExt;
 use history::{Event, Leave, Op, Phase, RecordedHandle, Recorder, RecordingElector};
 use rand::{RngExt, rngs::StdRng};
 use tokio::{
+    sync::oneshot,
     task::{JoinHandle, spawn_blocking},
     time::sleep,
 };
 
-use super::{Args, Order, Session, Sink, Stop, backoff};
+use super::{Args, Order, Session, Sink, Stop, backoff, jobs::Jobs};
 
 /// How long a resignation may take. Longer than any TTL of a run.
 const RESIGN_WITHIN: Duration = Duration::from_secs(60);
@@ -31,7 +33,8 @@ pub(super) async fn run(args: &Args, recorder: &Arc<Recorder>, mut stop: Stop, r
     let session = Session::open(args, recorder, &mut stop).await?;
     if let Some(session) = &session {
         let elector = RecordingElector::new(session.elector.as_ref(), recorder.clone(), &id, RESIGN_WITHIN);
-        Worker { args, stop: stop.clone(), rng, writer, backoff: backoff() }.campaign(&elector).await?;
+        let jobs = Jobs { args, coordinator: &*session.coordinator, recorder };
+        Worker { args, stop: stop.clone(), rng, writer, jobs, backoff: backoff() }.campaign(&elector).await?;
     }
     recorder.record(Event { note: Some("rests".into()), ..Event::new(Op::Run, Phase::Info) })?;
     stop.at_least(Order::End).await;
@@ -46,6 +49,7 @@ struct Worker<'a> {
     stop: Stop,
     rng: StdRng,
     writer: Writer<'a>,
+    jobs: Jobs<'a>,
     backoff: Backoff,
 }
 
@@ -93,7 +97,7 @@ impl Worker<'_> {
         };
         let handle = elector.recorded(leadership.handle());
         let work = self.writer.start(handle.clone());
-        if hold(self.args, &mut self.rng, self.stop.clone(), &handle).await? == Leave::Drop {
+        if hold(&self.jobs, &mut self.rng, self.stop.clone(), &handle).await? == Leave::Drop {
             // Drop the leadership before stopping the work, as a careless caller would.
             elector.abandon(leadership, "dropped")?;
             work.stop().await?;
@@ -112,10 +116,11 @@ impl Worker<'_> {
             self.args.cancel_after.draw(&mut self.rng) + self.args.hold.draw(&mut self.rng)
         });
         let (args, writer, stop, rng) = (self.args, &self.writer, self.stop.clone(), &mut self.rng);
+        let jobs = &self.jobs;
         let work = |leadership: LeadershipHandle| async move {
             let handle = elector.recorded(leadership);
             let work = writer.start(handle.clone());
-            hold(args, rng, stop, &handle).await?;
+            hold(jobs, rng, stop, &handle).await?;
             work.stop().await
         };
         let mut leading = Box::pin(elector.lead(Candidate::new(&args.id)?, work));
@@ -136,12 +141,16 @@ impl Worker<'_> {
 }
 
 /// Checks until the leadership is lost, or is to be given up.
-async fn hold(args: &Args, rng: &mut StdRng, mut stop: Stop, handle: &RecordedHandle) -> Result<Leave> {
-    let end = async {
+async fn hold(jobs: &Jobs<'_>, rng: &mut StdRng, mut stop: Stop, handle: &RecordedHandle) -> Result<Leave> {
+    let args = jobs.args;
+    let (shut_down, shutdown) = oneshot::channel::<()>();
+    let leave = async {
+        let _shuts_down_when_dropped = shut_down;
         loop {
             tokio::select! {
                 () = sleep(args.hold.draw(rng)) => {}
                 () = stop.asked() => return Leave::Resign,
+                _ = handle.leadership.step_down_requested() => return Leave::Resign,
             }
             match Leave::draw(rng, args.resign, args.drop) {
                 Leave::Stay => {}
@@ -149,7 +158,11 @@ async fn hold(args: &Args, rng: &mut StdRng, mut stop: Stop, handle: &RecordedHa
             }
         }
     };
-    let ended = handle.hold(args.check_every, end).await?;
+    let end = async { tokio::try_join!(leave.map(Ok), jobs.run_until(shutdown.map(drop))) };
+    let ended = tokio::select! {
+        ended = handle.hold(args.check_every, end) => ended?.transpose()?.map(|(leave, ())| leave),
+        Err(error) = handle.keep_checkpoint(args.save_every) => return Err(error),
+    };
     // Resign or drop a lost leadership too: that must not harm the successor.
     Ok(ended.unwrap_or_else(|| Leave::draw(rng, 0.5, 0.5)))
 }

@@ -174,6 +174,45 @@ async fn paxos_breaks_no_law() -> anyhow::Result<()> {
     support::run(Backend::Paxos, &faults, 1, None, Settings::with_members).await.map(drop)
 }
 
+/// Five hosts and a tick each second, in one job that runs at most once and one that runs at least once.
+async fn jobs_run_once(backend: Backend) -> anyhow::Result<()> {
+    let faults = ["kill-leader", "pause-leader", "cut-leader", "clock-step", "transfer"];
+    if let Some(outcome) = support::run(backend, &faults, 1, None, Settings::with_jobs).await? {
+        assert!(outcome.report.counts.ticks > 20, "not exercised: {} ticks", outcome.report.counts.ticks);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_run_once_on_etcd() -> anyhow::Result<()> {
+    jobs_run_once(Backend::Etcd).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_run_once_on_zookeeper() -> anyhow::Result<()> {
+    jobs_run_once(Backend::Zk).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_run_once_on_postgres() -> anyhow::Result<()> {
+    jobs_run_once(Backend::Postgres).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_run_once_on_kubernetes() -> anyhow::Result<()> {
+    jobs_run_once(Backend::Kubernetes).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_run_once_on_raft() -> anyhow::Result<()> {
+    jobs_run_once(Backend::Raft).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_run_once_on_paxos() -> anyhow::Result<()> {
+    jobs_run_once(Backend::Paxos).await
+}
+
 /// Pauses the leader, rejects its packets with a firewall and restarts a server, all at once and over IPv6. Then checks
 /// that every mutation of that run's history is detected.
 async fn three_faults_at_once(backend: Backend) -> anyhow::Result<()> {

@@ -68,6 +68,7 @@ pub(crate) async fn run(
         let about = if report.safety_broken { "SAFETY BROKEN" } else { "TIMING" };
         panic!("{about}: the histories are in {}, pictures: {pictures:?}\n{outcome}", kept.display());
     }
+    assert!(report.counts.saves > 0 && report.counts.loads > 0, "not exercised: the checkpoint");
     assert!(report.margin.is_some() || !changes, "not exercised: no margin is known");
     assert!(report.undecided.is_empty() || !resigns, "not exercised: the laws {:?}", report.undecided);
     Ok(Some(outcome))

@@ -1,0 +1,64 @@
+//! The scheduled jobs of a worker. They run only while it leads the run's election, so that the faults which aim at that
+//! leader hit theirs.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use election_core::{
+    Candidate, Coordinator,
+    schedule::{Job, Run, Schedule},
+};
+use futures::{FutureExt, future::try_join_all};
+use history::{Event, Guarantee, Op, Phase, Recorder};
+use tokio::time::sleep;
+
+use super::Args;
+
+/// How long a tick's work takes: so long that many faults interrupt one, and so short that missed ticks are soon made up.
+const WORK: Duration = Duration::from_millis(300);
+
+pub(super) struct Jobs<'a> {
+    pub(super) args: &'a Args,
+    pub(super) coordinator: &'a dyn Coordinator,
+    pub(super) recorder: &'a Arc<Recorder>,
+}
+
+impl Jobs<'_> {
+    /// Runs both jobs, if the worker has them, until `shutdown`.
+    pub(super) async fn run_until(&self, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
+        let shutdown = shutdown.shared();
+        let guarantees =
+            [Guarantee::AtMostOnce, Guarantee::AtLeastOnce].into_iter().filter(|_| self.args.jobs);
+        try_join_all(guarantees.map(|guarantee| self.run(guarantee, shutdown.clone()))).await.map(drop)
+    }
+
+    async fn run(&self, guarantee: Guarantee, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
+        let elector = self.coordinator.elector(&format!("{}.{guarantee:?}", self.args.election))?;
+        let job = Job::new(Schedule::every(Duration::from_secs(1))?);
+        let job = match guarantee {
+            Guarantee::AtMostOnce => job.at_most_once(),
+            Guarantee::AtLeastOnce => job.with_attempts(u32::MAX).with_catch_up(u32::MAX),
+        };
+        let work = |run| work(self.recorder.clone(), guarantee, run);
+        job.run_until(&*elector, shutdown, Candidate::new(&self.args.id)?, work)
+            .await
+            .context("a scheduled job")
+    }
+}
+
+async fn work(recorder: Arc<Recorder>, guarantee: Guarantee, run: Run) -> Result<()> {
+    let event = |phase| Event {
+        job: Some(guarantee),
+        unit: Some(run.tick().unix_seconds().unsigned_abs()),
+        token: Some(run.leadership().token().get()),
+        ..Event::new(Op::Tick, phase)
+    };
+    recorder.record(event(Phase::Invoke))?;
+    tokio::select! {
+        () = sleep(WORK) => {
+            run.complete();
+            recorder.record(event(Phase::Ok))
+        }
+        _ = run.stopped() => Ok(()),
+    }
+}
