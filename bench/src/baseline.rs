@@ -25,6 +25,9 @@ pub use disk::RawDisk;
 #[cfg(feature = "kubernetes")]
 pub(crate) use kubernetes::RawKubernetes;
 
+/// A typical checkpoint.
+pub const CURSOR: &str = "invoice=0000004711";
+
 /// The request that creates a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Create {
@@ -39,6 +42,9 @@ pub enum Create {
 pub trait Raw: Send {
     /// The time for `iters` rounds, in each of which `candidates` records are concurrently created and deleted.
     async fn rounds(&mut self, create: Create, candidates: usize, iters: u64) -> Result<Duration>;
+
+    /// The time for `iters` writes of [`CURSOR`], each conditional on the version that the last one left.
+    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration>;
 
     /// The total time, over `iters` runs, from sending a delete until its event reaches another client: the minimum for
     /// a handover or a notification. Each run follows a pause of `rest`, because idle servers and clients wake more

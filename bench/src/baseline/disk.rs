@@ -83,6 +83,10 @@ impl Raw for RawDisk {
         self.commits(2 * iters)
     }
 
+    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {
+        self.commits(iters)
+    }
+
     /// A member learns of a change by applying it, so a notification costs one commit.
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration> {
         let mut sum = Duration::ZERO;

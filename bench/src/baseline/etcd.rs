@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
-use super::{Create, Raw};
+use super::{CURSOR, Create, Raw};
 use crate::clock;
 
 /// Longer than any benchmark: the lease only makes the records like those of candidates.
@@ -68,6 +68,21 @@ impl Raw for RawEtcd {
         });
         for done in try_join_all(tasks).await? {
             done?;
+        }
+        Ok(clock::since(start))
+    }
+
+    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {
+        let mut client = self.writer.kv_client();
+        let mut revision =
+            client.put("raw/cursor", CURSOR, None).await?.header().context("no header")?.revision();
+        let start = clock::now_ns();
+        for _ in 0..iters {
+            let unchanged = Compare::mod_revision("raw/cursor", CompareOp::Equal, revision);
+            let put = TxnOp::put("raw/cursor", CURSOR, None);
+            let answer = client.txn(Txn::new().when([unchanged]).and_then([put])).await?;
+            ensure!(answer.succeeded(), "the key has another writer");
+            revision = answer.header().context("no header")?.revision();
         }
         Ok(clock::since(start))
     }

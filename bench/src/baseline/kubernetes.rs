@@ -9,7 +9,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Api, ResourceExt};
 use tokio::time::sleep;
 
-use super::{Create, Raw};
+use super::{CURSOR, Create, Raw};
 use crate::clock;
 
 /// A client, and the latest version of one Lease for each candidate.
@@ -62,6 +62,16 @@ impl Raw for RawKubernetes {
         let time = clock::since(start);
         self.leases.extend(leases.into_iter().collect::<Result<Vec<_>>>()?);
         Ok(time)
+    }
+
+    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {
+        self.create_up_to(1).await?;
+        self.leases[0].annotations_mut().insert("cursor".to_owned(), CURSOR.to_owned());
+        let start = clock::now_ns();
+        for _ in 0..iters {
+            write(&self.api, &mut self.leases[0]).await?;
+        }
+        Ok(clock::since(start))
     }
 
     /// One committed write, until its answer. Its event reaches a watcher at about the same time.

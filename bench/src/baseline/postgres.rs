@@ -3,19 +3,20 @@
 
 use std::{future::poll_fn, sync::Arc, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use futures::future::try_join_all;
 use tokio::{sync::mpsc, time::sleep};
 use tokio_postgres::{AsyncMessage, Client, NoTls, Statement};
 
-use super::{Create, Raw};
+use super::{CURSOR, Create, Raw};
 use crate::clock;
 
 const TABLE: &str = "SET client_min_messages = warning;
     CREATE TABLE IF NOT EXISTS raw (session bigint, serial bigint, election text COLLATE \"C\", token bigserial,
         id text, value bytea, PRIMARY KEY (session, serial));
     CREATE INDEX IF NOT EXISTS raw_queue ON raw (election, token);
+    CREATE TABLE IF NOT EXISTS raw_cursor (election text PRIMARY KEY, version bigint, value bytea);
     SET enable_seqscan = off";
 const INSERT: &str = "INSERT INTO raw (session, serial, election, id, value) VALUES (1, $1::bigint, 'raw-' || $1, 'bench', '')";
 const IS_FIRST: &str =
@@ -81,6 +82,20 @@ impl Raw for RawPostgres {
         });
         for done in try_join_all(tasks).await? {
             done?;
+        }
+        Ok(clock::since(start))
+    }
+
+    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {
+        let reset =
+            "INSERT INTO raw_cursor VALUES ('bench', 0, '') ON CONFLICT (election) DO UPDATE SET version = 0";
+        self.writer.execute(reset, &[]).await?;
+        let update = "UPDATE raw_cursor SET version = version + 1, value = $2 WHERE election = 'bench' AND version = $1";
+        let update = self.writer.prepare(update).await?;
+        let start = clock::now_ns();
+        for version in 0..i64::try_from(iters)? {
+            let rows = self.writer.execute(&update, &[&version, &CURSOR.as_bytes()]).await?;
+            ensure!(rows == 1, "the row has another writer");
         }
         Ok(clock::since(start))
     }

@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use tokio::time::sleep;
 use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, MultiWriteResult};
 
-use super::{Create, Raw};
+use super::{CURSOR, Create, Raw};
 use crate::clock;
 
 /// A client that writes and one that watches.
@@ -45,6 +45,15 @@ impl Raw for RawZk {
         });
         for done in try_join_all(tasks).await? {
             done?;
+        }
+        Ok(clock::since(start))
+    }
+
+    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {
+        let mut version = self.writer.set_data("/raw", CURSOR.as_bytes(), None).await?.version;
+        let start = clock::now_ns();
+        for _ in 0..iters {
+            version = self.writer.set_data("/raw", CURSOR.as_bytes(), Some(version)).await?.version;
         }
         Ok(clock::since(start))
     }

@@ -204,7 +204,7 @@ impl Figure {
     /// The ratios to the raw limit and the competitor: `0.97 × raw, 2.42 × hashicorp-raft-3`. They are ratios of rates
     /// for the throughput benches, and of times for all others.
     pub(super) fn compared(&self) -> String {
-        let is_rate = ["cycle", "many"].contains(&self.bench.as_str());
+        let is_rate = ["checkpoint", "cycle", "many"].contains(&self.bench.as_str());
         let ratio = |times: f64| short(if is_rate { 1.0 / times } else { times });
         let raw = self.times_raw.map(|times| format!("{} × raw", ratio(times)));
         let competitor = self.times_competitor.zip(self.competitor.as_ref());

@@ -1,0 +1,41 @@
+//! One leader's saves of the checkpoint, one after the other, beside bare conditional writes.
+
+use bench::{
+    baseline::CURSOR,
+    clock,
+    environment::settings,
+    suite::{Figure, Goal, Suite, run},
+};
+use election::Candidate;
+
+fn main() {
+    run("checkpoint", env!("CARGO_BIN_EXE_driver"), checkpoint);
+}
+
+fn checkpoint(suite: &mut Suite) {
+    for setting in settings(&suite.servers()) {
+        let environment = suite.environment(setting, true);
+        if setting.has_baseline() {
+            let environment = environment.clone();
+            let raw = async move || environment.get().await?.raw().await;
+            suite.compare_with(None, raw, async |raw, iters| raw.conditional_writes(iters).await);
+        }
+        let figure = Figure::new(setting, "save", setting.has_baseline().then_some(Goal::AtLeastOfRaw(0.8)));
+        let lead = async || {
+            let elector = environment.get().await?.local().await?.elector("checkpoint")?;
+            Ok(elector.campaign(Candidate::new("bench")?).await?)
+        };
+        suite.measure(&figure, lead, async |leadership, iters| {
+            let leadership = leadership.handle();
+            // Spawned, like a worker.
+            let saves = tokio::spawn(async move {
+                let start = clock::now_ns();
+                for _ in 0..iters {
+                    leadership.save_checkpoint(CURSOR).await?;
+                }
+                Ok(clock::since(start))
+            });
+            saves.await?
+        });
+    }
+}

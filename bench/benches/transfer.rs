@@ -1,0 +1,96 @@
+//! The time without a leader when the leadership is transferred to the last of five candidates, beside a plain handover.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use bench::{
+    clock,
+    environment::{Environment, settings},
+    handover::Pair,
+    suite::{Figure, Goal, Suite, run},
+};
+use election::{Candidate, Coordinator, ElectorExt, LeadershipHandle};
+use tokio::{sync::mpsc, task::JoinSet, time::sleep};
+
+const CANDIDATES: usize = 5;
+
+/// The pause before each transfer or handover.
+const REST: Duration = Duration::from_millis(30);
+
+fn main() {
+    run("transfer", env!("CARGO_BIN_EXE_driver"), transfer);
+}
+
+fn transfer(suite: &mut Suite) {
+    for setting in settings(&suite.servers()) {
+        let environment = suite.environment(setting, true);
+        let shared = environment.clone();
+        let pair = async move || {
+            let environment = shared.get().await?;
+            let electors = [
+                environment.remote().await?.elector("plain")?,
+                environment.remote().await?.elector("plain")?,
+            ];
+            Pair::start(electors).await
+        };
+        suite.compare_with(Some(format!("handover-{setting}")), pair, async |pair, iters| {
+            let mut sum = 0;
+            for _ in 0..iters {
+                let handover = pair.hand_over(REST).await?;
+                sum += handover.led.saturating_sub(handover.resigned);
+            }
+            Ok(Duration::from_nanos(sum))
+        });
+        let mut figure = Figure::new(setting, "to the last of 5", Goal::AtLeastOfCompetitor(0.5));
+        figure.samples = 20;
+        let workers = async || Workers::start(environment.get().await?).await;
+        suite.measure_each(&figure, workers, async |workers| workers.transfer().await);
+    }
+}
+
+/// Workers in `lead_until`, each on its own session, whose work stops at once.
+struct Workers {
+    operator: Arc<dyn Coordinator>,
+    /// When any work started or stopped, in turn.
+    times: mpsc::UnboundedReceiver<u64>,
+    _tasks: JoinSet<election::Result<()>>,
+}
+
+impl Workers {
+    async fn start(environment: &Environment) -> Result<Self> {
+        let operator = environment.local().await?;
+        let (sender, mut times) = mpsc::unbounded_channel();
+        let mut tasks = JoinSet::new();
+        for number in 0..CANDIDATES {
+            let elector = environment.remote().await?.elector("transfer")?;
+            let candidate = Candidate::new(format!("worker-{number}"))?;
+            let sender = sender.clone();
+            let work = move |leadership: LeadershipHandle| {
+                let sender = sender.clone();
+                async move {
+                    sender.send(clock::now_ns())?;
+                    leadership.lost().await;
+                    sender.send(clock::now_ns())
+                }
+            };
+            tasks.spawn(async move { elector.lead_until(pending::<()>(), candidate, work).await });
+        }
+        times.recv().await.context("no worker has started")?;
+        Ok(Self { operator, times, _tasks: tasks })
+    }
+
+    /// Returns the time from the end of the old leader's work to the start of the new one's.
+    async fn transfer(&mut self) -> Result<Duration> {
+        let last = loop {
+            sleep(REST).await;
+            if let Some(last) = self.operator.candidates("transfer").await?.into_iter().nth(CANDIDATES - 1) {
+                break last;
+            }
+        };
+        self.operator.transfer("transfer", Some(&last.id), Duration::from_secs(30)).await?;
+        let stopped = self.times.recv().await.context("the workers have ended")?;
+        let started = self.times.recv().await.context("the workers have ended")?;
+        ensure!(self.times.is_empty(), "another candidate has led in between");
+        Ok(Duration::from_nanos(started.saturating_sub(stopped)))
+    }
+}
