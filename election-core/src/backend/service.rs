@@ -124,10 +124,7 @@ pub trait Backend: SessionService + Sized {
         sessions: &Sessions<Self>,
         election: &ElectionName,
         changed: &Notify,
-    ) -> impl Future<Output = Result<()>> + Send {
-        let _ = (sessions, election, changed);
-        async { Err(unsupported()) }
-    }
+    ) -> impl Future<Output = Result<()>> + Send;
 
     /// Reads the leaders of all elections whose names begin with `prefix`, in as few requests as the service allows. Each
     /// entry is at least as recent as the call. Names that are not [valid](ElectionName::new) are left out.
@@ -138,10 +135,7 @@ pub trait Backend: SessionService + Sized {
         &self,
         sessions: &Sessions<Self>,
         prefix: &str,
-    ) -> impl Future<Output = Result<BTreeMap<ElectionName, Leader>>> + Send {
-        let _ = (sessions, prefix);
-        async { Err(unsupported()) }
-    }
+    ) -> impl Future<Output = Result<BTreeMap<ElectionName, Leader>>> + Send;
 
     /// Reads an election's checkpoint, linearizably and within a bounded time.
     ///
@@ -151,10 +145,7 @@ pub trait Backend: SessionService + Sized {
         &self,
         sessions: &Sessions<Self>,
         election: &ElectionName,
-    ) -> impl Future<Output = Result<Checkpoint>> + Send {
-        let _ = (sessions, election);
-        async { Err(unsupported()) }
-    }
+    ) -> impl Future<Output = Result<Checkpoint>> + Send;
 
     /// Returns the names of the elections that have a checkpoint, in any order.
     ///
@@ -163,10 +154,7 @@ pub trait Backend: SessionService + Sized {
     fn checkpoints(
         &self,
         sessions: &Sessions<Self>,
-    ) -> impl Future<Output = Result<Vec<ElectionName>>> + Send {
-        let _ = sessions;
-        async { Err(unsupported()) }
-    }
+    ) -> impl Future<Output = Result<Vec<ElectionName>>> + Send;
 
     /// Removes an election's checkpoint, if it has one, and returns `true`; or returns `false` and changes nothing, if the
     /// election has candidates. It must never remove the save of a candidate that joins meanwhile.
@@ -177,10 +165,7 @@ pub trait Backend: SessionService + Sized {
         &self,
         sessions: &Sessions<Self>,
         election: &ElectionName,
-    ) -> impl Future<Output = Result<bool>> + Send {
-        let _ = (sessions, election);
-        async { Err(unsupported()) }
-    }
+    ) -> impl Future<Output = Result<bool>> + Send;
 
     /// Sends a request to yield to the [`mailbox`](CandidateRecord::mailbox) of the waiting or leading candidacy with the
     /// [`key`](CandidateRecord::key) `to`. It is printable ASCII of at most [`MAX_REQUEST_BYTES`](super::MAX_REQUEST_BYTES),
@@ -199,10 +184,7 @@ pub trait Backend: SessionService + Sized {
         election: &ElectionName,
         to: &str,
         request: &str,
-    ) -> impl Future<Output = Result<()>> + Send {
-        let _ = (sessions, election, to, request);
-        async { Err(unsupported()) }
-    }
+    ) -> impl Future<Output = Result<()>> + Send;
 
     /// Removes the records of another process's session, given its [`handle`](SessionService::handle). A takeover waits
     /// for this, so open no session if possible. It must be harmless when repeated, and when the session has long gone.
@@ -264,9 +246,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     ///
     /// # Errors
     /// After a retryable error it is called again.
-    fn load_checkpoint(&self) -> impl Future<Output = Result<Checkpoint>> + Send {
-        async { Err(unsupported()) }
-    }
+    fn load_checkpoint(&self) -> impl Future<Output = Result<Checkpoint>> + Send;
 
     /// Makes one attempt to save the checkpoint with the leadership's `token`, in one request and one commit if the last
     /// load or save was answered. Calls of this and of `load_checkpoint` never overlap, but can be dropped at any point.
@@ -283,22 +263,14 @@ pub trait CandidateRecord: Send + Sync + 'static {
         token: FencingToken,
         sequence: u64,
         value: Bytes,
-    ) -> impl Future<Output = Result<()>> + Send {
-        let _ = (token, sequence, value);
-        async { Err(unsupported()) }
-    }
+    ) -> impl Future<Output = Result<()>> + Send;
 
     /// Returns the key by which [`Backend::list`] and [`Backend::send`] know this candidacy: at most 128 bytes of printable
     /// ASCII without spaces, which no other candidacy ever has. It is called only after a successful join.
-    fn key(&self) -> String {
-        String::new()
-    }
+    fn key(&self) -> String;
 
     /// Returns the mailbox into which the backend delivers requests to this candidacy, from its join until its removal.
-    fn mailbox(&self) -> &Mailbox {
-        static NONE: std::sync::LazyLock<Mailbox> = std::sync::LazyLock::new(Mailbox::default);
-        &NONE
-    }
+    fn mailbox(&self) -> &Mailbox;
 
     /// Makes one attempt to remove the record, **only if it still belongs to this candidacy**. If a join got no response,
     /// its request may yet arrive, and must not leave a record either.
@@ -323,9 +295,4 @@ pub enum Joined<P> {
     First(FencingToken),
     /// It has to wait.
     Behind(P),
-}
-
-fn unsupported() -> Error {
-    Error::new(crate::Kind::Unexpected, Operation::Configure)
-        .with_message("this backend does not offer it yet")
 }

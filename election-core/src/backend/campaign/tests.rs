@@ -1,15 +1,19 @@
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::backend::{GenericCoordinator, LeaderFeed, SessionService, Sessions};
+use crate::backend::{GenericCoordinator, LeaderFeed, Mailbox, SessionService, Sessions};
 use crate::clock::{Clock, TokioClock};
-use crate::{CandidateStatus, Coordinator, Elector, FencingToken, LeadershipHandle, SessionOptions, Timing};
+use crate::{
+    CandidateStatus, Checkpoint, Coordinator, Elector, FencingToken, Leader, LeadershipHandle,
+    SessionOptions, Timing,
+};
 
 const TTL: Duration = Duration::from_secs(600);
 const TIMEOUT: Duration = Duration::from_secs(8);
@@ -84,7 +88,7 @@ impl Backend for Scripted {
         _: &ElectionName,
         _: &Candidate,
     ) -> Result<Record> {
-        Ok(Record(self.clone(), session.0.clone()))
+        Ok(Record(self.clone(), session.0.clone(), Mailbox::default()))
     }
 
     async fn list(&self, _: &Sessions<Self>, _: &ElectionName) -> Result<Vec<CandidateStatus>> {
@@ -95,12 +99,36 @@ impl Backend for Scripted {
         pending().await
     }
 
+    async fn watch_queue(&self, _: &Sessions<Self>, _: &ElectionName, _: &Notify) -> Result<()> {
+        pending().await
+    }
+
+    async fn leaders(&self, _: &Sessions<Self>, _: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+        pending().await
+    }
+
+    async fn checkpoint(&self, _: &Sessions<Self>, _: &ElectionName) -> Result<Checkpoint> {
+        pending().await
+    }
+
+    async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        pending().await
+    }
+
+    async fn remove_checkpoint(&self, _: &Sessions<Self>, _: &ElectionName) -> Result<bool> {
+        pending().await
+    }
+
+    async fn send(&self, _: &Sessions<Self>, _: &ElectionName, _: &str, _: &str) -> Result<()> {
+        pending().await
+    }
+
     async fn end_session(_: Self, _: &str) -> Result<()> {
         pending().await
     }
 }
 
-struct Record(Arc<Scripted>, Arc<SessionState>);
+struct Record(Arc<Scripted>, Arc<SessionState>, Mailbox);
 
 impl CandidateRecord for Record {
     type Position = ();
@@ -125,6 +153,22 @@ impl CandidateRecord for Record {
 
     async fn set_value(&self, _: Bytes) -> Result<()> {
         pending().await
+    }
+
+    async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        pending().await
+    }
+
+    async fn save_checkpoint(&self, _: FencingToken, _: u64, _: Bytes) -> Result<()> {
+        pending().await
+    }
+
+    fn key(&self) -> String {
+        String::new()
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.2
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
