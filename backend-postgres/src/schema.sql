@@ -421,17 +421,20 @@ BEGIN
         INSERT INTO @schema@.candidates (session, serial, ended) VALUES (_session, _serial, true)
         ON CONFLICT (session, serial) DO UPDATE SET ended = true;
     END IF;
-    SELECT c.election INTO _election FROM @schema@.candidates c
-    WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL FOR UPDATE SKIP LOCKED;
-    IF FOUND THEN
-        -- For notify(). A join that has not committed yet sees this row, and is not seen.
-        IF pg_try_advisory_xact_lock_shared('@schema@.candidates'::regclass::oid::int, hashtext(_election)) THEN
-            PERFORM set_config('election.queue_is_locked', 'on', true);
+    -- The UPDATE waits for a request that holds the row, but not for a fence. So only a fence fails the second attempt.
+    FOR attempt IN 1..2 LOOP
+        SELECT c.election INTO _election FROM @schema@.candidates c
+        WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL FOR UPDATE SKIP LOCKED;
+        IF FOUND THEN
+            -- For notify(). A join that has not committed yet sees this row, and is not seen.
+            IF pg_try_advisory_xact_lock_shared('@schema@.candidates'::regclass::oid::int, hashtext(_election)) THEN
+                PERFORM set_config('election.queue_is_locked', 'on', true);
+            END IF;
+            DELETE FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial;
+            RETURN 'removed';
         END IF;
-        DELETE FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial;
-        RETURN 'removed';
-    END IF;
-    UPDATE @schema@.candidates c SET ended = true WHERE c.session = _session AND c.serial = _serial AND NOT c.ended;
+        UPDATE @schema@.candidates c SET ended = true WHERE c.session = _session AND c.serial = _serial AND NOT c.ended;
+    END LOOP;
     PERFORM FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL;
     RETURN CASE WHEN FOUND THEN 'fenced' ELSE 'absent' END;
 END $$;

@@ -9,7 +9,7 @@ use testkit::need::{self, Tool};
 use testkit::postgres::{PgBouncer, Postgres};
 use testkit::within;
 
-use crate::support::{Campaign, HANG, LONG, connect, lead, shows, start};
+use crate::support::{Campaign, HANG, LONG, client, connect, lead, shows, start};
 
 /// Waits for a list with these ids.
 async fn sees(lists: &mut CandidateLists, ids: &[&str]) -> Result<Vec<CandidateStatus>> {
@@ -97,6 +97,23 @@ async fn a_leader_receives_a_request_by_notification_or_by_its_poll() -> Result<
         second.close().await?;
         shows(&postgres, "SELECT count(*) FROM election.candidates", "0").await?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_resignation_does_not_take_a_request_for_a_fence() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let _coordinator = connect(&postgres.endpoints(), LONG).await?;
+    join_and_die(&postgres, 1, "e", Duration::from_secs(60)).await?;
+    let sender = client(&postgres.url()).await?;
+    sender.batch_execute("BEGIN; UPDATE election.candidates SET request = 'yield'").await?;
+    let commit = async {
+        shows(&postgres, "SELECT count(*) FROM pg_locks WHERE NOT granted", "1").await?;
+        anyhow::Ok(sender.batch_execute("COMMIT").await?)
+    };
+    let (outcome, ()) =
+        tokio::try_join!(postgres.sql(0, "SELECT election.withdraw(1, 1, 0, false)"), commit)?;
+    ensure!(outcome == "removed", "{outcome}");
     Ok(())
 }
 
