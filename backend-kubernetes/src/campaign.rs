@@ -23,6 +23,7 @@ use crate::lease::{ElectionLease, Holder, Position, Record};
 use crate::names::is_hidden;
 use crate::pod_label::LeaderLabel;
 use crate::session::Session;
+use crate::session_leases::MAX_QUEUED_VALUE_BYTES;
 use crate::watch::Watched;
 use crate::{requests, session_leases, waiters};
 
@@ -35,7 +36,7 @@ pub struct Contender {
     record: Record,
     /// The value at the start of the campaign.
     value: Bytes,
-    /// The value that has been set since. It is in the record, whatever its size.
+    /// The value that has been set since. It is in the record.
     new_value: Mutex<Option<Bytes>>,
     /// Whether a join has committed.
     has_joined: AtomicBool,
@@ -101,11 +102,20 @@ impl CandidateRecord for Contender {
     }
 
     async fn set_value(&self, value: Bytes) -> Result<()> {
-        // For the claim, and for a join that still waits for `not_before`.
-        *self.new_value.lock() = Some(value.clone());
         let has_joined = self.has_joined.load(Ordering::SeqCst);
         let set = self.election.update(|lease, _| {
-            lease.edit(&self.record.key(), |record| record.value = Some(ByteString(value.to_vec())))
+            let waits = lease.position(&self.record).map_or(!has_joined, |at| at != Position::Holder);
+            if waits && value.len() > MAX_QUEUED_VALUE_BYTES {
+                let why = format!(
+                    "the value has {} bytes, but a waiting candidate can set at most {MAX_QUEUED_VALUE_BYTES}: shorten it",
+                    value.len()
+                );
+                return Err(error(Kind::InvalidConfig, why));
+            }
+            let set = lease.edit(&self.record.key(), |record| record.value = Some(ByteString(value.to_vec())))?;
+            // For the claim, and for a join that still waits for `not_before`.
+            *self.new_value.lock() = Some(value.clone());
+            Ok(set)
         });
         if set.await?.is_none() && has_joined {
             return Err(Error::new(Kind::NotLeader, Operation::SetValue));
@@ -159,11 +169,7 @@ impl CandidateRecord for Contender {
             // If this fails, the value is deleted with the session.
             let _ = session_leases::delete_value(&backend.api, record).await;
         }
-        let lease = election.view().lease;
-        if lease.is_temporary() && lease.holder.is_none() && lease.queue.is_empty() {
-            // If this fails, the election's next candidate deletes it.
-            let _ = backend.api.delete_version(&election.name, lease.version).await;
-        }
+        election.delete_if_unused(None).await;
         let gone = || error(Kind::NotLeader, "the record was already gone");
         ControlFlow::Break(if self.removed.load(Ordering::SeqCst) { Ok(()) } else { Err(gone()) })
     }

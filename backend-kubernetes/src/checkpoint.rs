@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use election_core::backend::Mutex;
 use election_core::clock::Instant;
-use election_core::{Checkpoint, ElectionName, Result};
+use election_core::{Checkpoint, ElectionName, Error, Kind, Operation, Result};
 
 use crate::backend::Kubernetes;
 use crate::clock::sleep_until;
-use crate::election::View;
+use crate::election::{MAX_BACKOFF_AFTER_SAVE, View};
 use crate::lease::ElectionLease;
 use crate::observe::{confirm_leader, read};
 
 /// How long saves may follow each other without a gap.
 const BURST: Duration = Duration::from_millis(2500);
-/// The shortest gap: about the longest backoff of a write that keeps losing.
+/// The shortest gap. It leaves room for the round trips of a process that is further from the server than the leader.
 const GAP: Duration = Duration::from_millis(200);
 
 /// Makes a leader's saves leave gaps for the writes of other processes.
@@ -49,8 +49,8 @@ impl Pacer {
     /// Notes a save that was sent at `sent` and has just committed, in the burst that [`admit`](Self::admit) returned.
     pub(crate) fn saved(&self, began: Instant, sent: Instant) {
         let now = Instant::now();
-        // The other process has to hear of this write, and then make its own.
-        let gap = GAP.max(now.saturating_duration_since(sent) * 2);
+        // The other process has to hear of this write, back off, and then make its own.
+        let gap = GAP.max(MAX_BACKOFF_AFTER_SAVE + now.saturating_duration_since(sent) * 2);
         *self.0.lock() = Some(Burst { began, ends: now + gap });
     }
 }
@@ -71,15 +71,29 @@ pub(crate) async fn remove(backend: &Kubernetes, name: &ElectionName) -> Result<
     let election = backend.elections.peek(name);
     read(backend, &election).await?;
     let lease = election.view().lease;
+    // No write shows that these have crashed.
+    if lease.records().any(|record| record.token.is_none()) {
+        let why = format!(
+            "the election has candidates, whose leaders would start afresh: stop them first. If all have crashed, \
+             remove their records and the checkpoint with `kubectl delete lease {}`",
+            election.name
+        );
+        return Err(Error::new(Kind::Refused, Operation::Checkpoint).with_message(why));
+    }
     // The last leader of a retired election may have crashed. It stays the holder, so see whether it renews.
-    if !lease.queue.is_empty() || lease.holder.is_some() && confirm_leader(backend, name).await? {
+    if lease.holder.is_some() && confirm_leader(backend, name).await? {
         return Ok(false);
     }
     // Now with the timers of that check.
     let election = backend.elections.peek(name);
     let is_retired = |view: &View| view.is_free() && view.lease.queue.is_empty();
-    let remove = |lease: &mut ElectionLease, view: &View| {
-        Ok(if is_retired(view) { lease.remove_checkpoint() } else { None })
+    let remove = |current: &mut ElectionLease, view: &View| {
+        // A leader may have come, saved and gone since the first read.
+        Ok(if is_retired(view) && current.has_same_checkpoint(&lease) {
+            current.remove_checkpoint()
+        } else {
+            None
+        })
     };
     let removed = backend.retried(|| election.update(remove)).await?;
     let view = election.view();

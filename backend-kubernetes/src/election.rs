@@ -19,6 +19,8 @@ use crate::lease::{ElectionLease, Holder};
 
 /// A write is slow if no more than this many fit into a TTL, one after another.
 const SLOW_WRITES_PER_TTL: u32 = 16;
+/// The longest backoff of a write that has lost to a save. The next attempt must fit into the gap that saves leave.
+pub(crate) const MAX_BACKOFF_AFTER_SAVE: Duration = Duration::from_millis(100);
 
 /// The newest known state of a Lease, and the timers that follow from its history. All are on our own clock.
 #[derive(Debug, Clone)]
@@ -166,11 +168,15 @@ impl Election {
     ) -> Result<Written<T>> {
         let mut turn = self.turn.lock().await;
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(250));
+        let mut after_save = Backoff::new(Duration::from_millis(2), MAX_BACKOFF_AFTER_SAVE);
+        let mut before = self.view().lease;
         for conflicts in 0.. {
             // Many processes that retry at once would starve the holder's renewals.
             if conflicts > 2 {
-                sleep(backoff.next_delay()).await;
+                let has_lost_to_save = !self.view().lease.has_same_checkpoint(&before);
+                sleep(if has_lost_to_save { after_save.next_delay() } else { backoff.next_delay() }).await;
             }
+            before = self.view().lease;
             drop(self.renewing.lock().await);
             let slow = Instant::now() + self.timing.ttl / SLOW_WRITES_PER_TTL;
             let mut is_urgent = true;
@@ -188,6 +194,17 @@ impl Election {
             }
         }
         Ok(None)
+    }
+
+    /// Deletes a temporary Lease in which no candidate waits, if it has no holder, or one that had expired at `read_sent`.
+    ///
+    /// A failure is ignored: an observer may lack the right, and the election's next candidate deletes it.
+    pub(crate) async fn delete_if_unused(&self, read_sent: Option<Instant>) {
+        let View { lease, expires, .. } = self.view();
+        let is_free = lease.holder.is_none() || read_sent.is_some_and(|sent| sent >= expires);
+        if lease.is_temporary() && is_free && lease.queue.is_empty() {
+            let _ = self.api.delete_version(&self.name, lease.version).await;
+        }
     }
 
     /// Renews the Lease if `is_ours` holds for it. Returns an instant before the renewal that committed was sent.

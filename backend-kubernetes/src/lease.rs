@@ -312,6 +312,10 @@ impl ElectionLease {
         self.object.annotations().contains_key(CHECKPOINT)
     }
 
+    pub(crate) fn has_same_checkpoint(&self, other: &Self) -> bool {
+        self.object.annotations().get(CHECKPOINT) == other.object.annotations().get(CHECKPOINT)
+    }
+
     /// A damaged checkpoint is an error: a leader that took it for none would repeat its predecessors' work.
     pub(crate) fn checkpoint(&self) -> Result<Checkpoint> {
         match self.last_save() {

@@ -1,4 +1,4 @@
-//! Observers, the list of candidates and its watch, and the list of leaders. They only read.
+//! Observers, the list of candidates and its watch, and the list of leaders. They need only the right to read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -133,9 +133,13 @@ pub(crate) async fn confirm_leader(backend: &Kubernetes, name: &ElectionName) ->
     loop {
         let sent = read(backend, &election).await?;
         let view = views.borrow_and_update().clone();
-        let has_leader = leader(&view, sent).is_some();
-        if !has_leader || Instant::now() < view.confirmed_until {
-            return Ok(has_leader);
+        if leader(&view, sent).is_none() {
+            // The lock of a transfer whose requester was killed. Each later check would have to time it again.
+            election.delete_if_unused(Some(sent)).await;
+            return Ok(false);
+        }
+        if Instant::now() < view.confirmed_until {
+            return Ok(true);
         }
         tokio::select! {
             _ = views.changed() => {}

@@ -266,7 +266,9 @@ async fn remove_records(api: &Api, session: &str, elections: Vec<Arc<Election>>)
     let remove = |election: Arc<Election>| async move {
         let removed =
             election.update(|lease, _| Ok(lease.remove(|one| one.session == session).then_some(())));
-        removed.await.map(drop)
+        removed.await?;
+        election.delete_if_unused(None).await;
+        Ok(())
     };
     // All elections share one retry period, so the time to fail does not grow with their number.
     retry(api.timeout).run(|| all(elections.clone(), remove)).await

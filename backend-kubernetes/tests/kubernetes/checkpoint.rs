@@ -127,6 +127,45 @@ async fn an_observer_may_read_the_checkpoint_but_not_remove_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removal_spares_the_save_of_a_leader_that_came_and_went_meanwhile() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, LONG).await?;
+    let run = async |value: &'static str| {
+        let leader = lead(&coordinator).await?;
+        leader.save_checkpoint(value).await?;
+        anyhow::Ok(leader.resign().await?)
+    };
+    run("old").await?;
+    let tap = Tap::connect(&admin, LONG).await?;
+    let gate = tap.hold(Hold::NextRequest).await;
+    let meanwhile = async {
+        tap.holds().await?;
+        run("new").await.map(|()| drop(gate))
+    };
+    let (removed, ran) = tokio::join!(tap.coordinator.remove_checkpoint(ELECTION), meanwhile);
+    ran?;
+    assert_eq!(coordinator.checkpoint(ELECTION).await?.value, "new");
+    assert_eq!(removed.map_err(|error| error.kind()), Err(Kind::Refused));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removal_that_crashed_waiters_prevent_names_a_remedy() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, LONG).await?;
+    let leader = lead(&coordinator).await?;
+    leader.save_checkpoint("saved").await?;
+    let queue = json!([{ "id": "crashed", "session": "0", "serial": 1, "ttlMs": 1000, "value": "" }]);
+    patch(&admin, json!({ "metadata": { "annotations": { "election/queue": queue.to_string() } } })).await?;
+    leader.resign().await?;
+    let error = coordinator.remove_checkpoint(ELECTION).await.unwrap_err().to_string();
+    let remedy = error.split('`').nth(1).and_then(|command| command.strip_prefix("kubectl "));
+    admin.kubectl(&remedy.context(error.clone())?.split(' ').collect::<Vec<_>>()).await?;
+    assert_eq!(coordinator.checkpoint(ELECTION).await?, Checkpoint::default());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_checkpoint_can_be_removed_after_the_last_leader_has_crashed() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let link = link().await?;

@@ -156,3 +156,21 @@ async fn a_transfer_needs_no_other_rights_and_leaves_no_lease() -> Result<()> {
     ensure!(left.len() == 1, "LEFT BEHIND: {left:?}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lock_of_a_transfer_goes_with_its_session() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let candidates = connect(&admin, LONG).await?;
+    let operator = connect(&admin, LONG).await?;
+    let leader = lead(&candidates).await?;
+    let _next = Campaign::queued(&candidates, 2).await?;
+    let close = async {
+        leader.step_down_requested().await;
+        operator.close().await
+    };
+    let (_, closed) = tokio::join!(operator.transfer(ELECTION, None, HANG), close);
+    closed?;
+    let left = leases(&admin)?.list(&ListParams::default().labels("!election/session")).await?.items;
+    ensure!(left.len() == 1, "LEFT BEHIND: {left:?}");
+    Ok(())
+}
