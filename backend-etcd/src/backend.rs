@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use election_core::backend::Mutex;
 use tokio::task::JoinSet;
@@ -17,6 +18,8 @@ pub struct Etcd {
     pub(crate) config: Config,
     pub(crate) watches: Watches,
     pub(crate) own_records: OwnRecordWatch,
+    /// Whether the user may not read the mailboxes. New records then name none.
+    pub(crate) is_mailbox_denied: AtomicBool,
     /// The task that compares the servers. Dropping it aborts the task.
     pub(crate) comparison: Mutex<JoinSet<()>>,
 }

@@ -10,6 +10,7 @@
 
 use std::convert::Infallible;
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -72,12 +73,13 @@ impl OwnKey {
         candidate: &Candidate,
     ) -> Self {
         let owner = (election.clone(), candidate.id().clone());
+        let attributes = (!etcd.is_mailbox_denied.load(Relaxed)).then(|| candidate.attributes());
         Self {
             etcd: etcd.clone(),
             session: session.clone(),
             election: election.clone(),
             value: candidate.value().clone(),
-            key: session.take_key(&etcd.config.root, owner, &candidate.attributes()),
+            key: session.take_key(&etcd.config.root, owner, attributes.as_deref()),
             record: OnceLock::new(),
             attempts: Mutex::default(),
             checkpoint: CheckpointAccess::default(),

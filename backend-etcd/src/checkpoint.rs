@@ -61,11 +61,13 @@ pub(crate) async fn read(etcd: &Etcd, election: &ElectionName, not_before: i64) 
 pub(crate) async fn names(etcd: &Etcd) -> Result<Vec<ElectionName>> {
     let prefix = key(etcd, "");
     let options = GetOptions::new().with_keys_only();
-    let scan =
-        requests::scan(&etcd.servers, etcd.timeouts(), prefix.as_bytes(), options, requests::LARGE_PAGE);
-    let (_, keys) = scan.await.map_err(error::advise_grant("read", &prefix))?;
     let name = |kv: &KeyValue| ElectionName::new(kv.key_str().ok()?.strip_prefix(&prefix)?).ok();
-    Ok(keys.iter().filter_map(name).collect())
+    let mut names = Vec::new();
+    let keep = |kv| names.extend(name(&kv));
+    let ranges = vec![requests::with_prefix(prefix.as_bytes())];
+    let scan = requests::scan(&etcd.servers, etcd.timeouts(), ranges, options, requests::LARGE_PAGE, keep);
+    scan.await.map_err(error::advise_grant("read", &prefix))?;
+    Ok(names)
 }
 
 /// Deletes the checkpoint of an election without candidates. Returns `false` if it has any.

@@ -36,7 +36,14 @@ impl Backend for Etcd {
         let heartbeat = config.timing(Duration::MAX).renew_every.min(Duration::from_secs(2));
         let watches = Watches::start(servers.clone(), heartbeat);
         let own_records = OwnRecordWatch::start(watches.clone());
-        Ok(Self { servers, config, watches, own_records, comparison: Mutex::new(comparison) })
+        Ok(Self {
+            servers,
+            config,
+            watches,
+            own_records,
+            is_mailbox_denied: false.into(),
+            comparison: Mutex::new(comparison),
+        })
     }
 
     fn options(&self) -> &SessionOptions {

@@ -19,14 +19,13 @@ pub(crate) async fn leaders(
 ) -> Result<BTreeMap<ElectionName, Leader>> {
     let root = &etcd.config.root;
     let range = record::below(root, prefix);
-    let timeouts = etcd.timeouts();
-    let scan =
-        requests::scan(&etcd.servers, timeouts, range.as_bytes(), GetOptions::new(), requests::LARGE_PAGE);
-    let scanned = etcd.servers.limited_read(timeouts, scan).await;
-    let (revision, mut keys) = scanned.map_err(error::advise_grant("read", &range))?;
-    if revision < not_before {
-        return Err(requests::stale(Operation::Observe));
-    }
+    let key = |name| record::below(root, name).into_bytes();
+    // No name begins with a dot. The checkpoints, the mailboxes and the hidden elections do.
+    let ranges = match prefix.chars().next() {
+        Some('.') => return Ok(BTreeMap::new()),
+        Some(_) => vec![requests::with_prefix(range.as_bytes())],
+        None => vec![key('-')..key('.'), key('0')..key('{')],
+    };
     let all = record::below(root, "");
     let candidate = |kv: &KeyValue| {
         let (name, _) = kv.key_str().ok()?.strip_prefix(&all)?.split_once('/')?;
@@ -35,10 +34,20 @@ pub(crate) async fn leaders(
         let token = FencingToken::new(kv.create_revision().unsigned_abs());
         Some((election, Leader::new(id, Bytes::copy_from_slice(kv.value()), token)))
     };
-    keys.sort_by_key(KeyValue::create_revision);
-    let mut leaders = BTreeMap::new();
-    for (election, candidate) in keys.iter().filter_map(candidate) {
-        leaders.entry(election).or_insert(candidate);
+    let mut leaders = BTreeMap::<ElectionName, Leader>::new();
+    let keep_oldest = |kv| {
+        if let Some((election, candidate)) = candidate(&kv)
+            && leaders.get(&election).is_none_or(|oldest| candidate.token < oldest.token)
+        {
+            leaders.insert(election, candidate);
+        }
+    };
+    let timeouts = etcd.timeouts();
+    let scan =
+        requests::scan(&etcd.servers, timeouts, ranges, GetOptions::new(), requests::LARGE_PAGE, keep_oldest);
+    let scanned = etcd.servers.limited_read(timeouts, scan).await;
+    if scanned.map_err(error::advise_grant("read", &range))? < not_before {
+        return Err(requests::stale(Operation::Observe));
     }
     Ok(leaders)
 }

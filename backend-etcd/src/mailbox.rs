@@ -5,10 +5,10 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
 
-use election_core::backend::log_due;
-use election_core::{Operation, Result};
-use etcd_client::{PutOptions, Txn, TxnOp};
+use election_core::{Kind, Operation, Result};
+use etcd_client::{GetOptions, PutOptions, Txn, TxnOp};
 use tokio::sync::mpsc;
 
 use crate::backend::Etcd;
@@ -34,7 +34,8 @@ impl MailboxName {
         format!(",m={self}{comma}{attributes}")
     }
 
-    /// The inverse of [`fields`](Self::fields). `None` for the records of Go's candidates and of earlier versions.
+    /// The inverse of [`fields`](Self::fields). `None` for the records of Go's candidates, of earlier versions, and of a
+    /// process that may not read its mailbox.
     pub(crate) fn from_fields(fields: &str) -> Option<(Self, &str)> {
         let fields = fields.strip_prefix(",m=")?;
         let (name, attributes) = fields.split_once(',').unwrap_or((fields, ""));
@@ -80,7 +81,7 @@ pub(crate) async fn receive(
     loop {
         let (sender, mut events) = mpsc::unbounded_channel();
         let key = format!("{prefix}{name}").into_bytes();
-        let spec = WatchSpec { key, range: KeyRange::Key, from, deletes_only: false };
+        let spec = WatchSpec { key: key.clone(), range: KeyRange::Key, from, deletes_only: false };
         let _watch = etcd.watches.watch_passively(spec, move |event| drop(sender.send(event)));
         loop {
             match events.recv().await {
@@ -90,11 +91,21 @@ pub(crate) async fn receive(
                         deliver(created, request);
                     }
                 }
+                Some(WatchEvent::Watching(_)) => etcd.is_mailbox_denied.store(false, Relaxed),
                 // Senders repeat the requests that are lost in an outage.
-                Some(WatchEvent::Watching(_) | WatchEvent::Interrupted) => {}
+                Some(WatchEvent::Interrupted) => {}
                 Some(WatchEvent::Compacted) => break,
                 Some(WatchEvent::Refused(error)) => {
-                    if log_due("no requests to yield") {
+                    // A stale auth token also gets a watch denied. A read replaces the token.
+                    let read = requests::get(
+                        &etcd.servers,
+                        Operation::Observe,
+                        etcd.timeouts(),
+                        &key,
+                        GetOptions::new(),
+                    );
+                    let is_denied = read.await.is_err_and(|error| error.kind() == Kind::PermissionDenied);
+                    if is_denied && !etcd.is_mailbox_denied.swap(true, Relaxed) {
                         tracing::warn!(
                             %error,
                             "etcd: this process receives no requests to yield, so transfers and priorities cannot move \

@@ -1,5 +1,7 @@
 //! The requests that we send to etcd. Each is written so that it is safe to retry.
 
+use std::ops::Range;
+
 use election_core::backend::Retry;
 use election_core::{Kind, Operation, Result};
 use etcd_client::{
@@ -196,32 +198,38 @@ pub(crate) async fn list(
     timeouts: Timeouts,
     prefix: &[u8],
 ) -> Result<(i64, Vec<KeyValue>)> {
-    let (revision, mut listed) = scan(servers, timeouts, prefix, GetOptions::new(), VALUES_PER_READ).await?;
-    listed.retain(|kv| is_candidate(prefix, kv));
+    let mut listed = Vec::new();
+    let keep = |kv| listed.extend(is_candidate(prefix, &kv).then_some(kv));
+    let revision =
+        scan(servers, timeouts, vec![with_prefix(prefix)], GetOptions::new(), VALUES_PER_READ, keep).await?;
     listed.sort_by_key(KeyValue::create_revision);
     Ok((revision, listed))
 }
 
-/// Reads all keys with a prefix at one revision, in pages of at most `limit` keys. Also returns that revision.
+/// Returns the range of the keys with a prefix, which is not empty.
+pub(crate) fn with_prefix(prefix: &[u8]) -> Range<Vec<u8>> {
+    let mut end = prefix.to_vec();
+    if let Some(last) = end.last_mut() {
+        // The prefix is UTF-8, which has no byte 0xff.
+        *last += 1;
+    }
+    prefix.to_vec()..end
+}
+
+/// Visits all keys in `ranges` at one revision, which it returns. It reads them in pages of at most `limit` keys.
 pub(crate) async fn scan(
     servers: &Servers,
     timeouts: Timeouts,
-    prefix: &[u8],
+    mut ranges: Vec<Range<Vec<u8>>>,
     options: GetOptions,
     mut limit: i64,
-) -> Result<(i64, Vec<KeyValue>)> {
-    let (mut from, end) = match prefix.split_last() {
-        // The prefix is UTF-8, which has no byte 0xff.
-        Some((last, rest)) => (prefix.to_vec(), [rest, &[last + 1]].concat()),
-        // etcd's notation for all keys.
-        None => (vec![0], vec![0]),
-    };
+    mut visit: impl FnMut(KeyValue),
+) -> Result<i64> {
     let mut revision = 0;
-    let mut scanned = Vec::new();
-    loop {
+    while let Some(range) = ranges.last_mut() {
         // Page in key order. For any other order the server would scan the whole range for each page.
-        let options = options.clone().with_range(end.clone()).with_revision(revision).with_limit(limit);
-        let mut page = match get(servers, Operation::Observe, timeouts, &from, options).await {
+        let options = options.clone().with_range(range.end.clone()).with_revision(revision).with_limit(limit);
+        let mut page = match get(servers, Operation::Observe, timeouts, &range.start, options).await {
             // Other clients may write values larger than a megabyte.
             Err(error) if limit > 1 && error::is_response_too_large(&error) => {
                 limit = if limit > VALUES_PER_READ { VALUES_PER_READ } else { 1 };
@@ -232,12 +240,13 @@ pub(crate) async fn scan(
         if revision == 0 {
             revision = header(page.header(), Operation::Observe)?.revision();
         }
-        scanned.append(&mut page.take_kvs());
-        match scanned.last() {
-            Some(last) if page.more() => from = [last.key(), &[0]].concat(),
-            _ => return Ok((revision, scanned)),
+        match page.kvs().last() {
+            Some(last) if page.more() => range.start = [last.key(), &[0]].concat(),
+            _ => drop(ranges.pop()),
         }
+        page.take_kvs().into_iter().for_each(&mut visit);
     }
+    Ok(revision)
 }
 
 /// Changes the value of a record and keeps its lease.

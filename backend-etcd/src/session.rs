@@ -243,15 +243,20 @@ impl Session {
     }
 
     /// Returns the key that this candidate has released on the current lease, if it has the same attributes, or else
-    /// a new one.
-    pub(crate) fn take_key(&self, root: &str, owner: (ElectionName, CandidateId), attributes: &str) -> Key {
-        let fields = self.mailbox.fields(attributes).into_bytes();
+    /// a new one. Without `attributes`, the key names no mailbox.
+    pub(crate) fn take_key(
+        &self,
+        root: &str,
+        owner: (ElectionName, CandidateId),
+        attributes: Option<&str>,
+    ) -> Key {
+        let prefix = record::prefix(root, &owner.0);
+        let fields = attributes.map(|attributes| self.mailbox.fields(attributes)).unwrap_or_default();
         let mut inner = self.inner.lock();
         let lease = inner.lease.0;
-        let spare = inner.spare_keys.remove(&owner).filter(|key| key.ends_with(&fields));
-        let key = spare.unwrap_or_else(|| {
-            [record::new_key(&record::prefix(root, &owner.0), lease, &owner.1), fields].concat()
-        });
+        let spare = inner.spare_keys.remove(&owner).filter(|key| record::fields(&prefix, key) == fields);
+        let key = spare
+            .unwrap_or_else(|| [record::new_key(&prefix, lease, &owner.1), fields.into_bytes()].concat());
         Key { key, lease, owner }
     }
 

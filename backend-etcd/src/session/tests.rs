@@ -221,7 +221,7 @@ async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
 fn a_key_has_one_user_at_a_time_and_names_lease_and_candidate() {
     let session = session();
     let name = |election, id| (ElectionName::new(election).unwrap(), CandidateId::new(id).unwrap());
-    let take = |election, id| session.take_key("/election", name(election, id), "");
+    let take = |election, id| session.take_key("/election", name(election, id), Some(""));
     let first = take("billing", "a");
     let second = take("billing", "a");
     assert_ne!(first.key, second.key);
@@ -233,9 +233,11 @@ fn a_key_has_one_user_at_a_time_and_names_lease_and_candidate() {
     assert_ne!(take("billing", "a").key, first.key);
     session.release_key(&again);
     assert!(
-        session.take_key("/election", name("billing", "a"), "p=1").key.ends_with(b",p=1"),
+        session.take_key("/election", name("billing", "a"), Some("p=1")).key.ends_with(b",p=1"),
         "other attributes"
     );
+    session.release_key(&again);
+    assert!(session.take_key("/election", name("billing", "a"), None).key.ends_with(b"-a"), "no mailbox");
     // One is released before the lease is replaced, and one after.
     session.release_key(&again);
     session.switch_lease(2);

@@ -31,6 +31,15 @@ async fn the_leaders_of_many_elections_are_one_request_unless_their_values_are_l
     assert_eq!(coordinator.leaders("").await?.len(), 106);
 
     admin.delete_all("/election/").await?;
+    for name in ["-first", "0", "Z", "_", "zz"] {
+        admin.put(&format!("/election/{name}/a"), b"").await?;
+        admin.put(&format!("/election/.checkpoints/{name}"), &vec![0; 1_000_000]).await?;
+    }
+    let before = started(&etcd, "Range").await?;
+    assert_eq!(coordinator.leaders("").await?.len(), 5);
+    assert_eq!(started(&etcd, "Range").await? - before, 2.0, "one on each side of the checkpoints");
+
+    admin.delete_all("/election/").await?;
     admin.put("billing/a", b"").await?;
     let rootless = connect(&etcd, &format!("{LONG_TIMEOUTS}&root=")).await?;
     assert!(rootless.leaders("").await?.contains_key("billing"));

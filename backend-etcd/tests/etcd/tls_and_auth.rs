@@ -305,9 +305,21 @@ async fn the_permission_for_one_election_suffices_to_campaign_and_errors_name_th
     follow_advice(&etcd, &leadership.save_checkpoint("7").await.unwrap_err())?;
     leadership.save_checkpoint("7").await?;
     assert_eq!(leadership.load_checkpoint().await?.value, "7");
+    leadership.resign().await?;
 
-    let _next = spawn_campaign(&coordinator.elector("billing")?, "w-3");
-    watches(&etcd, 3.0).await?;
+    testkit::until("a record that names no mailbox", TIMEOUT, || async {
+        let leadership = win(&coordinator, "billing", "w-2").await?;
+        let yields = coordinator.candidates("billing").await?[0].yields();
+        leadership.resign().await?;
+        Ok((!yields).then_some(()))
+    })
+    .await?;
+
+    let root = connect_to(&url.replace("worker:s3cret", "root:root")).await?;
+    let leadership = win(&root, "billing", "w-3").await?;
+    let _next = spawn_campaign(&root.elector("billing")?, "w-4");
+    let queued = || async { Ok((root.candidates("billing").await?.len() == 2).then_some(())) };
+    testkit::until("the waiter's record", TIMEOUT, queued).await?;
     // A transfer reads its own election, campaigns there, and writes to a mailbox.
     for _ in 0..3 {
         follow_advice(&etcd, &coordinator.transfer("billing", None, TIMEOUT).await.unwrap_err())?;
