@@ -38,7 +38,7 @@ pub mod url;
 mod yielding;
 
 pub use crate::deadline::SessionState;
-pub use crate::leadership::{check_held, depose, next_save};
+pub use crate::leadership::{check_held, depose, held_until, next_save, until_not_held};
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::mutex::Mutex;
 pub use crate::runtime::{runtime, try_runtime};

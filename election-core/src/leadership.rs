@@ -748,6 +748,23 @@ pub fn check_held(leadership: &LeadershipHandle) -> Result<(), Loss> {
     leadership.still_valid().map(drop)
 }
 
+/// Like [`valid_until`](LeadershipHandle::valid_until), but succeeds during a graceful shutdown: for a supervisor that
+/// must end the stopping work by the deadline.
+///
+/// # Errors
+/// The reason the leadership ended.
+pub fn held_until(leadership: &LeadershipHandle) -> Result<Instant, Loss> {
+    leadership.still_valid()
+}
+
+/// Like [`lost`](LeadershipHandle::lost), but keeps waiting during a graceful shutdown.
+///
+/// # Cancel safety
+/// Cancel safe: it holds no state.
+pub async fn until_not_held(leadership: &LeadershipHandle) -> Loss {
+    leadership.ended().await
+}
+
 /// Returns the sequence number for a save of the checkpoint that the backend offers itself, as in the user's transaction.
 ///
 /// # Errors
