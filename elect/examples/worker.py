@@ -12,7 +12,7 @@ stopping = False
 
 
 def stop(signum, frame):
-    """SIGTERM: a shutdown, or the leadership is about to be lost. In the second case SIGKILL follows after --grace."""
+    """SIGTERM: a shutdown or a transfer, or the leadership is about to be lost. In the last case SIGKILL follows after --grace."""
     global stopping
     stopping = True
 

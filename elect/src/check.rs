@@ -13,7 +13,7 @@ use crate::{
     supervise::deadline_file,
 };
 
-/// Inside the COMMAND of `elect run`: exits with 0 if it still leads, and with 1 if not
+/// Inside the COMMAND of `elect run` or `elect cron`: exits with 0 if it still leads, and with 1 if not
 ///
 /// It compares the deadline with the clock and sends no request, so it is right even if `elect run` is paused. Call it
 /// before each action: elect check && send-invoices
@@ -28,7 +28,7 @@ impl Check {
     pub(crate) fn execute(self, global: &Global) -> Result<u8> {
         let path = env::var_os(deadline_file::VARIABLE).with_context(|| {
             format!(
-                "{} is not set: use `elect check` inside the COMMAND of `elect run`",
+                "{} is not set: use `elect check` inside the COMMAND of `elect run` or `elect cron`",
                 deadline_file::VARIABLE
             )
         })?;

@@ -7,6 +7,8 @@ pub(crate) const NO: u8 = 1;
 pub(crate) const TRY_AGAIN: u8 = 75;
 /// `elect run` has given up, because another candidate leads.
 pub(crate) const ANOTHER_LEADS: u8 = 76;
+/// The last attempt of `elect cron --once` has exceeded `--timeout`. `timeout` uses the same code.
+pub(crate) const TIMED_OUT: u8 = 124;
 /// `elect` itself failed, and will again. `env`, `timeout` and `docker run` use the same code.
 pub(crate) const FAILED: u8 = 125;
 /// COMMAND cannot be executed, or does not exist: the codes of a shell.
@@ -17,9 +19,10 @@ pub(crate) const NOT_FOUND: u8 = 127;
 pub(crate) const HELP: &str = "\
 Exit codes:
   0    success
-  1    the answer is no (status: an election has no leader; check: not leading; revoke: no proof of death)
-  75   the coordination service cannot be reached, or run has stopped COMMAND: try again
-  76   run has given up, because another candidate leads (--wait, --hold)
+  1    the answer is no (status: no leader; check: not leading; revoke: no proof of death; others: refused)
+  75   the coordination service cannot be reached, a transfer has timed out, or COMMAND was stopped: try again
+  76   run has given up, because another candidate leads (--wait)
+  124  cron --once: COMMAND has exceeded --timeout
   125  wrong arguments, URL, credentials or resource limits: the message says what to change
   126  COMMAND cannot be executed
   127  COMMAND was not found
@@ -28,6 +31,7 @@ Otherwise the code is COMMAND's own, or 128 plus the number of the signal that e
 pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<election::Error>() {
         Some(error) if error.is_retryable() => TRY_AGAIN,
+        Some(error) if error.kind() == election::Kind::Refused => NO,
         _ => FAILED,
     }
 }

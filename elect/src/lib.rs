@@ -3,8 +3,11 @@
 //! This library has no API: it exists so that the benches can build the same program. In Rust, use the crate `election`.
 
 mod check;
+mod checkpoint;
 mod clock;
+mod cron;
 mod exit;
+mod health;
 mod limits;
 mod manual;
 mod observe;
@@ -17,6 +20,8 @@ mod state;
 mod status;
 mod stderr;
 mod supervise;
+mod ticks;
+mod transfer;
 
 use std::process::ExitCode;
 
@@ -39,7 +44,10 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     Run(run::Run),
+    Cron(cron::Cron),
     Check(check::Check),
+    Checkpoint(checkpoint::Checkpoint),
+    Transfer(transfer::Transfer),
     Revoke(revoke::Revoke),
     Observe(observe::Observe),
     Status(status::Status),
@@ -57,7 +65,11 @@ impl Command {
     fn execute(self, global: &Global) -> Result<u8> {
         match self {
             Self::Run(run) => with_service(run.execute(global)),
+            Self::Cron(cron) => with_service(cron.execute(global)),
             Self::Check(check) => check.execute(global),
+            Self::Checkpoint(command) if command.needs_service() => with_service(command.execute(global)),
+            Self::Checkpoint(command) => block_on(command.execute(global)),
+            Self::Transfer(transfer) => with_service(transfer.execute(global)),
             Self::Revoke(revoke) => with_service(revoke.execute(global)),
             Self::Watchdog(watchdog) => block_on(watchdog.execute(global)),
             Self::Exec(exec) => exec.execute(global),

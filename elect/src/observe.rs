@@ -11,7 +11,7 @@ use crate::{
     exit,
     options::{Global, Role},
     output,
-    state::{self, Leader, Queue, State},
+    state::{self, Queue, State},
 };
 
 /// Prints who leads, and then every change
@@ -55,10 +55,14 @@ async fn print_changes(coordinator: &dyn Coordinator, election: &ElectionName, j
     while let Some(mut state) = states.try_next().await? {
         // A leader that is found at the start, or after an outage, may have died long ago.
         if state.leader().is_some() && matches!(last, None | Some(State::Unknown)) {
-            let live = match coordinator.live_candidates(election.as_str()).await {
+            let mut live = match coordinator.live_candidates(election.as_str()).await {
                 Err(error) if error.is_retryable() => State::Unknown,
                 listed => Queue::from(listed?).state,
             };
+            // A list also has the priority, and an event does not.
+            if let State::Elected(leader) = &mut live {
+                leader.candidate.priority = 0;
+            }
             if live != state {
                 state = live;
                 // The events that are on their way may be older than the list.
@@ -76,13 +80,7 @@ async fn print_changes(coordinator: &dyn Coordinator, election: &ElectionName, j
 
 fn sentence(Change { at, election, state }: &Change<'_>) -> String {
     let what = match state {
-        State::Elected(Leader { candidate, token }) => {
-            let leads = format!("{} leads with token {token}", output::printable(&candidate.id));
-            match candidate.value.as_str() {
-                "" => leads,
-                value => format!("{leads}: {}", output::printable(value)),
-            }
-        }
+        State::Elected(leader) => leader.to_string(),
         State::Vacant => "no leader".to_owned(),
         State::Unknown => "unknown: the coordination service cannot be reached".to_owned(),
     };

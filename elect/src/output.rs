@@ -19,7 +19,16 @@ const NOT_LOGGED: &str = "election_core::blocking=off";
 
 /// Prints a line of a result. Fails with [`Unread`] if the reader has gone.
 pub(crate) fn print(line: &str) -> Result<()> {
-    match writeln!(stdout(), "{line}") {
+    write(format!("{line}\n").as_bytes())
+}
+
+/// Prints what another process wrote: exactly for a program, and as a [`printable`] line on a terminal.
+pub(crate) fn print_value(value: &[u8]) -> Result<()> {
+    if stdout().is_terminal() { print(&printable(&String::from_utf8_lossy(value))) } else { write(value) }
+}
+
+fn write(bytes: &[u8]) -> Result<()> {
+    match stdout().write_all(bytes).and_then(|()| stdout().flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(anyhow::Error::msg(Unread)),
         written => written.context("cannot write to standard output"),
     }

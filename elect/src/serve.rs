@@ -15,7 +15,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     exit,
-    options::{Global, Identity, Role, Shutdown, duration},
+    options::{Candidacy, Global, Role, Shutdown, positive},
 };
 use tracker::Tracker;
 
@@ -39,27 +39,22 @@ pub(crate) struct Serve {
     /// The address to listen on; 0.0.0.0:4040 is open to other machines
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:4040")]
     listen: String,
-    /// Campaigns in every ELECTION, and leads until this process is told to stop
+    /// Campaigns in every ELECTION, and leads until this process is told to stop or to step down
     #[arg(long)]
     campaign: bool,
     #[command(flatten)]
-    identity: Identity,
+    candidacy: Candidacy,
     /// The longest valid_for_ms that /leader answers with, and so the longest wait before a resignation
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive, requires = "campaign")]
     valid_for: Duration,
-    /// How often the queue is read. A new leader is reported at once
+    /// How often the ticks of a scheduled job are read. The queue is watched
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive)]
     refresh: Duration,
 }
 
-fn positive(text: &str) -> Result<Duration, &'static str> {
-    let duration = duration(text).ok().filter(|duration| !duration.is_zero());
-    duration.ok_or("give a time above zero with its unit, as in 500ms or 2s")
-}
-
 impl Serve {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        let candidate = self.campaign.then(|| self.identity.candidate()).transpose()?;
+        let candidate = self.campaign.then(|| self.candidacy.candidate()).transpose()?;
         let mut trackers: Vec<Arc<Tracker>> = Vec::new();
         for election in &self.elections {
             if trackers.iter().all(|tracker| tracker.election() != election.as_str()) {

@@ -1,10 +1,12 @@
 //! The state of an election, as `observe`, `status` and `serve` report it.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use election::{CandidateStatus, Elector, FencingToken, LeaderEvent};
 use futures::{Stream, StreamExt, stream};
 use serde::{Serialize, Serializer};
+
+use crate::output::printable;
 
 /// The pause before an observation that has failed starts again.
 const OBSERVE_AGAIN: Duration = Duration::from_secs(1);
@@ -39,17 +41,34 @@ pub(crate) struct Leader {
     pub(crate) token: FencingToken,
 }
 
+impl fmt::Display for Leader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} leads with token {}", printable(&self.candidate.id), self.token)?;
+        match self.candidate.value.as_str() {
+            "" => Ok(()),
+            value => write!(f, ": {}", printable(value)),
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Candidate {
     pub(crate) id: String,
     /// Bytes that are not UTF-8 become U+FFFD.
     pub(crate) value: String,
+    /// Known only from a list of the queue.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) priority: u64,
 }
 
 impl Candidate {
     pub(crate) fn new(id: &str, value: &[u8]) -> Self {
-        Self { id: id.to_owned(), value: String::from_utf8_lossy(value).into_owned() }
+        Self { id: id.to_owned(), value: String::from_utf8_lossy(value).into_owned(), priority: 0 }
     }
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 fn as_string<S: Serializer>(token: &FencingToken, serializer: S) -> Result<S::Ok, S::Error> {
@@ -68,7 +87,8 @@ impl From<Vec<CandidateStatus>> for Queue {
     fn from(candidates: Vec<CandidateStatus>) -> Self {
         let mut queue = Self { state: State::Vacant, waiting: Vec::new() };
         for status in candidates {
-            let candidate = Candidate::new(&status.id, &status.value);
+            let candidate =
+                Candidate { priority: status.priority, ..Candidate::new(&status.id, &status.value) };
             match status.token {
                 Some(token) => queue.state = State::Elected(Leader { candidate, token }),
                 None => queue.waiting.push(candidate),

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use clap::Args;
 use election::ElectionName;
-use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use crate::{
@@ -11,18 +11,22 @@ use crate::{
     options::{Global, Role},
     output,
     state::{Candidate, Queue},
+    ticks::Ticks,
 };
 
-/// Prints who leads and who waits, in the order of the queue
+/// How many elections are read at a time. Each read may wait for a renewal.
+const AT_A_TIME: usize = 256;
+
+/// Prints who leads and who waits, in the order of the queue, and the ticks of scheduled jobs
 ///
-/// The exit code is 0 if every election has a leader, and 1 if not. This command does not campaign.
+/// The exit code is 1 if an ELECTION that you name has no leader. This command does not campaign.
 ///
 /// On PostgreSQL and Kubernetes it waits to see the leader renew: up to a third of the TTL, or all of it if the leader is
 /// dead.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// The elections' names
-    #[arg(required = true, value_name = "ELECTION")]
+    /// The elections' names [default: all that have a candidate or a checkpoint]
+    #[arg(value_name = "ELECTION")]
     elections: Vec<ElectionName>,
 }
 
@@ -31,45 +35,76 @@ struct Report<'a> {
     election: &'a str,
     #[serde(flatten)]
     queue: Queue,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ticks: Option<Ticks>,
 }
 
 impl Status {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         let coordinator = global.connect(Role::Observer).await?;
-        let reads = self.elections.iter().map(ElectionName::as_str).map(async |election| {
-            anyhow::Ok(Report { election, queue: coordinator.live_candidates(election).await?.into() })
+        let is_listing = self.elections.is_empty();
+        let elections = if is_listing { coordinator.elections().await? } else { self.elections };
+        let reads = elections.iter().map(ElectionName::as_str).map(async |election| {
+            let queue = coordinator.live_candidates(election).await?.into();
+            anyhow::Ok(Report { election, queue, ticks: Ticks::read(&*coordinator, election).await? })
         });
-        let reports = try_join_all(reads).await?;
+        let reports: Vec<_> = stream::iter(reads).buffered(AT_A_TIME).try_collect().await?;
         // The session has no records, so it does no harm if it is left to expire.
         coordinator.close().await.ok();
         let lines = if global.json {
             reports.iter().map(serde_json::to_string).collect::<Result<_, _>>()?
         } else {
-            table(&reports)
+            [queues(&reports), schedules(&reports)].concat()
         };
         // The exit code must tell the answer even if nothing reads it.
-        output::print(&lines.join("\n")).or_else(|error| error.downcast::<output::Unread>().map(drop))?;
+        let printed = lines.iter().try_for_each(|line| output::print(line));
+        printed.or_else(|error| error.downcast::<output::Unread>().map(drop))?;
         let all_led = reports.iter().all(|report| report.queue.state.leader().is_some());
-        Ok(if all_led { exit::SUCCESS } else { exit::NO })
+        Ok(if all_led || is_listing { exit::SUCCESS } else { exit::NO })
     }
 }
 
-fn table(reports: &[Report<'_>]) -> Vec<String> {
-    let mut rows = vec![["ELECTION", "STATE", "ID", "TOKEN", "VALUE"].map(str::to_owned)];
-    for Report { election, queue } in reports {
-        let row = |state: &str, candidate: &Candidate, token: &str| {
-            [election, state, &candidate.id, token, &candidate.value].map(output::printable)
+fn queues(reports: &[Report<'_>]) -> Vec<String> {
+    let mut rows = vec![["ELECTION", "STATE", "ID", "PRIORITY", "TOKEN", "VALUE"].map(str::to_owned)];
+    for Report { election, queue, .. } in reports {
+        let row = |state: &str, Candidate { id, value, priority }: &Candidate, token: &str| {
+            [election, state, id, &priority.to_string(), token, value].map(output::printable)
         };
         rows.push(match queue.state.leader() {
             Some(leader) => row("leads", &leader.candidate, &leader.token.to_string()),
-            None => row("vacant", &Candidate::new("-", b""), "-"),
+            None => [election, "vacant", "-", "-", "-", ""].map(str::to_owned),
         });
         rows.extend(queue.waiting.iter().map(|candidate| row("waits", candidate, "-")));
     }
+    table(&rows)
+}
+
+/// A second table, if an election has a schedule.
+fn schedules(reports: &[Report<'_>]) -> Vec<String> {
+    let mut rows = vec![["ELECTION", "LAST TICK", "OUTCOME", "NEXT TICK", "SCHEDULE"].map(str::to_owned)];
+    let mut problems = Vec::new();
+    for Report { election, ticks, .. } in reports {
+        let Some(Ticks { schedule, last, next, overdue, problem, .. }) = ticks else { continue };
+        let (tick, outcome) = match last {
+            None => ("-", "-".to_owned()),
+            Some(last) if last.attempts <= 1 => (&*last.tick, last.outcome.clone()),
+            Some(last) => (&*last.tick, format!("{} (attempt {})", last.outcome, last.attempts)),
+        };
+        let next = format!("{}{}", next.as_deref().unwrap_or("-"), if *overdue { " (overdue)" } else { "" });
+        rows.push([election, tick, &outcome, &next, schedule].map(output::printable));
+        problems.extend(problem.iter().map(|problem| format!("{election}: {problem}")));
+    }
+    if rows.len() == 1 { Vec::new() } else { [vec![String::new()], table(&rows), problems].concat() }
+}
+
+/// Aligns the columns. The last one may be long, and is not padded.
+fn table<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let [a, b, c, d] = [0, 1, 2, 3].map(width);
-    let line = |[election, state, id, token, value]: &[String; 5]| {
-        format!("{election:a$}  {state:b$}  {id:c$}  {token:d$}  {value}").trim_end().to_owned()
+    let widths: Vec<usize> = (0..N - 1).map(width).chain([0]).collect();
+    let line = |row: &[String; N]| {
+        let cells: Vec<String> =
+            row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        cells.join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect()
 }

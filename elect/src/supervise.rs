@@ -1,16 +1,22 @@
-//! What `elect run` and `elect revoke` need to start a command, to stop it, and to know that it is dead.
+//! What `elect run`, `elect cron` and `elect revoke` need to start a command, to stop it, and to know that it is dead.
 //!
 //! ```text
 //! elect run            holds the session, and sends each new deadline through a pipe
 //! └─ elect _watchdog   stops COMMAND before that deadline, whatever happens to `elect run`
 //!    └─ COMMAND        started through `elect _exec`
 //! ```
+//!
+//! `elect cron` takes the place of `elect run`, here and in the submodules, with a new watchdog for each run.
 
 pub(crate) mod cgroup;
+pub(crate) mod checkpoint_socket;
 pub(crate) mod children;
 pub(crate) mod dead_session;
 pub(crate) mod deadline_file;
+pub(crate) mod duty;
 pub(crate) mod exec;
 pub(crate) mod folder;
+pub(crate) mod grace;
 pub(crate) mod signals;
+pub(crate) mod supervisor;
 pub(crate) mod watchdog;

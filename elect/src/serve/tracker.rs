@@ -2,25 +2,30 @@
 
 use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle, clock};
-use futures::TryStreamExt;
+use election_core::backend::check_held;
+use futures::{FutureExt, StreamExt, TryStreamExt, future::OptionFuture};
 use serde::Serialize;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
     clock::Timestamp,
     state::{self, Leader, Queue, State},
+    ticks::Ticks,
 };
 
 /// How many changes are remembered.
 const CHANGES: usize = 20;
 
-/// How long after the next read was due the last one is still reported.
-const OVERDUE: Duration = Duration::from_secs(3);
+/// After this process was paused for this long, its watch may have missed changes.
+const LONGEST_PAUSE: Duration = Duration::from_secs(3);
 
-/// How often a read that hangs is compared with [`OVERDUE`], for the subscribers of `/events`.
+/// How often this process notes that it is not paused.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// The longest time between two reads of a checkpoint that has no schedule, unless `--refresh` is longer.
+const WITHOUT_SCHEDULE: Duration = Duration::from_secs(60);
 
 pub(super) struct Tracker {
     election: ElectionName,
@@ -33,9 +38,9 @@ pub(super) struct Tracker {
 #[derive(Default)]
 struct Known {
     backend: Option<&'static str>,
-    /// The result of the latest read.
+    /// The latest list of the queue.
     read: Queue,
-    /// When `read` becomes too old. That clock also counts the time in which this process or its machine was paused.
+    /// When `read` becomes too old, unless the watch runs again. That clock also counts a pause of the machine.
     read_expires: Option<clock::Instant>,
     /// Whether the leader has been seen alive since the start or the last outage. Until then it is not reported.
     is_confirmed: bool,
@@ -47,6 +52,7 @@ struct Known {
     /// The latest first.
     changes: VecDeque<Change>,
     since: Option<Since>,
+    ticks: Option<Ticks>,
 }
 
 /// Everything that is known, as `/events` sends it.
@@ -65,6 +71,8 @@ pub(super) struct Report {
     #[serde(skip_serializing_if = "Option::is_none")]
     since: Option<Since>,
     changes: VecDeque<Change>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ticks: Option<Ticks>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -105,60 +113,96 @@ impl Tracker {
         self.election.as_str()
     }
 
-    /// Reads the queue every `refresh`, and whenever the leader changes, until `stop`.
+    /// Watches the queue, and reads the ticks every `refresh`, until `stop`.
     pub(super) async fn follow(
         &self,
         coordinator: &dyn Coordinator,
         refresh: Duration,
         stop: impl Future<Output = ()>,
     ) -> Result<()> {
+        self.update(|known| known.backend = Some(coordinator.backend_name()));
         tokio::select! {
             () = stop => Ok(()),
-            failed = self.keep_reading(coordinator, refresh) => failed.map(drop),
+            failed = self.watch_queue(coordinator) => failed.map(drop),
+            never = self.read_ticks(coordinator, refresh) => match never {},
         }
     }
 
-    /// Only reads are reported: they are linearizable, so they cannot overtake each other as a read and an event could.
-    async fn keep_reading(&self, coordinator: &dyn Coordinator, refresh: Duration) -> Result<Infallible> {
+    /// Only lists are reported: they are linearizable, so they cannot overtake each other as a list and an event could.
+    /// A new watch begins with a new list.
+    async fn watch_queue(&self, coordinator: &dyn Coordinator) -> Result<Infallible> {
         let mut states = state::follow(coordinator.elector(self.election())?);
-        self.update(|known| known.backend = Some(coordinator.backend_name()));
+        let watch = || coordinator.observe_candidates(self.election());
         let confirm = || coordinator.live_candidates(self.election());
-        let mut confirmation = confirm();
-        let mut is_confirmed = false;
+        let mut lists = watch();
+        let mut confirmation = None;
+        // Set until the first list after a confirmation: an earlier one may have a leader that was then found dead.
+        let mut has_confirmed = false;
+        let mut expires = clock::Instant::now() + LONGEST_PAUSE;
         loop {
-            // After a gap in the reads, the leader may have died unwatched.
-            is_confirmed &= self.known.borrow().fresh_read().state != State::Unknown;
-            let expires = clock::Instant::now() + refresh + OVERDUE;
-            let mut reading = coordinator.candidates(self.election());
-            let read: Queue = loop {
-                match tokio::time::timeout(LOOK_EVERY, &mut reading).await {
-                    Ok(Ok(candidates)) => break candidates.into(),
-                    Ok(Err(error)) if error.is_retryable() => break Queue::default(),
-                    Ok(Err(error)) => return Err(error.into()),
-                    Err(_) => self.update(|_| {}),
-                }
-            };
-            let is_reachable = read.state != State::Unknown;
-            self.update(|known| {
-                known.read = read;
+            self.known.send_if_modified(|known| {
                 known.read_expires = Some(expires);
-                known.is_confirmed = is_confirmed;
+                false
             });
-            let changed = tokio::select! {
-                changed = tokio::time::timeout(refresh, states.try_next()) => changed.unwrap_or(Ok(None))?,
-                confirmed = &mut confirmation, if !is_confirmed && is_reachable => {
-                    is_confirmed = match confirmed {
-                        Err(error) if !error.is_retryable() => return Err(error.into()),
+            let mut read = tokio::select! {
+                listed = lists.next() => match listed.context("the watch of the queue has ended")? {
+                    Ok(candidates) => Some(Queue::from(candidates)),
+                    Err(error) if error.is_retryable() => Some(Queue::default()),
+                    Err(error) => return Err(error.into()),
+                },
+                // The observer may be the first to lose contact. It also times a leader that the service does not expire.
+                state = states.try_next() => (state? == Some(State::Unknown)).then(|| {
+                    lists = watch();
+                    Queue::default()
+                }),
+                Some(confirmed) = OptionFuture::from(confirmation.as_mut()) => {
+                    confirmation = None;
+                    has_confirmed = match confirmed {
+                        Err(error) if !election::Error::is_retryable(&error) => return Err(error.into()),
                         confirmed => confirmed.is_ok(),
                     };
-                    confirmation = confirm();
+                    lists = watch();
                     None
                 }
+                () = tokio::time::sleep(LOOK_EVERY) => None,
             };
-            // The observer has lost contact. Report that now, instead of waiting for the next read to time out.
-            if changed == Some(State::Unknown) {
-                self.update(|known| known.read = Queue::default());
+            let now = clock::Instant::now();
+            if now >= expires {
+                lists = watch();
+                read = Some(Queue::default());
             }
+            expires = now + LONGEST_PAUSE;
+            let Some(read) = read else { continue };
+            let is_reachable = read.state != State::Unknown;
+            // After a gap, the leader may have died unwatched.
+            let is_confirmed = is_reachable && (has_confirmed || self.known.borrow().is_confirmed);
+            has_confirmed = false;
+            confirmation =
+                (is_reachable && !is_confirmed).then(|| confirmation.take().unwrap_or_else(confirm));
+            self.update(|known| {
+                known.read = read;
+                known.is_confirmed = is_confirmed;
+            });
+        }
+    }
+
+    /// A checkpoint cannot be watched. While it has no schedule, it is read ever more rarely, until the leader changes.
+    async fn read_ticks(&self, coordinator: &dyn Coordinator, refresh: Duration) -> Infallible {
+        let token = |known: &Known| known.read.state.leader().map(|leader| leader.token);
+        let mut changes = self.known.subscribe();
+        let mut pause = refresh;
+        loop {
+            let leader = token(&self.known.borrow());
+            let read = Ticks::read(coordinator, self.election()).await;
+            if !matches!(read, Ok(None)) {
+                pause = refresh;
+            }
+            self.update(|known| known.ticks = read.ok().flatten());
+            let changed = changes.wait_for(|known| token(known) != leader).map(drop);
+            pause = match tokio::time::timeout(pause, changed).await {
+                Ok(()) => refresh,
+                Err(_) => (pause * 2).min(WITHOUT_SCHEDULE).max(refresh),
+            };
         }
     }
 
@@ -185,7 +229,10 @@ impl Tracker {
         // A loss drops this future.
         let _ended = OnDrop(|| self.update(|_| {}));
         leadership.lost().await;
-        // A shutdown. `answer` makes no more promises, and the next leader must not start before those made have run out.
+        if let Some(reason) = leadership.step_down_requested().now_or_never() {
+            tracing::info!(event = "stopping", election = self.election(), %reason, "stepping down");
+        }
+        // A shutdown, or stepping down. `answer` makes no more promises, and the next leader must not start before those made have run out.
         let promised_until = self.known.borrow().promised_until;
         if let Some(until) = promised_until {
             tokio::time::sleep_until(until).await;
@@ -224,6 +271,7 @@ impl Tracker {
             leading: left.is_some(),
             since,
             changes: known.changes.clone(),
+            ticks: known.ticks.clone().filter(|_| read.state != State::Unknown),
         }
     }
 
@@ -241,7 +289,7 @@ impl Tracker {
         } else if known.fresh_read().state == State::Unknown {
             Some("the coordination service cannot be reached")
         } else if !self.candidate.as_ref().is_none_or(is_queued) {
-            Some("not in the queue yet")
+            Some("not in the queue: it is joining, or --health-cmd has failed")
         } else {
             None
         }
@@ -279,11 +327,12 @@ impl Known {
         if let Some(own) = &self.own
             && let Ok(deadline) = own.valid_until()
         {
-            let candidate = state::Candidate::new(own.candidate().id().as_str(), own.candidate().value());
+            let mut candidate = state::Candidate::new(own.candidate().id().as_str(), own.candidate().value());
+            candidate.priority = own.candidate().priority();
             let left = deadline.saturating_duration_since(own.now());
             return (State::Elected(Leader { candidate, token: own.token() }), Some(left));
         }
-        let ended = self.own.as_ref().map(LeadershipHandle::token);
+        let ended = self.own.as_ref().filter(|own| check_held(own).is_err()).map(LeadershipHandle::token);
         match &self.fresh_read().state {
             State::Elected(leader) if !self.is_confirmed || Some(leader.token) == ended => {
                 (State::Unknown, None)

@@ -40,7 +40,7 @@ const OF_THIS_THREAD: WaitOptions = WaitOptions::from_bits_retain(0x4000_0000 | 
 /// - *bystanders*, which were there before the command. A shell leaves one for `> >(tee log)`.
 pub(crate) struct Children {
     changed: unix::Signal,
-    /// The one child that was started here.
+    /// The child that was last started here.
     main: Option<Pid>,
     /// How it ended, once it is reaped. Its pid may then be reused.
     ended: Option<WaitStatus>,
@@ -87,11 +87,12 @@ impl Children {
         &self.bystanders
     }
 
-    /// Starts the main child.
+    /// Starts the main child. An earlier one must have ended.
     pub(crate) fn start(&mut self, command: &mut Command) -> Result<()> {
         let child =
             command.spawn().context("cannot start a process: check `ulimit -u` and the pids limit")?;
         self.main = Some(Pid::from_child(&child));
+        self.ended = None;
         Ok(())
     }
 

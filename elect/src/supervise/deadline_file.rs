@@ -20,22 +20,32 @@ pub(super) const RESTORED_EVERY: Duration = Duration::from_millis(50);
 /// The name of the file's own folder once the leadership has ended.
 const ENDED: &str = "ended";
 
-/// The folder that holds only this file, in the temporary folder of `elect run`.
-pub(super) fn own_folder(folder: &Path) -> PathBuf {
-    folder.join("leading")
+/// Each run of COMMAND has another path, so a check that has failed never succeeds again.
+pub(super) fn path(temporary_folder: &Path, run: u64) -> PathBuf {
+    temporary_folder.join(format!("leading-{run}/deadline"))
 }
 
-pub(super) fn path(folder: &Path) -> PathBuf {
-    own_folder(folder).join("deadline")
+/// The folder that holds only this file.
+pub(super) fn own_folder(path: &Path) -> &Path {
+    path.parent().unwrap_or(path)
+}
+
+/// The folder that [`path`] was given.
+pub(super) fn temporary_folder(path: &Path) -> &Path {
+    own_folder(own_folder(path))
 }
 
 /// Makes every later check fail. It moves the file's own folder away, so a write in progress cannot bring it back.
-pub(super) fn remove(folder: &Path) {
-    let _ = fs::rename(own_folder(folder), folder.join(ENDED));
+pub(super) fn remove(path: &Path) {
+    let _ = fs::rename(own_folder(path), temporary_folder(path).join(ENDED));
 }
 
-pub(super) fn write(folder: &Path, deadline: Instant) -> io::Result<()> {
-    let path = path(folder);
+/// Clears away what [`remove`] has left, before the next run.
+pub(super) fn forget_ended(temporary_folder: &Path) {
+    let _ = fs::remove_dir_all(temporary_folder.join(ENDED));
+}
+
+pub(super) fn write(path: &Path, deadline: Instant) -> io::Result<()> {
     let next = path.with_extension("next");
     fs::write(&next, format!("{}\n", deadline.as_nanos()))?;
     // COMMAND may run as another user.
@@ -45,7 +55,7 @@ pub(super) fn write(folder: &Path, deadline: Instant) -> io::Result<()> {
 
 /// Waits a moment for a file that was cleaned away.
 pub(crate) fn read(path: &Path) -> io::Result<Instant> {
-    let has_ended = || path.parent().is_some_and(|own| own.with_file_name(ENDED).exists());
+    let has_ended = || temporary_folder(path).join(ENDED).exists();
     for _ in 0..10 {
         if path.exists() || has_ended() {
             break;

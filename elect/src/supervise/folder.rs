@@ -30,11 +30,15 @@ pub(crate) struct Folder {
     shared: Arc<Shared>,
     /// Writes the deadline file, so that a slow disk delays only the file.
     keeper: Thread,
+    /// Counts the runs of COMMAND.
+    run: u64,
     _removal: TempDir,
 }
 
+/// The state of one run.
 struct Shared {
     path: PathBuf,
+    deadline_file: PathBuf,
     /// In nanoseconds; 0 until the leadership begins.
     deadline: AtomicU64,
     /// Locked while folders are restored, so that none comes back after the end.
@@ -48,6 +52,20 @@ impl Folder {
 
     pub(crate) fn path(&self) -> &Path {
         &self.shared.path
+    }
+
+    pub(crate) fn deadline_file(&self) -> PathBuf {
+        self.shared.deadline_file.clone()
+    }
+
+    /// Prepares for the next run, if the last one has [ended](Self::end).
+    pub(crate) fn reopen(&mut self) -> Result<()> {
+        if *self.shared.has_ended.lock() {
+            self.run += 1;
+            self.shared = Shared::new(self.shared.path.clone(), self.run);
+            self.keeper = self.shared.start_keeper()?;
+        }
+        Ok(())
     }
 
     /// Writes the deadline file. If the folder has become unusable, moves to a new one, without the session file.
@@ -68,7 +86,8 @@ impl Folder {
     /// Makes every later check fail.
     pub(crate) fn end(&self) {
         *self.shared.has_ended.lock() = true;
-        deadline_file::remove(self.path());
+        deadline_file::remove(&self.shared.deadline_file);
+        self.keeper.unpark();
     }
 
     /// A container with a read-only root still has `/dev/shm`.
@@ -78,8 +97,8 @@ impl Folder {
             // It becomes part of a URL.
             let path = folder.path().to_str().ok_or(ErrorKind::InvalidFilename)?.into();
             open_to_command(folder.path())?;
-            let shared = Shared { path, deadline: AtomicU64::new(0), has_ended: Mutex::new(false) };
-            prepare(&shared).map(|()| (folder, Arc::new(shared)))
+            let shared = Shared::new(path, 0);
+            prepare(&shared).map(|()| (folder, shared))
         };
         let wanted = env::temp_dir();
         let fallback =
@@ -87,13 +106,7 @@ impl Folder {
         let (folder, shared) = create(&wanted).or_else(fallback).with_context(|| {
             format!("cannot write to {}, /dev/shm or /tmp: set TMPDIR to a writable folder", wanted.display())
         })?;
-        let kept = shared.clone();
-        let keeper = thread::Builder::new().name("folder".into()).spawn(move || kept.keep());
-        Ok(Self {
-            shared,
-            keeper: keeper.context("cannot start a thread")?.thread().clone(),
-            _removal: folder,
-        })
+        Ok(Self { keeper: shared.start_keeper()?, shared, run: 0, _removal: folder })
     }
 }
 
@@ -104,16 +117,28 @@ impl Drop for Folder {
 }
 
 impl Shared {
+    fn new(path: PathBuf, run: u64) -> Arc<Self> {
+        let deadline_file = deadline_file::path(&path, run);
+        Arc::new(Self { path, deadline_file, deadline: AtomicU64::new(0), has_ended: Mutex::new(false) })
+    }
+
+    fn start_keeper(self: &Arc<Self>) -> Result<Thread> {
+        let kept = self.clone();
+        let keeper = thread::Builder::new().name("folder".into()).spawn(move || kept.keep());
+        Ok(keeper.context("cannot start a thread")?.thread().clone())
+    }
+
     fn begin(&self, deadline: Instant) -> io::Result<()> {
         self.write(deadline)?;
+        deadline_file::forget_ended(&self.path);
         self.deadline.store(deadline.as_nanos(), Ordering::SeqCst);
         Ok(())
     }
 
     fn write(&self, deadline: Instant) -> io::Result<()> {
         self.restore(&self.path)?;
-        self.restore(&deadline_file::own_folder(&self.path))?;
-        deadline_file::write(&self.path, deadline)
+        self.restore(deadline_file::own_folder(&self.deadline_file))?;
+        deadline_file::write(&self.deadline_file, deadline)
     }
 
     fn keep(&self) {
@@ -122,7 +147,7 @@ impl Shared {
             let deadline = self.deadline.load(Ordering::SeqCst);
             let kept = if deadline == 0 {
                 self.restore(&self.path)
-            } else if deadline == written && deadline_file::path(&self.path).exists() {
+            } else if deadline == written && self.deadline_file.exists() {
                 Ok(())
             } else {
                 self.write(Instant::from_nanos(deadline)).map(|()| written = deadline)

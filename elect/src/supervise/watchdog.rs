@@ -75,13 +75,13 @@ impl Stop {
 /// What `elect run` sends, as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
-    /// `folder` has the deadline file.
     Start {
-        token: u64,
+        variables: Vec<(String, String)>,
         stop: Stop,
-        folder: PathBuf,
+        deadline_file: PathBuf,
     },
-    Extend(Stop),
+    /// Later after a renewal, or earlier for a COMMAND that was asked to end.
+    Move(Stop),
     PassOn(Received),
 }
 
@@ -144,7 +144,7 @@ impl Watchdog {
         watchdog
     }
 
-    pub(crate) async fn execute(mut self, global: &Global) -> Result<u8> {
+    pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         // Caught and dropped: `elect run` passes on those that are meant for COMMAND.
         let mut signals = Signals::catch()?;
         let mut children = Children::adopt()?;
@@ -154,12 +154,12 @@ impl Watchdog {
         let (parent, _) = parent?;
         let mut orders = BufReader::new(pipe.context("cannot open the pipe from `elect run`")?).lines();
 
+        let mut file = None;
         let end = match next(&mut orders).await {
-            Some(Order::Start { token, stop, folder }) if Instant::now() < stop.terminate_at() => {
-                self.folder = folder;
+            Some(Order::Start { variables, stop, deadline_file }) if Instant::now() < stop.terminate_at() => {
                 let mut command = Exec::command(&self.command, global);
-                command.env("ELECT_TOKEN", token.to_string());
-                children.start(command.env(deadline_file::VARIABLE, deadline_file::path(&self.folder)))?;
+                children.start(command.envs(variables).env(deadline_file::VARIABLE, &deadline_file))?;
+                file = Some(deadline_file);
                 // COMMAND stays in the process group of `elect run`, with its terminal. We leave it, so that Ctrl-Z
                 // or a signal to the group cannot stop us too.
                 let _ = setsid();
@@ -178,9 +178,12 @@ impl Watchdog {
         children.kill_all().await;
 
         if matches!(end, End::ParentDied) || parent_id() != self.parent {
-            deadline_file::remove(&self.folder);
+            if let Some(file) = &file {
+                deadline_file::remove(file);
+            }
             dead_session::end_and_log(&self.session_file, Proof::WatchdogOf(parent), self.linger).await;
-            let _ = fs::remove_dir_all(&self.folder);
+            let _ =
+                fs::remove_dir_all(file.as_deref().map_or(&*self.folder, deadline_file::temporary_folder));
         } else if let End::Exited(code) = end {
             return Ok(code);
         }
@@ -242,7 +245,7 @@ impl Watch<'_> {
                 biased;
                 happened = event(self.children) => return Some(happened),
                 order = order => match order {
-                    Some(Order::Extend(later)) => self.stop = later,
+                    Some(Order::Move(stop)) => self.stop = stop,
                     Some(Order::PassOn(signal)) => signal.pass_on(self.children.main()),
                     Some(Order::Start { .. }) => {}
                     None => {

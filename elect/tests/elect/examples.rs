@@ -14,6 +14,7 @@ use testkit::{
 
 use crate::{
     machine::{Machine, Systemd, UNITS, around},
+    run::UNTIL_GO,
     support::{ELECT, PATIENCE, Running, Site, finish},
 };
 
@@ -142,8 +143,8 @@ async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
     for i in 0..5 {
         let machine = Machine::new(&format!("host-{i}"))?;
         machine.install("/etc/cron.d/nightly-report", &table)?;
-        // It ends at once, so without --hold each machine would find the election vacant.
-        let job = format!("#!/bin/sh\nuname -n >> {}\n", output.display());
+        // It lasts until all five have started.
+        let job = format!("#!/bin/sh\ncd {}; uname -n >> output; {UNTIL_GO}\n", site.folder.path().display());
         machine.install("/usr/local/bin/nightly-report", &job)?;
         // Shortly before three, on clocks that are a second apart. The job does not inherit the faked clock.
         let clock = format!("FAKETIME=@2030-01-01 02:59:{}", 57 - i);
@@ -151,8 +152,8 @@ async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
         machines.push((cron, machine));
     }
     site.candidates(&election, 5).await.with_context(|| machines[0].0.stderr())?;
-    // The four that waited give up, while the first still holds the leadership.
-    site.candidates(&election, 1).await?;
+    fs::write(site.folder.path().join("go"), "")?;
+    site.candidates(&election, 0).await?;
     let ran = appears(&output, "host-").await?;
     assert_eq!(ran.lines().count(), 1, "{ran}");
     Ok(())
@@ -170,7 +171,7 @@ async fn the_debian_package_can_be_installed_run_and_removed() -> Result<()> {
         dpkg --path-include '/*' --install "$package"
         dpkg --verify elect
         elect run "$3" -- echo it runs
-        zgrep -q 'hold' /usr/share/man/man1/elect-run.1.gz
+        zgrep -q 'once' /usr/share/man/man1/elect-cron.1.gz
         test -s /usr/share/bash-completion/completions/elect -a -s /usr/share/doc/elect/examples/billing.service
         dpkg --remove elect
         test ! -e /usr/bin/elect -a ! -e /usr/share/doc/elect"#;

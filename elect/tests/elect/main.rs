@@ -1,7 +1,9 @@
 //! The program `elect`, on real servers.
 
 mod chaos;
+mod checkpoint;
 mod command_line;
+mod cron;
 mod examples;
 mod machine;
 mod observe;
@@ -16,3 +18,4 @@ mod supervised;
 mod support;
 mod surroundings;
 mod transparency;
+mod yielding;

@@ -86,10 +86,10 @@ async fn status_lists_the_queue_and_tells_the_outcome_by_its_exit_code(site: Sit
     let table = finish(&site.elect(&["status", &election, &vacant])).await?;
     let rows: Vec<Vec<&str>> = table.stdout.lines().map(|line| line.split_whitespace().collect()).collect();
     let expected: [&[&str]; 4] = [
-        &["ELECTION", "STATE", "ID", "TOKEN", "VALUE"],
-        &[&election, "leads", "first", &token, "here"],
-        &[&election, "waits", "second", "-"],
-        &[&vacant, "vacant", "-", "-"],
+        &["ELECTION", "STATE", "ID", "PRIORITY", "TOKEN", "VALUE"],
+        &[&election, "leads", "first", "0", &token, "here"],
+        &[&election, "waits", "second", "0", "-"],
+        &[&vacant, "vacant", "-", "-", "-"],
     ];
     assert!(table.code == Some(1) && rows == expected, "{table:?}");
 

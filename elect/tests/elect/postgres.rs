@@ -27,7 +27,7 @@ async fn after_a_promotion_runs_that_give_up_early_add_up_to_max_ttl() -> Result
     assert_eq!(run(&url(0), &[]).await?.code, Some(0));
     postgres.promote(1).await?;
     for _ in 0..4 {
-        let ended = run(&url(1), &["--hold", &format!("{ttl}ms")]).await?;
+        let ended = run(&url(1), &["--wait", &format!("{}ms", ttl / 2)]).await?;
         if ended.code == Some(0) {
             return Ok(());
         }

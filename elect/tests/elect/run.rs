@@ -233,7 +233,8 @@ async fn failures_have_exit_codes_of_their_own() -> Result<()> {
         (&["run", election, "--", "/dev/null"], 126, "Permission denied"),
         (&["run", election, "true"], 125, "-- <COMMAND>"),
         (&["run", "--grace", "1h", election, "--", "true"], 125, "raise the URL's ttl"),
-        (&["run", "--hold", "18446744073709551615s999999999ns1ns", election, "--", "true"], 125, "100 years"),
+        (&["run", "--hold", "30s", election, "--", "true"], 125, "use `elect cron --once SCHEDULE"),
+        (&["run", "--wait", "18446744073709551615s999999999ns1ns", election, "--", "true"], 125, "100 years"),
         (&["run", "--url", "consul://h", election, "--", "true"], 125, "unknown scheme"),
         (
             &["run", "--url", "zk://h?session_file=/no/such/file", election, "--", "true"],
@@ -273,7 +274,7 @@ async fn signals_end_the_wait_and_reach_the_command_which_leads_until_it_ends() 
     let start = |options: &[&str], script: &str| {
         Running::start(&wrapped(&["--default-signal"], &shell(&site, options, script)))
     };
-    let first = start(&["--hold", "1h"], &script)?;
+    let first = start(&[], &script)?;
     first.prints("started").await?;
     for signal in [Signal::INT, Signal::TERM] {
         let waiting = start(&[], "echo ran")?;
@@ -289,7 +290,7 @@ async fn signals_end_the_wait_and_reach_the_command_which_leads_until_it_ends() 
     }
     assert_eq!(site.records(&election).await?.len(), 1);
     fs::write(site.folder.path().join("go"), "")?;
-    assert_eq!(first.ended().await?.code, Some(3), "a request to stop also ends --hold");
+    assert_eq!(first.ended().await?.code, Some(3));
 
     let unreachable = start(&["--url", "raft://127.0.0.1:1?timeout=1h"], "true")?;
     until("a watchdog", PATIENCE, || async { Ok(child_of(unreachable.id()).ok()) }).await?;
@@ -317,19 +318,19 @@ async fn the_command_can_read_the_terminal_and_gets_ctrl_c_once() -> Result<()> 
 }
 
 #[tokio::test]
-async fn with_hold_a_short_job_runs_on_one_of_five_and_silently() -> Result<()> {
+async fn with_wait_the_others_give_up_silently() -> Result<()> {
     let site = Site::any().await?;
-    let start =
-        |id, hold| Running::start(&shell(&site, &["--id", id, "--hold", hold], "echo $ELECT_ID >> ran"));
+    let script = format!("echo $ELECT_ID >> ran; {UNTIL_GO}");
+    let start = |id, wait| Running::start(&shell(&site, &["--id", id, "--wait", wait], &script));
     let first = start("a", "1h")?;
-    until("the job", PATIENCE, || async { Ok(lines(&site, "ran").pop()) }).await?;
+    first.prints("started").await?;
     // One of them has the leader's id.
-    for other in [start("a", "1s")?, start("b", "1s")?, start("c", "1s")?, start("d", "0s")?] {
+    for other in [start("a", "500ms")?, start("b", "500ms")?, start("c", "500ms")?, start("d", "0s")?] {
         let ended = other.ended().await?;
         assert_eq!(ended.code, Some(76), "{ended:?}");
         assert!(!ended.stderr.contains("INFO"), "{ended:?}");
     }
-    first.signal(Signal::TERM)?;
+    fs::write(site.folder.path().join("go"), "")?;
     assert_eq!(first.ended().await?.code, Some(0));
     assert_eq!(lines(&site, "ran"), ["a"]);
     assert_eq!(start("e", "0s")?.ended().await?.code, Some(0), "without a rival, no wait is too short");
@@ -396,17 +397,15 @@ async fn check_fails_as_soon_as_the_loss_is_known() -> Result<()> {
 }
 
 #[tokio::test]
-async fn linger_and_hold_delay_the_successor() -> Result<()> {
+async fn linger_delays_the_successor() -> Result<()> {
     let (site, delay) = (Site::any().await?, slowed(Duration::from_secs(1)));
-    for option in ["--linger", "--hold"] {
-        let before = Instant::now();
-        let first =
-            Running::start(&shell(&site, &[option, &format!("{}ms", delay.as_millis())], "echo started"))?;
-        first.prints("started").await?;
-        assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
-        assert!(Instant::now() >= before + delay, "{option}");
-        assert_eq!(first.ended().await?.code, Some(0));
-    }
+    let before = Instant::now();
+    let first =
+        Running::start(&shell(&site, &["--linger", &format!("{}ms", delay.as_millis())], "echo started"))?;
+    first.prints("started").await?;
+    assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
+    assert!(Instant::now() >= before + delay);
+    assert_eq!(first.ended().await?.code, Some(0));
     Ok(())
 }
 

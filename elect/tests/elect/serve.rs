@@ -1,6 +1,6 @@
 //! `elect serve`.
 
-use std::{net::TcpListener, time::Duration};
+use std::{fs, net::TcpListener, time::Duration};
 
 use anyhow::{Context, Result};
 use election::Candidate;
@@ -14,7 +14,11 @@ use testkit::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{PATIENCE, Running, Site, finish, on_backends};
+use crate::{
+    cron::{RARELY, cron},
+    run::UNTIL_GO,
+    support::{PATIENCE, Running, Site, finish, on_backends},
+};
 
 /// A running `elect serve`.
 pub(crate) struct Server {
@@ -210,16 +214,53 @@ async fn a_sidecar_does_not_resign_while_its_answer_is_valid() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_sidecar_that_steps_down_keeps_its_answer_valid_and_waits_again() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("billing");
+    let sidecar = Server::start(&site, &["--campaign", &election]).await?;
+    let transfer = async { finish(&site.elect(&["transfer", "--timeout", "5s", &election])).await.map(drop) };
+    outlasts_its_answer(&sidecar, &site.url(), &election, transfer).await?;
+    sidecar.process.logs("transferred").await?;
+    sidecar.answers("/metrics", 200, r#"election_ended_total{why="transferred"} 1"#).await?;
+    sidecar.leader(200, "").await.map(drop)
+}
+
+#[tokio::test]
+async fn the_queue_is_watched_and_the_ticks_are_read() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let first = Running::start(&cron(&site, &["--once"], RARELY, UNTIL_GO))?;
+    first.prints("started").await?;
+    // Nothing is read by the clock during this test.
+    let server = Server::start(&site, &["--refresh", "1h", &election]).await?;
+    let mut events = Events::of(&server).await?;
+    events
+        .next(|report| report["state"] == "elected" && report["ticks"]["last"]["outcome"] == "started")
+        .await?;
+    let _second = Running::start(&cron(&site, &["--once", "--id", "b", "--priority", "2"], RARELY, "true"))?;
+    events.next(|report| report["waiting"] == json!([{ "id": "b", "value": "", "priority": 2 }])).await?;
+    fs::write(site.folder.path().join("go"), "")?;
+    let report = events.next(|report| report["ticks"]["last"]["outcome"] == "finished").await?;
+    assert!(report["ticks"]["next"].as_str() > report["ticks"]["last"]["tick"].as_str(), "{report}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
     if !need::has(Tool::Postgres) {
         return Ok(());
     }
     let (site, postgres) = (Site::any().await?, Postgres::start().await?);
     let url = format!("postgres://postgres@{}/postgres?create=yes", postgres.endpoints()[0]);
-    let arguments = ["--url", &url, "--campaign", "--valid-for", "1h", "--refresh", "100ms", "billing"];
+    let arguments = ["--url", &url, "--campaign", "--valid-for", "1h", "billing"];
     let sidecar = Server::start(&site, &arguments).await?;
-    // Only reads of the queue need this function.
-    let fail = async { postgres.sql(0, "DROP FUNCTION election.list").await.map(drop) };
+    // Only reads of the queue need this function, and a newcomer causes one.
+    let fail = async {
+        postgres.sql(0, "DROP FUNCTION election.list_queues").await?;
+        let elector = election::connect(&url).await?.elector("billing")?;
+        tokio::spawn(async move { elector.campaign(Candidate::new("newcomer")?).await.map(drop) });
+        Ok(())
+    };
     outlasts_its_answer(&sidecar, &url, "billing", fail).await?;
     assert_eq!(sidecar.process.ended().await?.code, Some(125));
     Ok(())
@@ -231,11 +272,11 @@ async fn what_was_read_before_a_pause_is_not_reported_after_it() -> Result<()> {
     let (election, (link, url)) = (site.election("billing"), site.proxied().await?);
     let _first =
         election::connect(&site.url()).await?.elector(&election)?.campaign(Candidate::new("first")?).await?;
-    let server = Server::start(&site, &["--url", &url, "--refresh", "100ms", &election]).await?;
+    let server = Server::start(&site, &["--url", &url, &election]).await?;
     server.leader(503, "first").await?;
     server.process.pause()?;
     link.sever();
-    // The length of the pause: more than --refresh and the 3 s that a read may be overdue.
+    // The length of the pause: more than the 3 s after which the watch is not trusted.
     sleep(Duration::from_millis(3200)).await;
     server.process.resume()?;
     assert_eq!(server.leader(503, "").await?["state"], "unknown");

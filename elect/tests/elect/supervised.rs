@@ -21,7 +21,12 @@ const TICKER: &str = r#"
 
 /// Starts `elect run` with the ticker.
 pub(crate) fn ticker(site: &Site, url: &str, election: &str, id: &str) -> Result<Running> {
-    Running::start(&site.elect(&["run", "--url", url, "--id", id, election, "--", "sh", "-c", TICKER]))
+    ticker_with(site, &["--url", url, "--id", id, election])
+}
+
+/// The same with any options, and the election.
+pub(crate) fn ticker_with(site: &Site, arguments: &[&str]) -> Result<Running> {
+    Running::start(site.elect(&["run"]).args(arguments).args(["--", "sh", "-c", TICKER]))
 }
 
 /// The lines of a file in the test's folder.

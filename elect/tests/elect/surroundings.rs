@@ -148,7 +148,7 @@ async fn a_standby_leads_whatever_has_become_of_its_temporary_folder() -> Result
         let ended = standby.ended().await?;
         assert_eq!(ended.code, Some(0), "{ended:?}");
         assert!(!Path::new(ended.stdout.trim()).ancestors().nth(2).context("a folder")?.exists());
-        assert!(!site.folder.path().join("leading").exists() && !site.folder.path().join("ended").exists());
+        assert!(!site.folder.path().join("leading-0").exists() && !site.folder.path().join("ended").exists());
     }
     Ok(())
 }

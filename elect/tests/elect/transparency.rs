@@ -84,16 +84,15 @@ async fn a_script_sees_what_it_sees_with_flock_and_tini() -> Result<()> {
 }
 
 #[tokio::test]
-async fn it_dies_of_the_signal_that_ends_the_command_or_interrupts_the_hold() -> Result<()> {
+async fn it_dies_of_the_signal_that_ends_the_command() -> Result<()> {
     let site = Site::any().await?;
-    for (script, logs, signal) in [
-        ("echo started >&2; exec sleep 60", "started", Signal::TERM),
-        ("ulimit -c 0; echo started >&2; exec sleep 60", "started", Signal::QUIT),
-        ("true", "the command has ended", Signal::INT),
+    for (script, signal) in [
+        ("echo started >&2; exec sleep 60", Signal::TERM),
+        ("ulimit -c 0; echo started >&2; exec sleep 60", Signal::QUIT),
+        ("echo started >&2; exec sleep 60", Signal::INT),
     ] {
-        let run = shell(&site, &["--json", "--hold", "1h"], script);
-        let run = Running::start(&wrapped(&["--default-signal"], &run))?;
-        run.logs(logs).await?;
+        let run = Running::start(&wrapped(&["--default-signal"], &shell(&site, &["--json"], script)))?;
+        run.logs("started").await?;
         run.signal(signal)?;
         assert_eq!(run.ended().await?.signal, Some(signal.as_raw()), "{script}");
         assert!(site.records(&site.election("e")).await?.is_empty());

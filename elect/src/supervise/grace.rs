@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use election::{Timing, clock::Instant};
 use election_core::backend::url;
 
-use crate::supervise::watchdog::Stop;
+use super::watchdog::Stop;
 
 /// The TTL is at least this many grace times. Otherwise the grace time would begin while a renewal is not yet overdue:
 /// on ZooKeeper, the deadline is at times less than a third of the TTL away.
@@ -44,7 +44,7 @@ pub(super) fn ttl_parameter(grace: Option<Duration>, url: &str, ttl: Option<&str
 
 /// The grace time in a session whose timing is known.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Grace {
+pub(crate) struct Grace {
     grace: Duration,
     /// The time that the kernel gets to end the processes.
     for_killing: Duration,
@@ -63,6 +63,11 @@ impl Grace {
 
     pub(super) fn before(self, deadline: Instant) -> Stop {
         Stop::new(deadline - self.for_killing, self.grace)
+    }
+
+    /// The deadline whose grace time begins at `terminate_at`.
+    pub(super) fn deadline_after(self, terminate_at: Instant) -> Instant {
+        terminate_at + self.grace + self.for_killing
     }
 }
 

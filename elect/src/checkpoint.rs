@@ -1,0 +1,128 @@
+//! `elect checkpoint`.
+
+use std::{
+    env,
+    ffi::OsString,
+    io::{Read, stdin},
+    os::unix::ffi::OsStringExt,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::{ArgGroup, Args};
+use election::{
+    Candidate, Coordinator, ElectionName, MAX_CHECKPOINT_BYTES,
+    schedule::{self, WallClock},
+};
+use serde_json::json;
+
+use crate::{
+    exit,
+    options::{Global, Role},
+    output,
+    supervise::checkpoint_socket::{self, Loaded, Reply, Request, VARIABLE},
+};
+
+/// Prints or saves the checkpoint: a value of up to 4 KiB that a leader leaves for its successors
+///
+/// With ELECTION, it prints that election's checkpoint as it is stored, from anywhere.
+///
+/// Without, it is for the COMMAND of `elect run` or `elect cron`, and loads or saves under that leadership, also while
+/// COMMAND is being stopped. Under `elect cron` the value is the job's own cursor, of up to 3 KiB.
+///
+/// A value is printed as it was saved, without a newline; a checkpoint that was never saved is empty.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("action").args(["save", "remove", "rewind"]))]
+pub(crate) struct Checkpoint {
+    /// The election [default: that of this COMMAND]
+    election: Option<ElectionName>,
+    /// Inside COMMAND: saves VALUE, or with - the standard input. After exit code 0, every later leader loads it
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
+    save: Option<OsString>,
+    /// Removes the checkpoint of a retired ELECTION. It is refused while that has candidates
+    #[arg(long, requires = "election")]
+    remove: bool,
+    /// Takes back a tick that a wrong clock has saved in the future, so that the schedule goes on from now
+    #[arg(long, requires = "election")]
+    rewind: bool,
+}
+
+impl Checkpoint {
+    /// Whether it connects to the coordination service, and not to its supervisor.
+    pub(crate) fn needs_service(&self) -> bool {
+        self.election.is_some()
+    }
+
+    pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
+        let Some(election) = &self.election else { return self.ask_supervisor(global) };
+        ensure!(
+            self.save.is_none(),
+            "only the leader saves: use --save without ELECTION, inside the COMMAND of `elect run` or `elect cron`"
+        );
+        let coordinator = global.connect(Role::Observer).await?;
+        let done = self.administer(&*coordinator, election.as_str(), global).await;
+        coordinator.close().await.ok();
+        done.map(|()| exit::SUCCESS)
+    }
+
+    async fn administer(&self, coordinator: &dyn Coordinator, election: &str, global: &Global) -> Result<()> {
+        if self.remove {
+            return Ok(coordinator.remove_checkpoint(election).await?);
+        }
+        if !self.rewind {
+            return print(coordinator.checkpoint(election).await?.into(), global);
+        }
+        let candidate = Candidate::new("elect-rewind")?;
+        let tick = schedule::rewind(coordinator, election, candidate, &WallClock::system()).await?;
+        output::print(&match tick {
+            _ if global.json => {
+                json!({ "election": election, "rewound": tick.map(|tick| tick.to_string()) }).to_string()
+            }
+            Some(tick) => format!("{election}: took back the tick {tick}; the schedule goes on from now"),
+            None => format!("{election}: no tick lies in the future"),
+        })
+    }
+
+    fn ask_supervisor(self, global: &Global) -> Result<u8> {
+        let address = env::var(VARIABLE).ok().with_context(|| {
+            let or = if self.save.is_some() { "" } else { "give ELECTION, or " };
+            format!("{VARIABLE} is not set: {or}use this inside the COMMAND of `elect run` or `elect cron`")
+        })?;
+        let request = self.save.map(value_of).transpose()?.map_or(Request::Load, Request::Save);
+        match checkpoint_socket::ask(&address, &request)? {
+            Reply::Loaded(loaded) => print(loaded, global)?,
+            Reply::Saved => {}
+            Reply::Failed { code, message } => {
+                output::error(&anyhow!(message), global.json);
+                return Ok(code);
+            }
+        }
+        Ok(exit::SUCCESS)
+    }
+}
+
+fn value_of(argument: OsString) -> Result<Vec<u8>> {
+    let mut value = argument.into_vec();
+    if value == b"-" {
+        value.clear();
+        let mut input = stdin().take(MAX_CHECKPOINT_BYTES as u64 + 1);
+        input.read_to_end(&mut value).context("cannot read the standard input")?;
+    }
+    ensure!(
+        value.len() <= MAX_CHECKPOINT_BYTES,
+        "the value of --save exceeds the limit of {MAX_CHECKPOINT_BYTES} bytes, and the checkpoint is unchanged: store \
+         the data elsewhere and save its address"
+    );
+    Ok(value)
+}
+
+fn print(Loaded { value, token, may_be_stale }: Loaded, global: &Global) -> Result<()> {
+    if may_be_stale {
+        tracing::warn!("the checkpoint may be stale: the service may have lost a later save");
+    }
+    if !global.json {
+        return output::print_value(&value);
+    }
+    let value = String::from_utf8_lossy(&value);
+    let token = token.map(|token| token.to_string());
+    output::print(&json!({ "value": value, "token": token, "may_be_stale": may_be_stale }).to_string())
+}

@@ -1,0 +1,141 @@
+//! How `elect checkpoint` inside COMMAND reaches its supervisor, which has the leadership.
+//!
+//! The socket is abstract, so cleaning the temporary folder does not remove it. Every user of the machine can send to it,
+//! so a request begins with a secret from COMMAND's environment; and it takes datagrams, so a stranger holds nothing open.
+
+use std::{
+    convert::Infallible,
+    fs::File,
+    future::pending,
+    io::{self, Read},
+    os::{
+        linux::net::SocketAddrExt,
+        unix::net::{SocketAddr, UnixDatagram},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use election::{Checkpoint, Kind, MAX_CHECKPOINT_BYTES, Operation};
+use serde::{Deserialize, Serialize};
+
+use super::duty::Duty;
+use crate::exit;
+
+/// The variable that holds `NAME:SECRET`.
+pub(crate) const VARIABLE: &str = "ELECT_CHECKPOINT_SOCKET";
+
+/// In JSON, a byte takes up to four.
+const LONGEST_DATAGRAM: usize = MAX_CHECKPOINT_BYTES * 8;
+
+/// How long the client waits for a supervisor that is paused or has died.
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Request {
+    Load,
+    Save(Vec<u8>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Reply {
+    Loaded(Loaded),
+    Saved,
+    Failed { code: u8, message: String },
+}
+
+/// A [`Checkpoint`] that can be sent.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Loaded {
+    pub(crate) value: Vec<u8>,
+    pub(crate) token: Option<u64>,
+    pub(crate) may_be_stale: bool,
+}
+
+impl From<Checkpoint> for Loaded {
+    fn from(Checkpoint { value, token, may_be_stale, .. }: Checkpoint) -> Self {
+        Self { value: value.into(), token: token.map(|token| token.get()), may_be_stale }
+    }
+}
+
+/// The supervisor's end, for one run of COMMAND.
+pub(super) struct CheckpointSocket {
+    requests: tokio::net::UnixDatagram,
+    /// The same socket: tokio's cannot send to an abstract address.
+    replies: UnixDatagram,
+    name: String,
+    secret: String,
+}
+
+impl CheckpointSocket {
+    pub(super) fn bind() -> io::Result<Self> {
+        let (socket, name) = bind()?;
+        socket.set_nonblocking(true)?;
+        let requests = tokio::net::UnixDatagram::from_std(socket.try_clone()?)?;
+        Ok(Self { requests, replies: socket, name, secret: random()? })
+    }
+
+    /// The value of [`VARIABLE`].
+    pub(super) fn address(&self) -> String {
+        format!("{}:{}", self.name, self.secret)
+    }
+
+    /// Answers requests one at a time, so that saves keep their order.
+    pub(super) async fn serve(&self, duty: Duty<'_>) -> Infallible {
+        let mut buffer = vec![0; LONGEST_DATAGRAM];
+        loop {
+            let (length, client) = match self.requests.recv_from(&mut buffer).await {
+                Ok(received) => received,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot receive the requests of `elect checkpoint`");
+                    return pending().await;
+                }
+            };
+            let request = buffer[..length].strip_prefix(self.secret.as_bytes());
+            let done = match request.and_then(|request| serde_json::from_slice(request).ok()) {
+                Some(Request::Load) => duty.load().await.map(|checkpoint| Reply::Loaded(checkpoint.into())),
+                Some(Request::Save(value)) => duty.save(value).await.map(|()| Reply::Saved),
+                None => continue,
+            };
+            let reply = done.unwrap_or_else(|error| {
+                let error = anyhow::Error::new(error);
+                Reply::Failed { code: exit::code_of(&error), message: format!("{error:#}") }
+            });
+            if let Ok(reply) = serde_json::to_vec(&reply) {
+                // The client may have been killed.
+                let _ = self.replies.send_to_addr(&reply, &client.into());
+            }
+        }
+    }
+}
+
+/// Sends a request to the supervisor at `address`, the value of [`VARIABLE`], and waits for its reply.
+pub(crate) fn ask(address: &str, request: &Request) -> Result<Reply> {
+    let (name, secret) = address.split_once(':').with_context(|| format!("{VARIABLE} was changed"))?;
+    let (socket, _) = bind().context("cannot open a Unix socket")?;
+    socket.connect_addr(&SocketAddr::from_abstract_name(name)?).context(
+        "cannot reach the supervising `elect`: this run of COMMAND has ended, or is in another network namespace",
+    )?;
+    socket.set_write_timeout(Some(ANSWER_WITHIN))?;
+    socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+    let mut buffer = vec![0; LONGEST_DATAGRAM];
+    let sent = socket.send(&[secret.as_bytes(), &serde_json::to_vec(request)?].concat());
+    let length = sent.and_then(|_| socket.recv(&mut buffer)).map_err(|error| {
+        election::Error::new(Kind::Timeout, Operation::Checkpoint)
+            .with_message("the supervising `elect` does not answer: a save may or may not take effect")
+            .with_source(error)
+    })?;
+    Ok(serde_json::from_slice(&buffer[..length])?)
+}
+
+/// Returns a socket and its name.
+fn bind() -> io::Result<(UnixDatagram, String)> {
+    let name = format!("elect-{}", random()?);
+    Ok((UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?, name))
+}
+
+fn random() -> io::Result<String> {
+    let mut bytes = [0; 16];
+    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    Ok(format!("{:032x}", u128::from_ne_bytes(bytes)))
+}

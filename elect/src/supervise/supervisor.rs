@@ -1,0 +1,361 @@
+//! [`Supervisor`]: what `elect run` and `elect cron` do around each run of COMMAND.
+
+use std::{
+    ffi::OsString,
+    fmt,
+    future::pending,
+    path::{self, PathBuf},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, StepDown, clock::Instant};
+use election_core::backend::{held_until, log_due, until_not_held, url};
+use rustix::process::{Pid, Signal};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    checkpoint_socket::{self, CheckpointSocket},
+    children::{Children, exit_code},
+    duty::Duty,
+    folder::Folder,
+    grace::{self, Grace},
+    signals::{Received, Signals},
+    watchdog::{Order, Orders, Watchdog, until},
+};
+use crate::{
+    options::{Candidacy, Global, duration},
+    stderr,
+};
+
+/// How often the deadline is read in a TTL, to pass it on.
+const READS_PER_TTL: u32 = 100;
+
+/// How long to wait for the service to confirm that this process has left. After that, the TTL decides.
+const LEAVE_WITHIN: Duration = Duration::from_secs(5);
+
+// The arguments that `run` and `cron` share. A doc comment would replace their help.
+#[derive(Debug, Args)]
+pub(crate) struct Supervision {
+    #[command(flatten)]
+    pub(crate) candidacy: Candidacy,
+    /// The time from SIGTERM to SIGKILL, after a failed renewal or the end of COMMAND [default: a tenth of the TTL]
+    ///
+    /// It ends before the leadership's deadline, and may be at most a fifth of the TTL. If the URL has no ttl, the TTL
+    /// is raised to fit.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    grace: Option<Duration>,
+    /// How long COMMAND may take to end when elect asks it to, as for a transfer. Then the grace time begins
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
+    stop_timeout: Duration,
+    /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
+    ///
+    /// It cannot delay a successor that takes over after the TTL: the URL's margin does that.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    linger: Option<Duration>,
+    /// The election: up to 128 of A-Z a-z 0-9 . _ -
+    pub(crate) election: ElectionName,
+    /// The program and its arguments
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl Supervision {
+    /// Waits until enough of the leadership is left to start COMMAND. `None` if it ends or begins to stop first.
+    pub(crate) async fn room_to_start(&self, leadership: &LeadershipHandle) -> Option<Grace> {
+        let grace = Grace::new(self.grace, leadership.timing());
+        while Instant::now() >= grace.before(leadership.valid_until().ok()?).terminate_at() {
+            sleep(leadership.timing().ttl / READS_PER_TTL).await;
+        }
+        Some(grace)
+    }
+
+    /// Adds what the URL lacks: a TTL for the grace time, and a session file for the watchdog. Returns that file too.
+    fn complete_url(&self, given: &str, own_file: PathBuf) -> Result<(String, PathBuf)> {
+        let ttl = grace::ttl_parameter(self.grace, given, parameter(given, "ttl").as_deref())?;
+        let mut added = Vec::from_iter(ttl);
+        let file = match parameter(given, "session_file").filter(|file| !file.is_empty()) {
+            Some(file) => path::absolute(file)?,
+            None => {
+                added.push(format!("session_file={}", url::encode(&own_file.to_string_lossy())));
+                own_file
+            }
+        };
+        let separator = if given.contains('?') { '&' } else { '?' };
+        Ok((format!("{given}{separator}{}", added.join("&")), file))
+    }
+}
+
+/// The processes and files around COMMAND.
+pub(crate) struct Supervisor<'a> {
+    options: &'a Supervision,
+    global: &'a Global,
+    signals: &'a mut Signals,
+    pub(crate) candidate: Candidate,
+    /// The URL to connect with.
+    pub(crate) url: String,
+    session_file: PathBuf,
+    /// The main child is the watchdog.
+    children: Children,
+    folder: Folder,
+    /// Set while a watchdog waits for the next run.
+    next: Option<Channels>,
+    /// Whether routine events are logged.
+    pub(crate) is_verbose: bool,
+}
+
+/// Each run has its own, so that nothing of an earlier run can act in a later one.
+struct Channels {
+    orders: Orders,
+    checkpoint: Option<CheckpointSocket>,
+}
+
+/// How a run has ended.
+#[derive(Debug, Default)]
+pub(crate) struct Ended {
+    /// COMMAND's exit code; `None` if it was stopped by force.
+    pub(crate) code: Option<u8>,
+    /// Why the supervisor has asked COMMAND to end, if it has.
+    pub(crate) asked: Option<Reason>,
+    /// The signal by which this process was told to stop meanwhile. COMMAND has got it too.
+    pub(crate) signal: Option<Received>,
+}
+
+/// Why the supervisor asks COMMAND to end.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Reason {
+    StepDown(StepDown),
+    Timeout,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::StepDown(why) => why.fmt(f),
+            Self::Timeout => f.write_str("timeout"),
+        }
+    }
+}
+
+impl<'a> Supervisor<'a> {
+    /// `one_shot` is the option, if any, that makes this a short run, as cron starts them.
+    pub(crate) fn new(
+        options: &'a Supervision,
+        global: &'a Global,
+        signals: &'a mut Signals,
+        one_shot: Option<&str>,
+    ) -> Result<Self> {
+        let children = Children::adopt()?;
+        let folder = Folder::create()?;
+        let (url, session_file) = options.complete_url(global.url()?, folder.path().join("session"))?;
+        if let Some(option) = one_shot.filter(|_| parameter(&url, "node").is_some()) {
+            tracing::warn!(
+                "with {option} this member leaves its group, and without a majority the leader's COMMAND is stopped: \
+                 keep the members running as a service, and remove node= from this URL"
+            );
+        }
+        Ok(Self {
+            options,
+            global,
+            signals,
+            candidate: options.candidacy.candidate()?,
+            url,
+            session_file,
+            children,
+            folder,
+            next: None,
+            // cron mails all output.
+            is_verbose: global.json || one_shot.is_none(),
+        })
+    }
+
+    /// Waits, while COMMAND does not run, for a signal that asks to stop. Cancel safe.
+    ///
+    /// It starts the next run's watchdog ahead: a takeover does not wait for that, and it ends the session if this
+    /// process is killed.
+    pub(crate) async fn idle(&mut self) -> Result<Received> {
+        self.next = Some(self.channels()?);
+        tokio::select! {
+            biased;
+            signal = self.signals.stop_requested() => Ok(signal),
+            _ = self.children.main_ended() => bail!("the watchdog has died"),
+        }
+    }
+
+    /// Takes the channels of the waiting watchdog, or starts one.
+    fn channels(&mut self) -> Result<Channels> {
+        if let Some(channels) = self.next.take() {
+            return Ok(channels);
+        }
+        self.folder.reopen()?;
+        let Supervision { linger, election, command, .. } = self.options;
+        let orders = Orders::new()?;
+        let linger = linger.unwrap_or_default();
+        let mut watchdog =
+            Watchdog::command(&orders, self.folder.path(), &self.session_file, linger, command, self.global);
+        watchdog.env("ELECT_ELECTION", election.as_str()).env("ELECT_ID", self.candidate.id().as_str());
+        // A COMMAND that saves nothing must also run where sockets are forbidden.
+        let checkpoint = CheckpointSocket::bind().inspect_err(|error| {
+            if log_due("no checkpoint socket") {
+                tracing::warn!(%error, "COMMAND cannot use `elect checkpoint`: allow AF_UNIX and /dev/urandom");
+            }
+        });
+        match &checkpoint {
+            Ok(socket) => watchdog.env(checkpoint_socket::VARIABLE, socket.address()),
+            Err(_) => watchdog.env_remove(checkpoint_socket::VARIABLE),
+        };
+        self.children.start(&mut watchdog).context("cannot start the watchdog")?;
+        self.children.keep_main_running();
+        Ok(Channels { orders, checkpoint: checkpoint.ok() })
+    }
+
+    /// Runs COMMAND, for at most `limit`. Whatever it returns, no process of COMMAND is left.
+    pub(crate) async fn run(
+        &mut self,
+        duty: Duty<'_>,
+        grace: Grace,
+        limit: Option<Duration>,
+    ) -> Result<Ended> {
+        let Channels { orders, checkpoint } = self.channels()?;
+        let Self { options, signals, children, folder, is_verbose, .. } = self;
+        let leadership = duty.leadership();
+        let election = options.election.as_str();
+        let ttl = leadership.timing().ttl;
+        // If this thread hangs, as on a dead disk, the session must not be renewed for ever. COMMAND is dead by then.
+        let show_progress = || leadership.restart_watchdog(ttl * 2);
+        show_progress();
+        if *is_verbose {
+            duty.log_start();
+            // So that the line comes before COMMAND's.
+            stderr::flush(ttl / READS_PER_TTL);
+        }
+        // If the leadership has just ended, the watchdog finds its deadline passed, and starts nothing.
+        let mut deadline = held_until(leadership).unwrap_or_else(|_| Instant::now());
+        folder.begin(deadline)?;
+        children.note_bystanders();
+        orders.send(&Order::Start {
+            variables: duty.variables(),
+            stop: grace.before(deadline),
+            deadline_file: folder.deadline_file(),
+        });
+        let mut saves = pin!(async {
+            match &checkpoint {
+                Some(socket) => socket.serve(duty).await,
+                None => pending().await,
+            }
+        });
+        let mut asked = pin!(reason_to_end(leadership, limit));
+        let mut ended = Ended::default();
+        // Once COMMAND has been asked to end, renewals move its deadline only up to this.
+        let mut last_deadline = None;
+        let watchdog = loop {
+            tokio::select! {
+                biased;
+                // First, or one that COMMAND has handled could seem to have come after its end.
+                signal = signals.next() => {
+                    if signal.asks_to_stop() && !ended.signal.is_some_and(Received::is_final) {
+                        ended.signal = Some(signal);
+                    }
+                    orders.send(&Order::PassOn(signal));
+                }
+                status = children.main_ended() => break Some(status),
+                // No grace time: the record was deleted, so the successor may already lead.
+                _ = until_not_held(leadership) => break None,
+                // In case the watchdog hangs.
+                () = until(grace.before(deadline).kill_at()) => break None,
+                reason = &mut asked, if ended.asked.is_none() => {
+                    tracing::warn!(event = "stopping", election, %reason, "asking the command to end");
+                    ended.asked = Some(reason);
+                    last_deadline = Some(grace.deadline_after(Instant::now() + options.stop_timeout));
+                    // COMMAND has outlived an earlier SIGHUP, so that was a reload.
+                    ended.signal = ended.signal.filter(|signal| signal.is_final());
+                    // Many programs abort at a second signal.
+                    if ended.signal.is_none() {
+                        orders.send(&Order::PassOn(Received::TERM));
+                    }
+                }
+                () = sleep(ttl / READS_PER_TTL) => {}
+                never = &mut saves => match never {},
+            }
+            show_progress();
+            let held = held_until(leadership).map_or(deadline, |held| held.max(deadline));
+            let next = last_deadline.map_or(held, |last| held.min(last));
+            if next != deadline {
+                deadline = next;
+                orders.send(&Order::Move(grace.before(deadline)));
+                folder.extend(deadline);
+            }
+        };
+        // A watchdog that exits has no child left. One that was killed leaves its children to us.
+        ended.code = watchdog.filter(|status| status.exited()).map(exit_code);
+        let was_late = Instant::now() >= grace.before(deadline).terminate_at();
+        if ended.code.is_none() {
+            let why = if was_late { "the grace time is over" } else { "there is no grace time" };
+            let mut pids = children.signal_all(Signal::KILL);
+            // The watchdog is among them, and so may not get to log this.
+            pids.retain(|pid| Pid::from_raw(pid.cast_signed()) != children.main());
+            if !pids.is_empty() {
+                tracing::warn!(event = "killed", ?pids, "{why}: sent SIGKILL");
+            }
+        }
+        // Make `elect check` fail first: a process that we may not kill has no other way to learn of the loss.
+        folder.end();
+        leadership.restart_watchdog(Duration::MAX);
+        match ended.code {
+            Some(code) if *is_verbose => {
+                tracing::info!(event = "ended", election, code, "the command has ended");
+            }
+            Some(_) => {}
+            None => {
+                children.kill_all().await;
+                let reason = match held_until(leadership) {
+                    Err(loss) => loss.to_string(),
+                    Ok(_) if was_late && last_deadline == Some(deadline) => {
+                        "it did not end within --stop-timeout".to_owned()
+                    }
+                    Ok(_) if was_late => "no renewal was confirmed in time".to_owned(),
+                    Ok(_) => "a renewal came too late, or the watchdog was killed".to_owned(),
+                };
+                tracing::warn!(event = "lost", election, reason, "the command was stopped");
+            }
+        }
+        if let Some(linger) = options.linger {
+            sleep(linger).await;
+        }
+        Ok(ended)
+    }
+
+    /// Closes the session, unless a signal asks not to wait for that.
+    pub(crate) async fn leave(mut self, coordinator: Option<Arc<dyn Coordinator>>) {
+        // A watchdog that is still there has started nothing.
+        self.children.kill_main().await;
+        let Some(coordinator) = coordinator else { return };
+        tokio::select! {
+            biased;
+            closed = timeout(LEAVE_WITHIN, coordinator.close()) => match closed {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(%error, "the session is left to expire"),
+                Err(_) => tracing::warn!("the service does not answer: the session is left to expire"),
+            },
+            _ = self.signals.stop_requested() => {}
+        }
+    }
+}
+
+async fn reason_to_end(leadership: &LeadershipHandle, limit: Option<Duration>) -> Reason {
+    match limit {
+        None => Reason::StepDown(leadership.step_down_requested().await),
+        Some(limit) => {
+            timeout(limit, leadership.step_down_requested()).await.map_or(Reason::Timeout, Reason::StepDown)
+        }
+    }
+}
+
+/// The value of a parameter of the URL. As in the backends, the last one counts.
+fn parameter(url: &str, name: &str) -> Option<String> {
+    let named = url::parameters(url.split_once('?')?.1).flatten().filter(|(found, _)| *found == name);
+    named.last().map(|(_, value)| value)
+}

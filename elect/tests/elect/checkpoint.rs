@@ -1,0 +1,85 @@
+//! `elect checkpoint`. `yielding.rs` and `cron.rs` save while COMMAND is being stopped.
+
+use std::{
+    fs,
+    os::{
+        linux::net::SocketAddrExt,
+        unix::net::{SocketAddr, UnixDatagram},
+    },
+};
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+use testkit::Backend;
+
+use crate::{
+    run::{UNTIL_GO, shell},
+    support::{Running, Site, elect, finish},
+};
+
+#[tokio::test]
+async fn a_command_saves_any_bytes_for_its_successor_and_a_retired_election_is_removed() -> Result<()> {
+    // On Raft, only an administrator may remove a checkpoint.
+    let Some(site) = Site::on(Backend::Postgres).await? else { return Ok(()) };
+    let election = site.election("e");
+    let value: Vec<u8> = (0..=u8::MAX).rev().cycle().take(election::MAX_CHECKPOINT_BYTES).collect();
+    fs::write(site.folder.path().join("value"), &value)?;
+    let script = r#"unset ELECT_URL; "$ELECT" checkpoint && "$ELECT" checkpoint --save - < value &&
+        { cat value; echo; } | "$ELECT" checkpoint --save -"#;
+    let first = finish(&shell(&site, &[], script)).await?;
+    assert!(first.code == Some(125) && first.stdout.is_empty(), "{first:?}");
+    assert!(first.stderr.contains("the checkpoint is unchanged"), "{first:?}");
+
+    let script = format!(
+        r#""$ELECT" checkpoint | cmp value && "$ELECT" checkpoint --save -7; echo token $ELECT_TOKEN; {UNTIL_GO}"#
+    );
+    let second = Running::start(&shell(&site, &[], &script))?;
+    let token = second.prints("token").await?.replace("token ", "");
+    let read = finish(&site.elect(&["checkpoint", "--json", &election])).await?;
+    let expected = json!({ "value": "-7", "token": token, "may_be_stale": false });
+    assert_eq!(serde_json::from_str::<Value>(&read.stdout)?, expected, "{read:?}");
+
+    let remove = site.elect(&["checkpoint", "--remove", &election]);
+    assert_eq!(finish(&remove).await?.code, Some(1));
+    fs::write(site.folder.path().join("go"), "")?;
+    second.ended().await?;
+    let read = site.elect(&["checkpoint", &election]);
+    assert_eq!(finish(&read).await?.stdout, "-7");
+    assert_eq!(finish(&remove).await?.code, Some(0));
+    assert_eq!(finish(&read).await?.stdout, "");
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_a_running_command_can_save() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let run = Running::start(&shell(&site, &[], &format!("echo $ELECT_CHECKPOINT_SOCKET; {UNTIL_GO}")))?;
+    let address = run.prints("elect-").await?;
+    let with = |address: &str, arguments: &[&str]| {
+        let mut command = elect(&["checkpoint"]);
+        command.args(arguments).env("ELECT_CHECKPOINT_SOCKET", address);
+        command
+    };
+    // Any user can list the socket's name. This request gets no reply.
+    let (name, secret) = address.split_once(':').context("no secret")?;
+    let stranger = UnixDatagram::unbound()?;
+    for guess in ["", &"0".repeat(secret.len())] {
+        let request = format!(r#"{guess}{{"Save":[120]}}"#);
+        stranger.send_to_addr(request.as_bytes(), &SocketAddr::from_abstract_name(name)?)?;
+    }
+    let loaded = finish(&with(&address, &[])).await?;
+    assert_eq!((loaded.code, &*loaded.stdout), (Some(0), ""), "{loaded:?}");
+
+    fs::write(site.folder.path().join("go"), "")?;
+    run.ended().await?;
+    for (command, says) in [
+        (with(&address, &["--save", "x"]), "has ended"),
+        (site.elect(&["checkpoint", "--save", "x"]), "inside the COMMAND"),
+        (site.elect(&["checkpoint", "--save", "x", &election]), "only the leader saves"),
+    ] {
+        let ended = finish(&command).await?;
+        assert!(ended.code == Some(125) && ended.stderr.contains(says), "{ended:?}");
+    }
+    Ok(())
+}

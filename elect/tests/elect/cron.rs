@@ -1,0 +1,192 @@
+//! `elect cron`. The scheduler's own rules are tested in the library.
+
+use std::{convert::Infallible, fs, future::pending, process::Command, time::Duration};
+
+use anyhow::{Context, Result};
+use election::{
+    Candidate,
+    schedule::{Job, WallClock},
+};
+use rustix::process::Signal;
+use serde_json::Value;
+use testkit::until;
+
+use crate::{
+    run::{UNTIL_GO, wrapped},
+    supervised::{child_of, ensure_dead, lines},
+    support::{ELECT, PATIENCE, Running, Site, finish, on_backends},
+};
+
+/// Its latest tick is due, and no other comes during a test.
+pub(crate) const RARELY: &str = "0 0 29 2 *";
+
+pub(crate) fn cron(site: &Site, options: &[&str], schedule: &str, script: &str) -> Command {
+    let mut command = site.elect(&["cron"]);
+    command.args(options).args([schedule, &site.election("e"), "--", "sh", "-c", script]).env("ELECT", ELECT);
+    command
+}
+
+async fn ticks(site: &Site) -> Result<Value> {
+    let status = finish(&site.elect(&["status", "--json", &site.election("e")])).await?;
+    Ok(serde_json::from_str::<Value>(&status.stdout).with_context(|| format!("{status:?}"))?["ticks"].take())
+}
+
+on_backends!(with_once_a_short_job_runs_on_one_of_five_and_silently);
+async fn with_once_a_short_job_runs_on_one_of_five_and_silently(site: Site) -> Result<()> {
+    let start = |id| Running::start(&cron(&site, &["--once", "--id", id], RARELY, "echo $ELECT_TICK >> ran"));
+    // Two have the same id, and the last starts when the others have gone.
+    for hosts in [&["a", "a", "b", "c"][..], &["late"]] {
+        for host in hosts.iter().copied().map(start).collect::<Result<Vec<_>>>()? {
+            let ended = host.ended().await?;
+            assert!(ended.code == Some(0) && !ended.stderr.contains("INFO"), "{ended:?}");
+        }
+    }
+    let ran = lines(&site, "ran");
+    assert!(ran.len() == 1 && ran[0].ends_with("-02-29T00:00:00Z"), "{ran:?}");
+    let ticks = ticks(&site).await?;
+    assert!(ticks["last"]["tick"] == *ran[0] && ticks["last"]["outcome"] == "finished", "{ticks}");
+    assert!(ticks["next"].as_str() > Some(&ran[0]), "{ticks}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn ticks_go_on_in_order_through_a_transfer_a_crash_and_ctrl_c() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let script = r#""$ELECT" check && echo $ELECT_TICK $ELECT_ID $ELECT_DEADLINE_FILE >> ran"#;
+    let start = |id| {
+        let host = cron(&site, &["--at-most-once", "--id", id], "* * * * * *", script);
+        Running::start(&wrapped(&["--default-signal"], &host))
+    };
+    let runs_on = async |id: &str| {
+        let before = lines(&site, "ran").len();
+        until(format!("a tick on {id}"), PATIENCE, || async {
+            Ok(lines(&site, "ran").into_iter().skip(before).find(|line| line.contains(&format!(" {id} "))))
+        })
+        .await
+    };
+    let first = start("a")?;
+    runs_on("a").await?;
+    let second = start("b")?;
+    site.candidates(&election, 2).await?;
+    let moved = finish(&site.elect(&["transfer", &election, "--to", "b"])).await?;
+    assert_eq!(moved.code, Some(0), "{moved:?}");
+    runs_on("b").await?;
+    second.kill()?;
+    runs_on("a").await?;
+    first.interrupt()?;
+    assert_eq!(first.ended().await?.signal, Some(Signal::INT.as_raw()));
+    assert!(site.records(&election).await?.is_empty());
+
+    let ran = lines(&site, "ran");
+    let column = |n| ran.iter().filter_map(move |line| line.split(' ').nth(n));
+    assert!(column(0).is_sorted_by(|earlier, later| earlier < later), "{ran:?}");
+    assert!(column(2).zip(column(2).skip(1)).all(|(earlier, later)| earlier != later), "{ran:?}");
+    Ok(())
+}
+
+/// COMMAND saves its cursor after SIGTERM, and exits with 0.
+#[tokio::test]
+async fn an_interrupted_tick_goes_on_from_its_cursor_unless_it_runs_at_most_once() -> Result<()> {
+    let half = format!(r#"trap '"$ELECT" checkpoint --save half; exit 0' TERM; {UNTIL_GO}"#);
+    let rest = r#"echo "from $("$ELECT" checkpoint)""#;
+    for (options, by_transfer, expected) in [
+        (&["--once"][..], true, "from half\n"),
+        (&["--once", "--attempts", "1"], false, "from half\n"),
+        (&["--once", "--at-most-once"], false, ""),
+    ] {
+        let site = Site::any().await?;
+        let first = Running::start(&cron(&site, options, RARELY, &half))?;
+        first.prints("started").await?;
+        let second = Running::start(&cron(&site, &[options, &["--id", "b"]].concat(), RARELY, rest))?;
+        site.candidates(&site.election("e"), 2).await?;
+        let _transfer = if by_transfer {
+            Some(Running::start(&site.elect(&["transfer", &site.election("e")]))?)
+        } else {
+            first.signal(Signal::TERM)?;
+            None
+        };
+        assert_eq!(second.ended().await?.stdout, expected, "{options:?}: {}", first.stderr());
+        let ended = first.ended().await?;
+        assert_eq!(ended.code, by_transfer.then_some(0), "{ended:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn when_cut_off_the_job_is_dead_before_its_tick_is_repeated_and_cron_stays() -> Result<()> {
+    let site = Site::any().await?;
+    let (link, url) = site.proxied().await?;
+    let stubborn = format!("trap '' TERM; {UNTIL_GO}");
+    let first = Running::start(&cron(&site, &["--url", &url], "* * * * * *", &stubborn))?;
+    first.prints("started").await?;
+    let job = child_of(child_of(first.id())?)?;
+    let second = Running::start(&cron(&site, &["--id", "b"], "* * * * * *", "echo attempt $ELECT_ATTEMPT"))?;
+    site.candidates(&site.election("e"), 2).await?;
+    link.sever();
+    assert_eq!(second.prints("attempt").await?, "attempt 2");
+    ensure_dead(&[job]).context("SAFETY BROKEN")?;
+    link.heal().await?;
+    site.candidates(&site.election("e"), 2).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_job_that_fails_or_hangs_uses_up_its_attempts() -> Result<()> {
+    let site = Site::any().await?;
+    let failed =
+        finish(&cron(&site, &["--once", "--attempts", "2"], RARELY, "echo $ELECT_ATTEMPT; exit 3")).await?;
+    assert_eq!((failed.code, &*failed.stdout), (Some(3), "1\n2\n"), "{failed:?}");
+    let status = finish(&site.elect(&["status", &site.election("e")])).await?;
+    assert!(status.stdout.contains("-02-29T00:00:00Z  failed (attempt 2)  2"), "{status:?}");
+
+    let site = Site::any().await?;
+    let options = ["--once", "--attempts", "1", "--timeout", "100ms", "--stop-timeout", "100ms"];
+    let hung = finish(&cron(&site, &options, RARELY, "trap '' TERM; sleep 600")).await?;
+    assert_eq!(hung.code, Some(124), "{hung:?}");
+    assert_eq!(ticks(&site).await?["last"]["outcome"], "failed");
+    Ok(())
+}
+
+#[tokio::test]
+async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let clock = WallClock::system();
+    clock.step_forward(Duration::from_secs(86_400));
+    let coordinator = election::connect(&site.url()).await?;
+    let job = Job::new("* * * * * *".parse()?).with_clock(clock);
+    let work = |_| async { Ok::<(), Infallible>(()) };
+    job.run_once(&*coordinator, &election, pending::<()>(), Candidate::new("early")?, work).await?;
+
+    let host = Running::start(&cron(&site, &[], "* * * * * *", "echo ran"))?;
+    host.logs("--rewind").await?;
+    let status = finish(&site.elect(&["status", &election])).await?;
+    let remedy = status.stdout.split('`').nth(1).with_context(|| format!("{status:?}"))?;
+    let mended = finish(&site.elect(&remedy.split(' ').skip(1).collect::<Vec<_>>())).await?;
+    assert!(mended.code == Some(0) && mended.stdout.contains("took back"), "{mended:?}");
+    host.prints("ran").await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
+    let site = Site::any().await?;
+    for (options, schedule, says) in [
+        (&[][..], "61 * * * *", "61"),
+        (&[], "0 0 30 2 *", "never"),
+        (&["--time-zone", "Mars/Olympus"], RARELY, "Mars/Olympus"),
+        (&["--at-most-once", "--attempts", "2"], RARELY, "cannot be used with"),
+    ] {
+        let ended = finish(&cron(&site, options, schedule, "touch ran")).await?;
+        assert!(ended.code == Some(125) && ended.stderr.contains(says), "{ended:?}");
+    }
+    let skipped = finish(&cron(&site, &["--once", "--max-lateness", "1s"], RARELY, "touch ran")).await?;
+    assert!(skipped.code == Some(0) && !fs::exists(site.folder.path().join("ran"))?, "{skipped:?}");
+
+    let site = Site::any().await?;
+    let tokyo =
+        finish(&cron(&site, &["--once", "--time-zone", "Asia/Tokyo"], RARELY, "echo $ELECT_TICK")).await?;
+    assert!(tokyo.stdout.ends_with("-02-28T15:00:00Z\n"), "{tokyo:?}");
+    Ok(())
+}

@@ -1,0 +1,130 @@
+//! `elect transfer`, priorities and health. The rules of the queue are tested in the library.
+
+use std::fs;
+
+use anyhow::{Context, Result};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use testkit::until;
+
+use crate::{
+    run::{UNTIL_GO, shell, wrapped},
+    supervised::{ensure_dead, lines, ticker_with, ticking},
+    support::{PATIENCE, Running, Site, finish, on_backends},
+};
+
+/// Says where it goes on from, and saves its id when it is asked to end.
+const WORKER: &str = r#"trap '"$ELECT" check && "$ELECT" checkpoint --save $ELECT_ID; exit' TERM
+    echo $ELECT_ID after "$("$ELECT" checkpoint)" >> led; while [ -d "$PWD" ]; do sleep 0.02; done"#;
+
+/// Starts a worker, and waits until it is the last of `count` candidates.
+async fn worker(site: &Site, options: &[&str], count: usize) -> Result<Running> {
+    let worker = Running::start(&shell(site, options, WORKER))?;
+    site.candidates(&site.election("e"), count).await.with_context(|| worker.stderr())?;
+    Ok(worker)
+}
+
+/// Waits until `count` workers have started, and returns what they have said.
+async fn led(site: &Site, count: usize) -> Result<Vec<String>> {
+    until(format!("{count} leaderships"), PATIENCE, || async {
+        Ok(Some(lines(site, "led")).filter(|led| led.len() >= count))
+    })
+    .await
+}
+
+on_backends!(a_transfer_stops_the_command_which_saves_and_its_machine_waits_again);
+async fn a_transfer_stops_the_command_which_saves_and_its_machine_waits_again(site: Site) -> Result<()> {
+    let election = site.election("e");
+    let first = worker(&site, &["--id", "a"], 1).await?;
+    led(&site, 1).await?;
+    let _others = [worker(&site, &["--id", "b"], 2).await?, worker(&site, &["--id", "c"], 3).await?];
+    let transfer = async |to| finish(&site.elect(&["transfer", &election, "--to", to])).await;
+
+    let unknown = transfer("typo").await?;
+    assert!(unknown.code == Some(1) && unknown.stderr.contains("typo"), "{unknown:?}");
+    for (to, count) in [("c", 2), ("a", 3)] {
+        site.candidates(&election, 3).await?;
+        let moved = transfer(to).await?;
+        assert!(moved.stdout.starts_with(&format!("{election}: {to} leads with token")), "{moved:?}");
+        led(&site, count).await?;
+    }
+    assert_eq!(lines(&site, "led"), ["a after ", "c after a", "a after c"]);
+    first.logs("transferred").await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_command_that_does_not_step_down_is_killed_before_the_successor_starts() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let first = ticker_with(&site, &["--id", "a", "--stop-timeout", "100ms", &election])?;
+    let leader = ticking(&site, 0).await?;
+    let _second = ticker_with(&site, &["--id", "b", &election])?;
+    site.candidates(&election, 2).await?;
+    let transfer = Running::start(&site.elect(&["transfer", "--json", &election]))?;
+    ticking(&site, leader.token).await?;
+    ensure_dead(&leader.pids).context("SAFETY BROKEN")?;
+    assert_eq!(serde_json::from_str::<Value>(&transfer.ended().await?.stdout)?["leader"]["id"], "b");
+    first.logs("did not end within --stop-timeout").await?;
+    site.candidates(&election, 2).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn told_to_stop_while_it_steps_down_it_exits() -> Result<()> {
+    let site = Site::any().await?;
+    let script = format!("trap 'echo got TERM' TERM; trap 'echo got QUIT' QUIT; {UNTIL_GO}; exit 3");
+    let run = Running::start(&wrapped(&["--default-signal"], &shell(&site, &[], &script)))?;
+    run.prints("started").await?;
+    let _next = worker(&site, &["--id", "b"], 2).await?;
+    let transfer = ["transfer", &site.election("e")];
+    let _transfer = Running::start(&site.elect(&transfer))?;
+    run.prints("got TERM").await?;
+    run.signal(Signal::QUIT)?;
+    run.prints("got QUIT").await?;
+    fs::write(site.folder.path().join("go"), "")?;
+    assert_eq!(run.ended().await?.code, Some(3));
+    Ok(())
+}
+
+#[tokio::test]
+async fn status_lists_all_elections_with_priorities_and_preemption_is_a_choice() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    let first = worker(&site, &["--id", "a", "--priority", "1"], 1).await?;
+    led(&site, 1).await?;
+    let _patient = worker(&site, &["--id", "b", "--priority", "2"], 2).await?;
+    let all = finish(&site.elect(&["status", "--json"])).await?;
+    let line = all.stdout.lines().find(|line| line.contains(&format!("\"{election}\"")));
+    let report: Value = serde_json::from_str(line.with_context(|| format!("{all:?}"))?)?;
+    assert!(all.code == Some(0) && report["leader"]["priority"] == 1, "{all:?}");
+    assert_eq!(report["waiting"], json!([{ "id": "b", "value": "", "priority": 2 }]));
+
+    let eager = ["--id", "c", "--priority", "3", "--preempt-after", "0s"];
+    let _eager = Running::start(&shell(&site, &eager, WORKER))?;
+    assert_eq!(led(&site, 2).await?, ["a after ", "c after a"]);
+    first.logs("preempted").await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_unfit_machine_steps_down_and_stays_out_until_it_is_fit() -> Result<()> {
+    let site = Site::any().await?;
+    let (election, sick) = (site.election("e"), site.folder.path().join("sick"));
+    let health = ["--health-interval", "50ms", "--health-hold-down", "100ms", "--health-cmd"];
+    let hanging = [&health[..], &["sleep 5", "--health-timeout", "100ms", "--id", "hangs"]].concat();
+    let hanging = Running::start(&shell(&site, &hanging, WORKER))?;
+    hanging.logs("--health-timeout").await?;
+
+    let options = [&health[..], &["test ! -e sick", "--health-timeout", "1m", "--id", "a"]].concat();
+    let first = worker(&site, &options, 1).await?;
+    led(&site, 1).await?;
+    let _second = worker(&site, &["--id", "b"], 2).await?;
+    fs::write(&sick, "")?;
+    assert_eq!(led(&site, 2).await?, ["a after ", "b after a"]);
+    first.logs("unfit").await?;
+    assert_eq!(site.records(&election).await?.len(), 1);
+    fs::remove_file(&sick)?;
+    site.candidates(&election, 2).await?;
+    Ok(())
+}
