@@ -206,7 +206,7 @@ impl Replica {
         let at = inner.at();
         let first = stream::once(async move { replica.session(session, at).await });
         let events = stream::unfold(events, |mut events| async {
-            let event = events.recv().await?;
+            let event = events.recv().await?.event;
             Some((event, events))
         });
         Some(first.chain(events))

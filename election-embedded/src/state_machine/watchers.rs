@@ -1,6 +1,7 @@
 //! [`Watchers`] of sessions, elections and queues. Only the group leader has any.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
@@ -12,6 +13,17 @@ use super::state::State;
 /// How far a session's watcher may lag before its stream is ended. The client then reopens it and reads the whole
 /// state, which is cheaper than an unbounded queue.
 const BACKLOG: usize = 4096;
+
+/// How many requests to yield may wait in the backlogs of all sessions together: about 10 MB.
+const MAX_WAITING_REQUESTS: usize = 32 * 1024;
+
+/// An event in a watcher's backlog.
+#[derive(Debug)]
+pub(super) struct Waiting {
+    pub(super) event: SessionEvent,
+    /// For a request to yield, a clone of [`Watchers::requests`].
+    _counted: Option<Arc<()>>,
+}
 
 /// One item of a session's watch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +80,9 @@ pub struct View {
 /// The watchers of sessions, of elections' leaders and of their queues.
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
-    sessions: HashMap<SessionId, Vec<mpsc::Sender<SessionEvent>>>,
+    sessions: HashMap<SessionId, Vec<mpsc::Sender<Waiting>>>,
+    /// Its reference count is one more than the number of requests to yield in all backlogs.
+    requests: Arc<()>,
     elections: Channels<View>,
     queues: Channels<()>,
 }
@@ -124,7 +138,7 @@ impl<T> Channels<T> {
 
 impl Watchers {
     /// Watches a session's future events.
-    pub(super) fn watch_session(&mut self, session: SessionId) -> mpsc::Receiver<SessionEvent> {
+    pub(super) fn watch_session(&mut self, session: SessionId) -> mpsc::Receiver<Waiting> {
         let (events, receiver) = mpsc::channel(BACKLOG);
         let watchers = self.sessions.entry(session).or_default();
         // Keep at most two watchers per session, the new one included. Each event is sent to all of them under the
@@ -147,11 +161,17 @@ impl Watchers {
     }
 
     /// Passes on a request to yield. It is dropped if the watcher lags, so that other clients cannot crowd out a grant.
+    /// Beyond [`MAX_WAITING_REQUESTS`] only a watcher with an empty backlog gets it, so that a client that does not read
+    /// can neither fill the memory nor cut off the others.
     pub(super) fn deliver(&self, to: CandidacyId, request: String) {
         let event = SessionEvent::Request { number: to.number, request };
         for watcher in self.sessions.get(&to.session).into_iter().flatten() {
-            if watcher.capacity() > BACKLOG / 2 {
-                watcher.try_send(event.clone()).ok();
+            let has_room = Arc::strong_count(&self.requests) <= MAX_WAITING_REQUESTS;
+            let backlog = BACKLOG - watcher.capacity();
+            if backlog == 0 || (has_room && backlog < BACKLOG / 2) {
+                watcher
+                    .try_send(Waiting { event: event.clone(), _counted: Some(self.requests.clone()) })
+                    .ok();
             }
         }
     }
@@ -182,7 +202,8 @@ impl Watchers {
 
     fn send(&mut self, session: SessionId, event: &SessionEvent) {
         if let Some(watchers) = self.sessions.get_mut(&session) {
-            watchers.retain(|watcher| watcher.try_send(event.clone()).is_ok());
+            watchers
+                .retain(|watcher| watcher.try_send(Waiting { event: event.clone(), _counted: None }).is_ok());
         }
     }
 
@@ -193,7 +214,8 @@ impl Watchers {
 
     /// Ends all streams, because this node is no longer the group leader and its state may be stale.
     pub(super) fn clear(&mut self) {
-        *self = Self::default();
+        // A backlog outlives its sender until the client has read it.
+        *self = Self { requests: self.requests.clone(), ..Self::default() };
     }
 }
 
@@ -230,7 +252,23 @@ mod tests {
         (0..2 * BACKLOG)
             .for_each(|_| watchers.deliver(CandidacyId { session: 7, number: 0 }, "yield".into()));
         watchers.send(7, &SessionEvent::Gone);
-        assert_eq!(std::iter::from_fn(|| events.try_recv().ok()).last(), Some(SessionEvent::Gone));
+        assert_eq!(std::iter::from_fn(|| events.try_recv().ok()).last().unwrap().event, SessionEvent::Gone);
+    }
+
+    #[test]
+    fn the_requests_to_yield_of_all_sessions_share_one_budget() {
+        let mut watchers = Watchers::default();
+        let mut burst = |session, requests| {
+            let events = watchers.watch_session(session);
+            (0..requests)
+                .for_each(|number| watchers.deliver(CandidacyId { session, number }, "yield".into()));
+            events
+        };
+        let unread: Vec<_> = (0..16).map(|session| burst(session, 4096)).collect();
+        assert_eq!(unread.iter().map(mpsc::Receiver::len).sum::<usize>(), MAX_WAITING_REQUESTS);
+        assert_eq!(burst(16, 100).len(), 1);
+        drop(unread);
+        assert_eq!(burst(17, 100).len(), 100);
     }
 
     #[test]
