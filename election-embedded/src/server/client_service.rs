@@ -340,13 +340,17 @@ fn changes<T: Clone + Send + Sync + 'static>(
     })
 }
 
-/// Rejects a campaign whose election name or candidate id has invalid characters. This is checked only before the
-/// proposal, not when the entry is applied, because an earlier version may have logged such names.
+/// Rejects a campaign whose election name or candidate id has invalid characters, and a checkpoint of one of the
+/// library's own elections, which could be neither listed nor removed. This is checked only before the proposal, not when
+/// the entry is applied, because an earlier version may have logged such names.
 fn check_names(command: &Command) -> Result<(), Refusal> {
     match command {
         Command::Campaign { election, id, .. } | Command::CampaignWithAttributes { election, id, .. }
             if check_election(election).is_err() || CandidateId::new(id).is_err() =>
         {
+            Err(Refusal::Name)
+        }
+        Command::SaveCheckpoint { election, .. } if ElectionName::new(election).is_err() => {
             Err(Refusal::Name)
         }
         _ => Ok(()),
@@ -485,6 +489,19 @@ mod tests {
         let request = Item::Session(SessionEvent::Request { number: 1, request: "billing".into() });
         assert_eq!(new.skip(1).collect::<Vec<_>>().await, [request, gone.clone()]);
         assert_eq!(old.skip(1).collect::<Vec<_>>().await, [gone]);
+    }
+
+    #[test]
+    fn a_hidden_election_has_no_checkpoint() {
+        let candidacy = CandidacyId { session: 1, number: 1 };
+        let save = |election: &str| Command::SaveCheckpoint {
+            candidacy,
+            sequence: 1,
+            election: election.into(),
+            value: "x".into(),
+        };
+        assert_eq!(check_names(&save("billing")), Ok(()));
+        assert_eq!(check_names(&save(".transfer.billing")), Err(Refusal::Name));
     }
 
     #[tokio::test]
