@@ -84,7 +84,9 @@ impl Record {
     /// The candidacy's number and status. It is registered with its first request and no sooner: a record that is
     /// dropped before that is not removed, and its number would hold back the session's floor.
     fn registration(&self) -> &(u64, watch::Receiver<CandidacyStatus>) {
-        self.registration.get_or_init(|| self.session.candidacies.register(self.mailbox.clone()))
+        self.registration.get_or_init(|| {
+            self.session.candidacies.register(self.mailbox.clone(), !self.candidate.attributes().is_empty())
+        })
     }
 
     fn id(&self) -> CandidacyId {

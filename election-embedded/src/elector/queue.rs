@@ -28,7 +28,7 @@ pub(crate) async fn read_queue(
         let length = queue.len();
         match response.map_err(|failed| error::group(&failed, Operation::Observe).with_election(election))? {
             Response::Queue(page) => queue.extend(page.into_iter().map(|(entry, attributes)| {
-                let attributes = entry.candidacy.receives_requests().then_some(attributes);
+                let attributes = entry.candidacy.receives_requests(&attributes).then_some(attributes);
                 (entry, attributes)
             })),
             Response::Candidates(page) => queue.extend(page.into_iter().map(|entry| (entry, None))),

@@ -31,6 +31,7 @@ pub struct CandidacyId {
 
 /// Clients that receive requests to yield number their candidacies from here, and those of protocol version 1 from 0.
 /// Members of any version store this mark, so a candidacy that was queued during an upgrade has it afterwards.
+/// From here on, a candidacy has an odd number if its candidate has attributes.
 pub(crate) const FIRST_NUMBER: u64 = 1 << 48;
 
 /// The maximum length of a candidate's attributes, in bytes.
@@ -43,8 +44,10 @@ impl CandidacyId {
         Some(Self { session: session.parse().ok()?, number: number.parse().ok()? })
     }
 
-    pub(crate) fn receives_requests(self) -> bool {
-        self.number >= FIRST_NUMBER
+    /// Whether it takes part in yielding, given the `attributes` that the group has of it. One whose attributes were
+    /// dropped does not: it would pass for a candidate that yields to any priority.
+    pub(crate) fn receives_requests(self, attributes: &str) -> bool {
+        self.number >= FIRST_NUMBER && (self.number.is_multiple_of(2) || !attributes.is_empty())
     }
 }
 

@@ -503,3 +503,11 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_candidacy_that_lost_its_attributes_receives_no_requests() {
+    let receives = |number, attributes| CandidacyId { session: 1, number }.receives_requests(attributes);
+    let (plain, with_attributes) = (super::FIRST_NUMBER, super::FIRST_NUMBER + 1);
+    assert!(receives(plain, "") && receives(with_attributes, "p=1"));
+    assert!(!receives(with_attributes, "") && !receives(0, ""));
+}
