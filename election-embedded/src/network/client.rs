@@ -62,8 +62,6 @@ struct Inner {
     refused: Mutex<Option<HandshakeError>>,
     /// The process at the other end of the latest connection.
     process: Mutex<Option<BootInfo>>,
-    /// The protocol version in the latest handshake.
-    version: Mutex<Option<u16>>,
 }
 
 /// A client of one node. Clones share the connection.
@@ -74,13 +72,7 @@ impl NodeClient {
     /// Creates a client without connecting.
     pub fn new(config: NodeClientConfig) -> Self {
         let state = watch::Sender::new(State::Idle);
-        Self(Arc::new(Inner {
-            config,
-            state,
-            refused: Mutex::default(),
-            process: Mutex::default(),
-            version: Mutex::default(),
-        }))
+        Self(Arc::new(Inner { config, state, refused: Mutex::default(), process: Mutex::default() }))
     }
 
     /// The node's `host:port`.
@@ -93,9 +85,9 @@ impl NodeClient {
         self.0.refused.lock().clone()
     }
 
-    /// The protocol version that the node had when it was last reached; `None` if it never was.
+    /// The protocol version of the open connection. Without one it is unknown: the node may have been rolled back.
     pub fn version(&self) -> Option<u16> {
-        *self.0.version.lock()
+        self.open_connection().map(|connection| connection.version)
     }
 
     fn set_refused(&self, refused: Option<&HandshakeError>) {
@@ -234,7 +226,6 @@ impl NodeClient {
             if let Some(verify) = verify_peer {
                 verify(hello.target, boot).await.map_err(CallError::WrongDataDirectory)?;
             }
-            *self.0.version.lock() = Some(transport.version);
             Ok((transport, boot))
         };
         let result =
@@ -292,4 +283,25 @@ fn watch_certificates(
             }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::Sender;
+
+    #[tokio::test]
+    async fn the_version_is_forgotten_with_the_connection() {
+        let client = NodeClient::new(NodeClientConfig {
+            address: crate::testing::members::answering(|_| Ok(Response::Done)).await,
+            hello: Hello::new("test", Sender::Client, 2),
+            security: Security::Plaintext,
+            verify_peer: None,
+            runtime: Handle::current(),
+        });
+        let connection = client.connection().await.unwrap();
+        assert_eq!(client.version(), Some(VERSION));
+        connection.close("the node is down".into());
+        assert_eq!(client.version(), None);
+    }
 }
