@@ -255,7 +255,7 @@ async fn start_raft(
         verify: raft_service::peer_verifier(replica.clone(), log.clone(), boots.clone()),
         boots,
     });
-    let state_machine = StateMachineAdapter::new(replica.clone(), store.snapshot);
+    let state_machine = StateMachineAdapter::new(replica.clone(), store.snapshot, log.clone());
     let raft =
         Raft::new(id, Arc::new(openraft_config(config, own)?), peers.clone(), log.clone(), state_machine);
     let raft = raft.await.map_err(NodeError::stopped)?;

@@ -49,6 +49,8 @@ struct Memory {
 enum Job {
     /// Makes changes durable.
     Write { changes: Vec<Change>, done: Box<dyn FnOnce(io::Result<()>) + Send> },
+    /// See [`LogStore::raise_format`].
+    RaiseFormat { done: oneshot::Sender<io::Result<()>> },
     /// See [`LogStore::check_incarnation`].
     CheckIncarnation { peer: NodeId, incarnation: Incarnation, done: oneshot::Sender<io::Result<bool>> },
 }
@@ -137,6 +139,14 @@ impl LogStore {
         let (done, checked) = oneshot::channel();
         self.submit(Job::CheckIncarnation { peer, incarnation, done })?;
         checked.await.map_err(|_| ended())?
+    }
+
+    /// Makes the previous version refuse the directory for its format. Call it before saving a snapshot that the
+    /// previous version cannot read.
+    pub(crate) async fn raise_format(&self) -> io::Result<()> {
+        let (done, raised) = oneshot::channel();
+        self.submit(Job::RaiseFormat { done })?;
+        raised.await.map_err(|_| ended())?
     }
 
     fn submit(&self, job: Job) -> io::Result<()> {
@@ -286,6 +296,7 @@ impl Writer {
                     changes.extend(more);
                     waiting.push(done);
                 }
+                Job::RaiseFormat { done } => drop(done.send(self.change(Wal::raise_format).map_err(to_io))),
                 Job::CheckIncarnation { peer, incarnation, done } => peers.push((peer, incarnation, done)),
             }
         }
@@ -307,15 +318,22 @@ impl Writer {
 
     /// Writes `changes` as one WAL commit. `jobs` is the batch size, for metrics.
     fn write(&mut self, changes: Vec<Change>, jobs: usize) -> Result<(), Failure> {
+        self.change(|wal| {
+            let begun = Instant::now();
+            let committed = wal.commit(changes);
+            metrics::fsync(Instant::now().saturating_duration_since(begun), jobs);
+            committed
+        })
+    }
+
+    /// Changes the file. An error stops the log.
+    fn change(&mut self, change: impl FnOnce(&mut Wal) -> io::Result<()>) -> Result<(), Failure> {
         // Write nothing after a failure: an acknowledged commit must never follow a lost one.
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
         }
-        let begun = Instant::now();
-        self.memory().writes_since = Some(begun);
-        let committed = self.wal.commit(changes);
-        metrics::fsync(Instant::now().saturating_duration_since(begun), jobs);
-        if let Err(error) = committed {
+        self.memory().writes_since = Some(Instant::now());
+        if let Err(error) = change(&mut self.wal) {
             tracing::error!(%error, "cannot write the Raft log: this node stops");
             return Err(self.failure.get_or_init(|| (error.kind(), error.to_string())).clone());
         }

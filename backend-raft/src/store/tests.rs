@@ -29,7 +29,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, TempDir> for Builde
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachineAdapter), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), "test", 1).unwrap();
-        Ok((dir, store.log, StateMachineAdapter::new(Replica::default(), store.snapshot)))
+        Ok((dir, store.log.clone(), StateMachineAdapter::new(Replica::default(), store.snapshot, store.log)))
     }
 }
 
@@ -120,7 +120,8 @@ async fn vote_log_snapshot_and_peers_survive_a_restart() {
         store.log.truncate_after(Some(log_id(18))).await.unwrap();
         store.log.purge(log_id(5)).await.unwrap();
         assert!(store.log.check_incarnation(2, 77).await.unwrap());
-        let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone());
+        let mut machine =
+            StateMachineAdapter::new(Replica::default(), store.snapshot.clone(), store.log.clone());
         let meta = crate::types::SnapshotMeta { last_log_id: Some(log_id(5)), ..Default::default() };
         let state = State::default().encode().unwrap();
         machine.install_snapshot(&meta, state.into()).await.unwrap();
@@ -252,6 +253,22 @@ async fn the_format_is_raised_with_the_first_entry_that_version_1_cannot_read() 
     assert_eq!(reopen(dir.path()).await.log.try_get_log_entries(0..9).await.unwrap(), entries);
 }
 
+#[tokio::test]
+async fn the_format_is_raised_with_the_first_snapshot_that_version_1_cannot_read() {
+    use election_embedded::testing::messages::{state, upgraded_state};
+    let dir = tempfile::tempdir().unwrap();
+    for (state, format) in [(state(), 1), (upgraded_state(), 2)] {
+        let store = reopen(dir.path()).await;
+        let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot, store.log);
+        let meta = crate::types::SnapshotMeta {
+            last_log_id: Some(log_id(format.into())),
+            last_membership: Default::default(),
+        };
+        machine.install_snapshot(&meta, state.encode().unwrap().into()).await.unwrap();
+        assert_eq!(std::fs::read(dir.path().join("log")).unwrap()[4..8], [0, 0, 0, format]);
+    }
+}
+
 #[test]
 fn a_directory_of_a_later_format_is_refused_with_both_numbers() {
     let dir = tempfile::tempdir().unwrap();
@@ -320,7 +337,7 @@ async fn concurrent_appends_share_an_fsync() {
 async fn an_unreadable_snapshot_from_a_peer_replaces_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), "test", 1).unwrap();
-    let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone());
+    let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone(), store.log.clone());
     let meta = crate::types::SnapshotMeta { last_log_id: Some(log_id(5)), ..Default::default() };
     assert!(machine.install_snapshot(&meta, Bytes::from_static(&[255; 40])).await.is_err());
     assert!(store.snapshot.load().unwrap().is_none());

@@ -39,7 +39,8 @@ const MAGIC: &[u8; 4] = b"ELRL";
 /// The format of the data directory. Raise it with every change that an older version cannot read, and keep the
 /// previous format readable.
 pub(crate) const FORMAT: u32 = 2;
-/// The format until the first entry that needs an upgraded group. So an upgrade of some members can be rolled back.
+/// The format until the first entry or snapshot that needs an upgraded group. So an upgrade of some members can be
+/// rolled back.
 const PREVIOUS_FORMAT: u32 = 1;
 /// The size of a record's length prefix. A length of zero ends the log.
 const LENGTH: usize = 4;
@@ -315,12 +316,16 @@ impl Wal {
         self.newest
     }
 
+    /// Durably gives the file [`FORMAT`], unless it has it.
+    pub(super) fn raise_format(&mut self) -> io::Result<()> {
+        if std::mem::replace(&mut self.contents.upgraded, true) { Ok(()) } else { self.rewrite() }
+    }
+
     /// Makes changes durable: on return they are on disk.
     pub(super) fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
         // Raise the format first: the previous version would take a commit that it cannot decode for a torn one.
-        if !self.contents.upgraded && changes.iter().any(needs_upgrade) {
-            self.contents.upgraded = true;
-            self.rewrite()?;
+        if changes.iter().any(needs_upgrade) {
+            self.raise_format()?;
         }
         let mut bytes = frame(&(self.head.secret, self.newest + 1, &changes))?;
         let end = self.used + bytes.len();
