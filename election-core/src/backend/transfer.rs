@@ -24,24 +24,40 @@ pub(super) async fn transfer<B: Backend>(
     to: Option<&str>,
     timeout: Duration,
 ) -> Result<Leader> {
-    let mut obstacle = None;
-    let outcome = tokio::time::timeout(timeout, attempt(shared, election, lock, to, &mut obstacle)).await;
+    let mut progress = Progress {
+        lock: None,
+        obstacle: "it has not begun: the service is slow, or a killed requester's transfer has yet to expire"
+            .into(),
+    };
+    let outcome = tokio::time::timeout(timeout, attempt(shared, election, lock, to, &mut progress)).await;
+    if let Some(lock) = progress.lock {
+        // Awaited, so that a request that is still on its way is void when this returns. If it fails, the lock goes with
+        // the session.
+        let _ = lock.resign().await;
+    }
     outcome.unwrap_or_else(|_| {
-        let obstacle = obstacle.as_deref().unwrap_or(
-            "it has not begun: the service is slow, or a killed requester's transfer has yet to expire",
-        );
-        Err(Error::new(Kind::Timeout, Operation::Transfer)
-            .with_message(format!("not done within {:?}: {obstacle}", rounded(timeout))))
+        Err(Error::new(Kind::Timeout, Operation::Transfer).with_message(format!(
+            "not done within {:?}: {}",
+            rounded(timeout),
+            progress.obstacle
+        )))
     })
 }
 
-/// Transfers without a time limit, and keeps in `obstacle` what it waits for.
+/// What outlives an attempt that times out.
+struct Progress {
+    lock: Option<Leadership>,
+    /// What it waits for.
+    obstacle: String,
+}
+
+/// Transfers without a time limit.
 async fn attempt<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
     lock: &dyn Elector,
     to: Option<&str>,
-    obstacle: &mut Option<String>,
+    progress: &mut Progress,
 ) -> Result<Leader> {
     let queue = shared.list(election).await?;
     let Some(leader) = queue.first().and_then(CandidateStatus::as_leader) else {
@@ -49,7 +65,7 @@ async fn attempt<B: Backend>(
     };
     let place = find_target(&queue, to)?;
     if place == 0 {
-        *obstacle = Some(format!("{:?} leads already, but has not been seen to renew", leader.id));
+        progress.obstacle = format!("{:?} leads already, but has not been seen to renew", leader.id);
         let is_alive = shared.confirm_leader(election).await?;
         let dead = || refused(format!("candidate {:?} has died: name one that runs", queue[0].id));
         return is_alive.then_some(leader).ok_or_else(dead);
@@ -64,11 +80,8 @@ async fn attempt<B: Backend>(
             "another transfer is under way: wait for it, or for a TTL if its process was killed",
         ));
     };
-    *obstacle = Some(goal.obstacle(&queue));
-    let outcome = goal.pursue(shared, election, &lock, obstacle).await;
-    // The lock goes with the session at the latest.
-    let _ = lock.resign().await;
-    outcome
+    progress.obstacle = goal.obstacle(&queue);
+    goal.pursue(shared, election, progress.lock.insert(lock), &mut progress.obstacle).await
 }
 
 /// Returns the place of the candidate that is to lead.
@@ -137,7 +150,7 @@ impl<'a> Goal<'a> {
         shared: &Arc<Shared<B>>,
         election: &ElectionName,
         lock: &Leadership,
-        obstacle: &mut Option<String>,
+        obstacle: &mut String,
     ) -> Result<Leader> {
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
         let (receiver, request) = match self {
@@ -151,7 +164,7 @@ impl<'a> Goal<'a> {
                 sleep(backoff.next_delay()).await;
                 shared.list(election).await
             };
-            *obstacle = Some(match asked.await {
+            *obstacle = match asked.await {
                 Ok(queue) => match self.reached(&queue)? {
                     Some(leader) => return Ok(leader),
                     None => self.obstacle(&queue),
@@ -161,7 +174,7 @@ impl<'a> Goal<'a> {
                     error.reason()
                 }
                 Err(error) => return Err(error),
-            });
+            };
         }
     }
 
