@@ -85,8 +85,10 @@ impl Cron {
         // First of all: process 1 of a container ignores signals that it does not catch.
         let mut signals = Signals::catch()?;
         let job = self.job()?;
+        let one_shot = self.once.then_some("--once");
+        // It does not linger: a crash meanwhile would repeat a tick that has finished.
         let mut supervisor =
-            Supervisor::new(&self.supervision, global, &mut signals, self.once.then_some("--once"))?;
+            Supervisor::new(&self.supervision, global, &mut signals, one_shot, Duration::ZERO)?;
         let url = supervisor.url.clone();
         let candidate = supervisor.candidate.clone();
         let is_verbose = supervisor.is_verbose;

@@ -43,6 +43,11 @@ const OVERTIME: Duration = Duration::from_secs(3);
 pub(crate) struct Run {
     #[command(flatten)]
     supervision: Supervision,
+    /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
+    ///
+    /// It cannot delay a successor that takes over after the TTL: the URL's margin does that.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    linger: Option<Duration>,
     // Removed. It is parsed only to name its replacement.
     #[arg(long, hide = true)]
     hold: Option<String>,
@@ -71,8 +76,9 @@ impl Run {
         );
         // First of all: process 1 of a container ignores signals that it does not catch.
         let mut signals = Signals::catch()?;
+        let linger = self.linger.unwrap_or_default();
         let mut supervisor =
-            Supervisor::new(&self.supervision, global, &mut signals, self.wait.map(|_| "--wait"))?;
+            Supervisor::new(&self.supervision, global, &mut signals, self.wait.map(|_| "--wait"), linger)?;
         let mut coordinator = None;
         let code = self.take_turns(&mut supervisor, &mut coordinator).await;
         supervisor.leave(coordinator).await;

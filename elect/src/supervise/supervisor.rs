@@ -51,11 +51,6 @@ pub(crate) struct Supervision {
     /// How long COMMAND may take to end when elect asks it to, as for a transfer. Then the grace time begins
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     stop_timeout: Duration,
-    /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
-    ///
-    /// It cannot delay a successor that takes over after the TTL: the URL's margin does that.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    linger: Option<Duration>,
     /// The election: up to 128 of A-Z a-z 0-9 . _ -
     pub(crate) election: ElectionName,
     /// The program and its arguments
@@ -98,6 +93,8 @@ pub(crate) struct Supervisor<'a> {
     /// The URL to connect with.
     pub(crate) url: String,
     session_file: PathBuf,
+    /// The wait after each run.
+    linger: Duration,
     /// The main child is the watchdog.
     children: Children,
     folder: Folder,
@@ -147,6 +144,7 @@ impl<'a> Supervisor<'a> {
         global: &'a Global,
         signals: &'a mut Signals,
         one_shot: Option<&str>,
+        linger: Duration,
     ) -> Result<Self> {
         let children = Children::adopt()?;
         let folder = Folder::create()?;
@@ -164,6 +162,7 @@ impl<'a> Supervisor<'a> {
             candidate: options.candidacy.candidate()?,
             url,
             session_file,
+            linger,
             children,
             folder,
             next: None,
@@ -191,11 +190,16 @@ impl<'a> Supervisor<'a> {
             return Ok(channels);
         }
         self.folder.reopen()?;
-        let Supervision { linger, election, command, .. } = self.options;
+        let Supervision { election, command, .. } = self.options;
         let orders = Orders::new()?;
-        let linger = linger.unwrap_or_default();
-        let mut watchdog =
-            Watchdog::command(&orders, self.folder.path(), &self.session_file, linger, command, self.global);
+        let mut watchdog = Watchdog::command(
+            &orders,
+            self.folder.path(),
+            &self.session_file,
+            self.linger,
+            command,
+            self.global,
+        );
         watchdog.env("ELECT_ELECTION", election.as_str()).env("ELECT_ID", self.candidate.id().as_str());
         // A COMMAND that saves nothing must also run where sockets are forbidden.
         let checkpoint = CheckpointSocket::bind().inspect_err(|error| {
@@ -220,7 +224,7 @@ impl<'a> Supervisor<'a> {
         limit: Option<Duration>,
     ) -> Result<Ended> {
         let Channels { orders, checkpoint } = self.channels()?;
-        let Self { options, signals, children, folder, is_verbose, .. } = self;
+        let Self { options, signals, linger, children, folder, is_verbose, .. } = self;
         let leadership = duty.leadership();
         let election = options.election.as_str();
         let ttl = leadership.timing().ttl;
@@ -322,8 +326,8 @@ impl<'a> Supervisor<'a> {
                 tracing::warn!(event = "lost", election, reason, "the command was stopped");
             }
         }
-        if let Some(linger) = options.linger {
-            sleep(linger).await;
+        if !linger.is_zero() {
+            sleep(*linger).await;
         }
         Ok(ended)
     }

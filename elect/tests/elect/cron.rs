@@ -177,6 +177,7 @@ async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
         (&[], "0 0 30 2 *", "never"),
         (&["--time-zone", "Mars/Olympus"], RARELY, "Mars/Olympus"),
         (&["--at-most-once", "--attempts", "2"], RARELY, "cannot be used with"),
+        (&["--once", "--linger", "1s"], RARELY, "--linger"),
     ] {
         let ended = finish(&cron(&site, options, schedule, "touch ran")).await?;
         assert!(ended.code == Some(125) && ended.stderr.contains(says), "{ended:?}");
