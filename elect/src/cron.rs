@@ -143,6 +143,8 @@ impl Cron {
             connected = election::connect(url) => &**coordinator.insert(connected?),
         };
         let work = |run: schedule::Run| {
+            // A supervisor that still waits for the death of an earlier COMMAND must not hold the election.
+            run.leadership().restart_watchdog(run.leadership().timing().ttl * 2);
             let (outcome, ended) = oneshot::channel();
             let _ = supervisor.send(Attempt { run: run.clone(), outcome });
             async move {
