@@ -2,6 +2,7 @@
 //!
 //! The socket is abstract, so cleaning the temporary folder does not remove it. Every user of the machine can send to it,
 //! so a request begins with a secret from COMMAND's environment; and it takes datagrams, so a stranger holds nothing open.
+//! Every user can also take the name once the supervisor has died, so a reply begins with a second secret.
 
 use std::{
     convert::Infallible,
@@ -15,14 +16,14 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use election::{Checkpoint, Kind, MAX_CHECKPOINT_BYTES, Operation};
 use serde::{Deserialize, Serialize};
 
 use super::duty::Duty;
 use crate::exit;
 
-/// The variable that holds `NAME:SECRET`.
+/// The variable that holds `NAME:SECRET:REPLY_SECRET`.
 pub(crate) const VARIABLE: &str = "ELECT_CHECKPOINT_SOCKET";
 
 /// In JSON, a byte takes up to four.
@@ -65,6 +66,7 @@ pub(super) struct CheckpointSocket {
     replies: UnixDatagram,
     name: String,
     secret: String,
+    reply_secret: String,
 }
 
 impl CheckpointSocket {
@@ -72,12 +74,12 @@ impl CheckpointSocket {
         let (socket, name) = bind()?;
         socket.set_nonblocking(true)?;
         let requests = tokio::net::UnixDatagram::from_std(socket.try_clone()?)?;
-        Ok(Self { requests, replies: socket, name, secret: random()? })
+        Ok(Self { requests, replies: socket, name, secret: random()?, reply_secret: random()? })
     }
 
     /// The value of [`VARIABLE`].
     pub(super) fn address(&self) -> String {
-        format!("{}:{}", self.name, self.secret)
+        format!("{}:{}:{}", self.name, self.secret, self.reply_secret)
     }
 
     /// Answers requests one at a time, so that saves keep their order.
@@ -102,6 +104,7 @@ impl CheckpointSocket {
                 Reply::Failed { code: exit::code_of(&error), message: format!("{error:#}") }
             });
             if let Ok(reply) = serde_json::to_vec(&reply) {
+                let reply = [self.reply_secret.as_bytes(), &reply].concat();
                 // The client may have been killed.
                 let _ = self.replies.send_to_addr(&reply, &client.into());
             }
@@ -111,7 +114,9 @@ impl CheckpointSocket {
 
 /// Sends a request to the supervisor at `address`, the value of [`VARIABLE`], and waits for its reply.
 pub(crate) fn ask(address: &str, request: &Request) -> Result<Reply> {
-    let (name, secret) = address.split_once(':').with_context(|| format!("{VARIABLE} was changed"))?;
+    let [name, secret, reply_secret] = address.split(':').collect::<Vec<_>>()[..] else {
+        bail!("{VARIABLE} was changed");
+    };
     let (socket, _) = bind().context("cannot open a Unix socket")?;
     socket.connect_addr(&SocketAddr::from_abstract_name(name)?).context(
         "cannot reach the supervising `elect`: this run of COMMAND has ended, or is in another network namespace",
@@ -125,7 +130,10 @@ pub(crate) fn ask(address: &str, request: &Request) -> Result<Reply> {
             .with_message("the supervising `elect` does not answer: a save may or may not take effect")
             .with_source(error)
     })?;
-    Ok(serde_json::from_slice(&buffer[..length])?)
+    let reply = buffer[..length].strip_prefix(reply_secret.as_bytes()).context(
+        "the reply is not from the supervising `elect`: this run of COMMAND has ended, and another process has its socket",
+    )?;
+    Ok(serde_json::from_slice(reply)?)
 }
 
 /// Returns a socket and its name.

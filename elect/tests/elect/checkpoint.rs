@@ -14,7 +14,7 @@ use testkit::Backend;
 
 use crate::{
     run::{UNTIL_GO, shell},
-    support::{Running, Site, elect, finish},
+    support::{PATIENCE, Running, Site, elect, finish},
 };
 
 #[tokio::test]
@@ -62,7 +62,8 @@ async fn only_a_running_command_can_save() -> Result<()> {
         command
     };
     // Any user can list the socket's name. This request gets no reply.
-    let (name, secret) = address.split_once(':').context("no secret")?;
+    let (name, secrets) = address.split_once(':').context("no secret")?;
+    let (secret, _) = secrets.split_once(':').context("no second secret")?;
     let stranger = UnixDatagram::unbound()?;
     for guess in ["", &"0".repeat(secret.len())] {
         let request = format!(r#"{guess}{{"Save":[120]}}"#);
@@ -80,6 +81,17 @@ async fn only_a_running_command_can_save() -> Result<()> {
     ] {
         let ended = finish(&command).await?;
         assert!(ended.code == Some(125) && ended.stderr.contains(says), "{ended:?}");
+    }
+
+    // Any user can now take the name, and so learns the request's secret.
+    let impostor = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)?;
+    impostor.set_read_timeout(Some(PATIENCE))?;
+    for prefix in ["", secret] {
+        let save = Running::start(&with(&address, &["--save", "x"]))?;
+        let (_, client) = impostor.recv_from(&mut [0; 128])?;
+        impostor.send_to_addr(format!(r#"{prefix}"Saved""#).as_bytes(), &client)?;
+        let ended = save.ended().await?;
+        assert!(ended.code == Some(125) && ended.stderr.contains("the reply is not from"), "{ended:?}");
     }
     Ok(())
 }
