@@ -112,9 +112,9 @@ impl Received {
     /// What the supervisor itself sends to end the command.
     pub(crate) const TERM: Self = Self { number: Signal::TERM.as_raw(), group: None };
 
-    /// Whether it asks every program to end. SIGHUP and SIGALRM mean something else to some.
+    /// Whether it asks every program to end. SIGHUP, SIGQUIT and SIGALRM mean something else to some.
     pub(crate) fn is_final(self) -> bool {
-        [Signal::INT, Signal::QUIT, Signal::TERM].map(Signal::as_raw).contains(&self.number)
+        [Signal::INT, Signal::TERM].map(Signal::as_raw).contains(&self.number)
     }
 
     pub(crate) fn asks_to_stop(self) -> bool {

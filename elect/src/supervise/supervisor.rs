@@ -274,10 +274,8 @@ impl<'a> Supervisor<'a> {
                     tracing::warn!(event = "stopping", election, %reason, "asking the command to end");
                     ended.asked = Some(reason);
                     last_deadline = Some(grace.deadline_after(Instant::now() + options.stop_timeout));
-                    // COMMAND has outlived an earlier SIGHUP, so that was a reload.
-                    ended.signal = ended.signal.filter(|signal| signal.is_final());
                     // Many programs abort at a second signal.
-                    if ended.signal.is_none() {
+                    if !ended.signal.is_some_and(Received::is_final) {
                         orders.send(&Order::PassOn(Received::TERM));
                     }
                 }
@@ -295,6 +293,9 @@ impl<'a> Supervisor<'a> {
         };
         // A watchdog that exits has no child left. One that was killed leaves its children to us.
         ended.code = watchdog.filter(|status| status.exited()).map(exit_code);
+        // A signal that COMMAND has survived was a reload, or a request for a thread dump.
+        ended.signal =
+            ended.signal.filter(|signal| signal.is_final() || ended.code == Some(signal.exit_code()));
         let was_late = Instant::now() >= grace.before(deadline).terminate_at();
         if ended.code.is_none() {
             let why = if was_late { "the grace time is over" } else { "there is no grace time" };

@@ -114,6 +114,29 @@ async fn an_interrupted_tick_goes_on_from_its_cursor_unless_it_runs_at_most_once
 }
 
 #[tokio::test]
+async fn sighup_and_sigquit_interrupt_only_a_job_that_dies_of_them() -> Result<()> {
+    let site = Site::any().await?;
+    let start = |script: &str| {
+        Running::start(&wrapped(&["--default-signal"], &cron(&site, &["--once"], RARELY, script)))
+    };
+    let dies = start(UNTIL_GO)?;
+    dies.prints("started").await?;
+    dies.signal(Signal::HUP)?;
+    assert_eq!(dies.ended().await?.signal, Some(Signal::HUP.as_raw()));
+
+    let survives = start(&format!(r#"for s in HUP QUIT; do trap "echo got $s" $s; done; {UNTIL_GO}"#))?;
+    survives.prints("started").await?;
+    for (signal, says) in [(Signal::HUP, "got HUP"), (Signal::QUIT, "got QUIT")] {
+        survives.signal(signal)?;
+        survives.prints(says).await?;
+    }
+    fs::write(site.folder.path().join("go"), "")?;
+    assert_eq!(survives.ended().await?.code, Some(0));
+    assert_eq!(ticks(&site).await?["last"]["outcome"], "finished");
+    Ok(())
+}
+
+#[tokio::test]
 async fn when_cut_off_the_job_is_dead_before_its_tick_is_repeated_and_cron_stays() -> Result<()> {
     let site = Site::any().await?;
     let (link, url) = site.proxied().await?;

@@ -73,17 +73,33 @@ async fn a_command_that_does_not_step_down_is_killed_before_the_successor_starts
 #[tokio::test]
 async fn told_to_stop_while_it_steps_down_it_exits() -> Result<()> {
     let site = Site::any().await?;
-    let script = format!("trap 'echo got TERM' TERM; trap 'echo got QUIT' QUIT; {UNTIL_GO}; exit 3");
+    let script = format!("trap 'echo got TERM' TERM; trap 'echo got INT' INT; {UNTIL_GO}; exit 3");
     let run = Running::start(&wrapped(&["--default-signal"], &shell(&site, &[], &script)))?;
     run.prints("started").await?;
     let _next = worker(&site, &["--id", "b"], 2).await?;
     let transfer = ["transfer", &site.election("e")];
     let _transfer = Running::start(&site.elect(&transfer))?;
     run.prints("got TERM").await?;
-    run.signal(Signal::QUIT)?;
-    run.prints("got QUIT").await?;
+    run.signal(Signal::INT)?;
+    run.prints("got INT").await?;
     fs::write(site.folder.path().join("go"), "")?;
     assert_eq!(run.ended().await?.code, Some(3));
+    Ok(())
+}
+
+#[tokio::test]
+async fn after_a_signal_that_the_command_survives_it_steps_down_as_usual() -> Result<()> {
+    let site = Site::any().await?;
+    let script = format!("trap 'echo got QUIT' QUIT; {UNTIL_GO}");
+    let run =
+        Running::start(&wrapped(&["--default-signal"], &shell(&site, &["--stop-timeout", "1h"], &script)))?;
+    run.prints("started").await?;
+    run.signal(Signal::QUIT)?;
+    run.prints("got QUIT").await?;
+    let _next = worker(&site, &["--id", "b"], 2).await?;
+    let _transfer = Running::start(&site.elect(&["transfer", &site.election("e")]))?;
+    led(&site, 1).await?;
+    site.candidates(&site.election("e"), 2).await?;
     Ok(())
 }
 
