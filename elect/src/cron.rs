@@ -187,23 +187,30 @@ impl Cron {
                 next = next => next,
             };
             let Some((Attempt { run, outcome }, grace)) = next else { return Ok(Finish::Done(failure)) };
-            let (code, error) = match supervisor.run(Duty::Tick(&run), grace, self.timeout).await? {
+            let ended = supervisor.run(Duty::Tick(&run), grace, self.timeout).await?;
+            let mut fail = |code, error| {
+                failure = code;
+                Some(Err(error))
+            };
+            let result = match ended {
                 // Even with exit code 0: a program that obeys SIGTERM ends half done.
-                Ended { signal: Some(signal), .. } => return Ok(Finish::Stopped(signal.exit_code())),
-                Ended { asked: Some(Reason::StepDown(_)), .. } => continue,
+                Ended { signal: Some(_), .. } | Ended { asked: Some(Reason::StepDown(_)), .. } => None,
                 Ended { asked: Some(Reason::Timeout), .. } => {
-                    (exit::TIMED_OUT, anyhow!("the command has exceeded --timeout"))
+                    fail(exit::TIMED_OUT, anyhow!("the command has exceeded --timeout"))
                 }
                 Ended { code: Some(exit::SUCCESS), .. } => {
                     run.complete();
-                    let _ = outcome.send(Ok(()));
-                    continue;
+                    Some(Ok(()))
                 }
-                Ended { code: Some(code), .. } => (code, anyhow!("the command has exited with {code}")),
-                Ended { code: None, .. } => (exit::TRY_AGAIN, anyhow!("the command was stopped")),
+                Ended { code: Some(code), .. } => fail(code, anyhow!("the command has exited with {code}")),
+                Ended { code: None, .. } => fail(exit::TRY_AGAIN, anyhow!("the command was stopped")),
             };
-            failure = code;
-            let _ = outcome.send(Err(error));
+            if let Some(result) = result {
+                let _ = outcome.send(result);
+            }
+            if let Some(signal) = ended.signal.or(ended.late_signal) {
+                return Ok(Finish::Stopped(signal.exit_code()));
+            }
         }
     }
 }

@@ -112,7 +112,7 @@ impl Run {
                 Turn::Exit(code) => return Ok(code),
             };
             let ended = supervisor.run(Duty::Leadership(&leadership), grace, None).await?;
-            if ended.asked.is_none() || ended.signal.is_some() {
+            if ended.asked.is_none() || ended.signal.or(ended.late_signal).is_some() {
                 return Ok(ended.code.unwrap_or(exit::TRY_AGAIN));
             }
             resignation = Some(leadership.resign());

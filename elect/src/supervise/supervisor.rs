@@ -119,6 +119,8 @@ pub(crate) struct Ended {
     pub(crate) asked: Option<Reason>,
     /// The signal by which this process was told to stop meanwhile. COMMAND has got it too.
     pub(crate) signal: Option<Received>,
+    /// One that came after COMMAND's end, while its last processes were stopped.
+    pub(crate) late_signal: Option<Received>,
 }
 
 /// Why the supervisor asks COMMAND to end.
@@ -255,13 +257,15 @@ impl<'a> Supervisor<'a> {
         let mut ended = Ended::default();
         // Once COMMAND has been asked to end, renewals move its deadline only up to this.
         let mut last_deadline = None;
+        let mut is_running = true;
         let watchdog = loop {
             tokio::select! {
                 biased;
                 // First, or one that COMMAND has handled could seem to have come after its end.
                 signal = signals.next() => {
-                    if signal.asks_to_stop() && !ended.signal.is_some_and(Received::is_final) {
-                        ended.signal = Some(signal);
+                    let noted = if is_running { &mut ended.signal } else { &mut ended.late_signal };
+                    if signal.asks_to_stop() && !noted.is_some_and(Received::is_final) {
+                        *noted = Some(signal);
                     }
                     orders.send(&Order::PassOn(signal));
                 }
@@ -270,7 +274,8 @@ impl<'a> Supervisor<'a> {
                 _ = until_not_held(leadership) => break None,
                 // In case the watchdog hangs.
                 () = until(grace.before(deadline).kill_at()) => break None,
-                reason = &mut asked, if ended.asked.is_none() => {
+                () = orders.command_ended(), if is_running => is_running = false,
+                reason = &mut asked, if is_running && ended.asked.is_none() => {
                     tracing::warn!(event = "stopping", election, %reason, "asking the command to end");
                     ended.asked = Some(reason);
                     last_deadline = Some(grace.deadline_after(Instant::now() + options.stop_timeout));

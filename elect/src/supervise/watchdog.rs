@@ -21,6 +21,7 @@ use clap::Args;
 use election::clock::Instant;
 use election_core::session_file::ProcessId;
 use rustix::{
+    fs::{Mode, OFlags, open},
     pipe::{PipeFlags, pipe_with},
     process::{Signal, getpid, kill_process, setsid},
 };
@@ -85,17 +86,27 @@ pub(crate) enum Order {
     PassOn(Received),
 }
 
-/// The end of the pipe in `elect run`. The watchdog takes its closing for the death of `elect run`.
+/// The pipes in `elect run`. The watchdog opens them through `/proc`, so COMMAND inherits no descriptor.
 pub(crate) struct Orders {
+    /// The watchdog takes its closing for the death of `elect run`.
     writer: OwnedFd,
-    /// The watchdog opens it through `/proc`, so COMMAND inherits no descriptor.
-    reader: OwnedFd,
+    /// Gets a byte when COMMAND has ended by itself.
+    report: pipe::Receiver,
 }
 
 impl Orders {
     pub(crate) fn new() -> Result<Self> {
-        let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
-        Ok(Self { writer, reader })
+        Ok(Self { writer: both_ends()?, report: pipe::Receiver::from_owned_fd(both_ends()?)? })
+    }
+
+    /// Waits until COMMAND has ended by itself. What it has left behind may still run. Cancel safe.
+    pub(crate) async fn command_ended(&self) {
+        while self.report.readable().await.is_ok() {
+            if self.report.try_read(&mut [0]).is_ok() {
+                return;
+            }
+        }
+        pending().await
     }
 
     /// Never blocks. If the pipe is full the order is dropped whole, and the earlier deadline stands.
@@ -106,11 +117,20 @@ impl Orders {
     }
 }
 
+/// A new pipe, as one descriptor that reads and writes.
+fn both_ends() -> Result<OwnedFd> {
+    let (reader, _writer) = pipe_with(PipeFlags::CLOEXEC)?;
+    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    Ok(open(format!("/proc/self/fd/{}", reader.as_raw_fd()), flags, Mode::empty())?)
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct Watchdog {
     parent: u32,
-    /// The descriptor of the pipe in the parent.
+    /// The descriptor of the pipe for orders in the parent.
     pipe: i32,
+    /// That of the pipe for the report.
+    report: i32,
     /// The parent's temporary folder, to remove if it dies.
     folder: PathBuf,
     session_file: PathBuf,
@@ -139,7 +159,8 @@ impl Watchdog {
         global: &Global,
     ) -> Command {
         let mut watchdog = own_program("_watchdog", global);
-        watchdog.arg(orders.reader.as_raw_fd().to_string()).args([folder, session_file]);
+        watchdog.args([orders.writer.as_raw_fd(), orders.report.as_raw_fd()].map(|pipe| pipe.to_string()));
+        watchdog.args([folder, session_file]);
         watchdog.arg(humantime::format_duration(linger).to_string()).arg("--").args(command);
         watchdog
     }
@@ -148,11 +169,14 @@ impl Watchdog {
         // Caught and dropped: `elect run` passes on those that are meant for COMMAND.
         let mut signals = Signals::catch()?;
         let mut children = Children::adopt()?;
-        let pipe = pipe::OpenOptions::new().open_receiver(format!("/proc/{}/fd/{}", self.parent, self.pipe));
+        let of_parent = |pipe| format!("/proc/{}/fd/{pipe}", self.parent);
+        let pipe = pipe::OpenOptions::new().open_receiver(of_parent(self.pipe));
+        let report = pipe::OpenOptions::new().open_sender(of_parent(self.report));
         let parent = ProcessId::with_parent(self.parent);
         ensure!(parent_id() == self.parent, "`elect run` has died");
         let (parent, _) = parent?;
         let mut orders = BufReader::new(pipe.context("cannot open the pipe from `elect run`")?).lines();
+        let report = report.context("cannot open the pipe to `elect run`")?;
 
         let mut file = None;
         let end = match next(&mut orders).await {
@@ -166,7 +190,7 @@ impl Watchdog {
                 while let Some(signal) = signals.try_next() {
                     signal.catch_up(children.main());
                 }
-                Watch { children: &mut children, orders: Some(orders), stop }.run().await
+                Watch { children: &mut children, orders: Some(orders), report, stop }.run().await
             }
             Some(_) => End::Deadline,
             None => End::ParentDied,
@@ -198,6 +222,7 @@ struct Watch<'a> {
     children: &'a mut Children,
     /// `None` once `elect run` has died.
     orders: Option<Lines<BufReader<pipe::Receiver>>>,
+    report: pipe::Sender,
     stop: Stop,
 }
 
@@ -206,6 +231,7 @@ impl Watch<'_> {
     async fn run(mut self) -> End {
         let code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
         if code.is_some() {
+            let _ = rustix::io::write(&self.report, &[0]);
             let drained = Instant::now() + self.stop.grace().min(LONGEST_DRAIN);
             self.wait(Children::all_ended, |stop| stop.terminate_at().min(drained)).await;
         }

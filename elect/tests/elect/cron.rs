@@ -137,6 +137,28 @@ async fn sighup_and_sigquit_interrupt_only_a_job_that_dies_of_them() -> Result<(
 }
 
 #[tokio::test]
+async fn a_stop_after_the_end_of_the_job_leaves_its_tick_finished() -> Result<()> {
+    let script = format!("trap '' TERM; ({UNTIL_GO}) &");
+    for by_transfer in [false, true] {
+        let site = Site::any().await?;
+        let (election, url) = (site.election("e"), format!("{}&ttl=5m", site.url()));
+        let first = Running::start(&cron(&site, &["--once", "--url", &url], RARELY, &script))?;
+        first.logs("has left processes behind").await?;
+        let second = Running::start(&cron(&site, &["--once", "--id", "b"], RARELY, "echo again"))?;
+        site.candidates(&election, 2).await?;
+        if by_transfer {
+            finish(&site.elect(&["transfer", "--timeout", "1s", &election])).await?;
+        } else {
+            first.signal(Signal::TERM)?;
+        }
+        fs::write(site.folder.path().join("go"), "")?;
+        assert_eq!(second.ended().await?.stdout, "", "{}", first.stderr());
+        assert_eq!(first.ended().await?.stdout, "started\n");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn when_cut_off_the_job_is_dead_before_its_tick_is_repeated_and_cron_stays() -> Result<()> {
     let site = Site::any().await?;
     let (link, url) = site.proxied().await?;
