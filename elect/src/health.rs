@@ -10,8 +10,18 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
 use election::{Health, clock::Instant};
-use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncReadExt, stdin};
+
+use crate::{
+    exit,
+    options::Global,
+    supervise::{
+        children::{Children, exit_code},
+        exec::own_program,
+    },
+};
 
 /// How often a running check is looked at.
 const POLL: Duration = Duration::from_millis(10);
@@ -27,11 +37,13 @@ impl HealthCheck {
     /// never joins the queue.
     ///
     /// The checks are children of a thread of their own, so the supervisor does not take them for COMMAND's.
-    pub(crate) fn start(self, health: Health) -> Result<()> {
+    pub(crate) fn start(self, health: Health, global: &Global) -> Result<()> {
+        let mut probe = own_program("_health", global);
+        probe.arg("--").arg(&self.script).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let (first, checked) = mpsc::sync_channel(1);
         let check = move || {
             loop {
-                match self.run() {
+                match self.run(&mut probe) {
                     Ok(()) => health.set_fit(),
                     Err(reason) => health.set_unfit(format!("{reason:#}")),
                 }
@@ -43,10 +55,8 @@ impl HealthCheck {
         Ok(checked.recv()?)
     }
 
-    fn run(&self) -> Result<()> {
-        let mut shell = Command::new("/bin/sh");
-        shell.arg("-c").arg(&self.script).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
-        let mut child = shell.spawn().context("cannot start /bin/sh for --health-cmd")?;
+    fn run(&self, probe: &mut Command) -> Result<()> {
+        let mut child = probe.spawn().context("cannot start a process for --health-cmd")?;
         let overdue = Instant::now() + self.timeout;
         loop {
             if let Some(status) = child.try_wait()? {
@@ -54,12 +64,38 @@ impl HealthCheck {
                 return Ok(());
             }
             if Instant::now() >= overdue {
-                let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+                drop(child.stdin.take());
                 // A process that is blocked in I/O outlives SIGKILL, and must not delay the verdict.
                 let _ = thread::Builder::new().spawn(move || child.wait());
                 bail!("--health-cmd has exceeded the --health-timeout of {:?}", self.timeout);
             }
             thread::sleep(POLL);
         }
+    }
+}
+
+// `elect _health`: the parent of one check, which adopts its orphans. It kills all of them when the shell has ended or
+// its standard input is closed: at the timeout, or because `elect` has ended in any way.
+#[derive(Debug, Args)]
+pub(crate) struct Probe {
+    _parent: u32,
+    script: OsString,
+}
+
+impl Probe {
+    pub(crate) async fn execute(self) -> Result<u8> {
+        let mut children = Children::adopt()?;
+        let mut shell = Command::new("/bin/sh");
+        // In a group of its own, so that the script's `kill 0` spares this process.
+        shell.arg("-c").arg(&self.script).stdin(Stdio::null()).process_group(0);
+        children.start(&mut shell).context("cannot start /bin/sh for --health-cmd")?;
+        let mut input = stdin();
+        let code = tokio::select! {
+            biased;
+            status = children.main_ended() => exit_code(status),
+            _ = input.read_u8() => exit::TIMED_OUT,
+        };
+        children.kill_all().await;
+        Ok(code)
     }
 }

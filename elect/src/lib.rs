@@ -2,6 +2,7 @@
 //!
 //! This library has no API: it exists so that the benches can build the same program. In Rust, use the crate `election`.
 
+mod candidacy;
 mod check;
 mod checkpoint;
 mod clock;
@@ -58,6 +59,8 @@ enum Command {
     Watchdog(supervise::watchdog::Watchdog),
     #[command(hide = true, name = "_exec")]
     Exec(supervise::exec::Exec),
+    #[command(hide = true, name = "_health")]
+    Health(health::Probe),
 }
 
 impl Command {
@@ -73,6 +76,7 @@ impl Command {
             Self::Revoke(revoke) => with_service(revoke.execute(global)),
             Self::Watchdog(watchdog) => block_on(watchdog.execute(global)),
             Self::Exec(exec) => exec.execute(global),
+            Self::Health(probe) => block_on(probe.execute()),
             Self::Observe(observe) => with_service(observe.execute(global)),
             Self::Status(status) => with_service(status.execute(global)),
             Self::Serve(serve) => with_service(serve.execute(global)),

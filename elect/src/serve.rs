@@ -14,8 +14,9 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
+    candidacy::Candidacy,
     exit,
-    options::{Candidacy, Global, Role, Shutdown, positive},
+    options::{Global, Role, Shutdown, positive},
 };
 use tracker::Tracker;
 
@@ -54,7 +55,7 @@ pub(crate) struct Serve {
 
 impl Serve {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        let candidate = self.campaign.then(|| self.candidacy.candidate()).transpose()?;
+        let candidate = self.campaign.then(|| self.candidacy.candidate(global)).transpose()?;
         let mut trackers: Vec<Arc<Tracker>> = Vec::new();
         for election in &self.elections {
             if trackers.iter().all(|tracker| tracker.election() != election.as_str()) {

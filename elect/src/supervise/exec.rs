@@ -42,7 +42,7 @@ impl Exec {
 }
 
 /// A hidden subcommand of this very program, even if its file was replaced. The first argument is our pid.
-pub(super) fn own_program(subcommand: &str, global: &Global) -> Command {
+pub(crate) fn own_program(subcommand: &str, global: &Global) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command
         .arg0("elect")

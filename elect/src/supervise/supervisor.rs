@@ -27,7 +27,8 @@ use super::{
     watchdog::{Order, Orders, Watchdog, until},
 };
 use crate::{
-    options::{Candidacy, Global, duration},
+    candidacy::Candidacy,
+    options::{Global, duration},
     stderr,
 };
 
@@ -161,7 +162,7 @@ impl<'a> Supervisor<'a> {
             options,
             global,
             signals,
-            candidate: options.candidacy.candidate()?,
+            candidate: options.candidacy.candidate(global)?,
             url,
             session_file,
             linger,

@@ -9,7 +9,7 @@ use testkit::until;
 
 use crate::{
     run::{UNTIL_GO, shell, wrapped},
-    supervised::{ensure_dead, lines, ticker_with, ticking},
+    supervised::{death_of, ensure_dead, lines, ticker_with, ticking},
     support::{PATIENCE, Running, Site, finish, on_backends},
 };
 
@@ -143,4 +143,28 @@ async fn an_unfit_machine_steps_down_and_stays_out_until_it_is_fit() -> Result<(
     fs::remove_file(&sick)?;
     site.candidates(&election, 2).await?;
     Ok(())
+}
+
+#[tokio::test]
+async fn no_process_of_a_health_check_outlives_the_check_or_elect() -> Result<()> {
+    let site = Site::any().await?;
+    let leaves = "setsid sleep 100 & echo $! >> pids";
+    let pids = async |count| {
+        let pids = || lines(&site, "pids").iter().flat_map(|pid| pid.parse()).collect::<Vec<u32>>();
+        until("the checks", PATIENCE, || async { Ok(Some(pids()).filter(|pids| pids.len() >= count)) }).await
+    };
+    let start = |script: &str, timeout| {
+        let options = ["--health-cmd", script, "--health-interval", "10ms", "--health-timeout", timeout];
+        Running::start(&shell(&site, &options, UNTIL_GO))
+    };
+    // The first check succeeds, and the second still runs when `elect` exits.
+    let run = start(&format!("{leaves}; if [ -e once ]; then wait; fi; touch once"), "1h")?;
+    let started = pids(2).await?;
+    ensure_dead(&started[..1])?;
+    fs::write(site.folder.path().join("go"), "")?;
+    assert_eq!(run.ended().await?.code, Some(0));
+    death_of(&started).await?;
+
+    let _overdue = start(&format!("{leaves}; wait"), "1s")?;
+    death_of(&pids(3).await?).await
 }
