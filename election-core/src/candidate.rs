@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,7 +45,7 @@ macro_rules! name_type {
     ($(#[$doc:meta])* $name:ident, $field:literal) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(std::sync::Arc<str>);
+        pub struct $name(Arc<str>);
 
         impl $name {
             /// Validates a name.
@@ -148,15 +149,7 @@ impl ElectionName {
 
 impl From<CandidateId> for Candidate {
     fn from(id: CandidateId) -> Self {
-        Self {
-            id,
-            value: Bytes::new(),
-            priority: 0,
-            preempt_after: None,
-            health: None,
-            yields: true,
-            values: None,
-        }
+        Self { id, value: Bytes::new(), preferences: None }
     }
 }
 
@@ -174,10 +167,16 @@ impl From<CandidateId> for Candidate {
 pub struct Candidate {
     id: CandidateId,
     value: Bytes,
+    /// `None` until one is set, because each leadership keeps a copy of its candidate.
+    preferences: Option<Arc<Preferences>>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Preferences {
     priority: u64,
     preempt_after: Option<Duration>,
     health: Option<Health>,
-    yields: bool,
+    is_unyielding: bool,
     values: Option<watch::Receiver<Bytes>>,
 }
 
@@ -230,7 +229,7 @@ impl Candidate {
     /// and of earlier versions keep their places.
     #[must_use]
     pub fn with_priority(mut self, priority: u64) -> Self {
-        self.priority = priority;
+        self.preferences_mut().priority = priority;
         self
     }
 
@@ -238,53 +237,57 @@ impl Candidate {
     /// [step down](crate::StepDown::Preempted), once it has been next in the queue for `after`, and has waited for a TTL. By default a leader stays.
     #[must_use]
     pub fn with_preemption(mut self, after: Duration) -> Self {
-        self.preempt_after = Some(after);
+        self.preferences_mut().preempt_after = Some(after);
         self
     }
 
     /// Keeps this candidate out of the queue, and makes it step down, while `health` says that it is unfit.
     #[must_use]
     pub fn with_health(mut self, health: Health) -> Self {
-        self.health = Some(health);
+        self.preferences_mut().health = Some(health);
         self
     }
 
     /// Makes it ignore requests to yield.
     pub(crate) fn unyielding(mut self) -> Self {
-        self.yields = false;
+        self.preferences_mut().is_unyielding = true;
         self
     }
 
     /// While it waits, its record follows `values`, each of at most [`MAX_VALUE_BYTES`].
     pub(crate) fn with_values(mut self, values: watch::Receiver<Bytes>) -> Self {
-        self.values = Some(values);
+        self.preferences_mut().values = Some(values);
         self
     }
 
+    fn preferences_mut(&mut self) -> &mut Preferences {
+        Arc::make_mut(self.preferences.get_or_insert_default())
+    }
+
     pub(crate) fn values(&self) -> Option<watch::Receiver<Bytes>> {
-        self.values.clone()
+        self.preferences.as_ref()?.values.clone()
     }
 
     pub(crate) fn health(&self) -> Option<&Health> {
-        self.health.as_ref()
+        self.preferences.as_ref()?.health.as_ref()
     }
 
     /// Waits until it is unfit, and returns the reason.
     pub(crate) async fn unfit(&self) -> String {
-        match &self.health {
+        match self.health() {
             Some(health) => health.unfit().await,
             None => std::future::pending().await,
         }
     }
 
     pub(crate) fn preempt_after(&self) -> Option<Duration> {
-        self.preempt_after
+        self.preferences.as_ref()?.preempt_after
     }
 
     /// Returns the candidate's [priority](Self::with_priority).
     #[must_use]
     pub fn priority(&self) -> u64 {
-        self.priority
+        self.preferences.as_ref().map_or(0, |preferences| preferences.priority)
     }
 
     /// Returns what a backend stores in the record besides id and value, and passes to
@@ -292,10 +295,11 @@ impl Candidate {
     /// default.
     #[must_use]
     pub fn attributes(&self) -> String {
+        let Some(own) = &self.preferences else { return String::new() };
         let attributes = [
-            (self.priority > 0).then(|| format!("priority={}", self.priority)),
-            self.preempt_after.map(|_| "preempts".into()),
-            (!self.yields).then(|| "unyielding".into()),
+            (own.priority > 0).then(|| format!("priority={}", own.priority)),
+            own.preempt_after.map(|_| "preempts".into()),
+            own.is_unyielding.then(|| "unyielding".into()),
         ];
         attributes.into_iter().flatten().collect::<Vec<_>>().join(",")
     }

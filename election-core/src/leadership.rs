@@ -6,8 +6,8 @@ use std::any::Any;
 use std::fmt;
 use std::future::{pending, poll_fn};
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -83,18 +83,32 @@ struct Shared {
     changed: Notify,
     /// Created on first use.
     #[cfg(feature = "tokio-util")]
-    cancelled: std::sync::OnceLock<CancellationToken>,
+    cancelled: OnceLock<CancellationToken>,
+    /// Created on first use, so that a leadership that needs none of it stays small.
+    extras: OnceLock<Box<Extras>>,
+    /// Taken when the leadership ends.
+    record: Mutex<Option<Box<dyn LeaderRecord>>>,
+}
+
+#[derive(Default)]
+struct Extras {
     /// The sequence number of the latest save of the checkpoint.
     saves: AtomicU64,
     /// Held through a save and its retries, so that none follows a later save.
     saving: tokio::sync::Mutex<()>,
     /// Why the leader was told to step down.
     step_down: tokio::sync::OnceCell<StepDown>,
-    /// Taken when the leadership ends.
-    record: Mutex<Option<Box<dyn LeaderRecord>>>,
 }
 
 impl Shared {
+    fn extras(&self) -> &Extras {
+        self.extras.get_or_init(Box::default)
+    }
+
+    fn step_down(&self) -> Option<StepDown> {
+        self.extras.get()?.step_down.get().copied()
+    }
+
     /// Ends the leadership. Returns `false` if it had already ended.
     fn end(&self, loss: Loss) -> bool {
         // The codes are small: see `Loss::code`.
@@ -103,8 +117,8 @@ impl Shared {
         let first = self.ended.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lasts).is_ok();
         if first {
             gauge!("election_leading").decrement(1.0);
-            let step_down = self.step_down.get().filter(|_| loss == Loss::Closed);
-            counter!("election_ended_total", "why" => step_down.map_or(loss.label(), |why| why.label()))
+            let step_down = self.step_down().filter(|_| loss == Loss::Closed);
+            counter!("election_ended_total", "why" => step_down.map_or(loss.label(), StepDown::label))
                 .increment(1);
             self.changed.notify_waiters();
         }
@@ -575,7 +589,7 @@ impl LeadershipHandle {
     pub async fn save_checkpoint(&self, value: impl Into<Bytes>) -> Result<()> {
         let value = value.into();
         let save = async {
-            let _saving = self.0.saving.lock().await;
+            let _saving = self.0.extras().saving.lock().await;
             let sequence = next_save(self, &value)?;
             let save =
                 |record: &dyn LeaderRecord| record.save_checkpoint(self.token(), sequence, value.clone());
@@ -608,7 +622,7 @@ impl LeadershipHandle {
                 }
             }
         };
-        *self.0.step_down.get_or_init(requested).await
+        *self.0.extras().step_down.get_or_init(requested).await
     }
 
     fn next_request(&self) -> BoxFuture<'static, StepDown> {
@@ -621,7 +635,7 @@ impl LeadershipHandle {
 
     /// Returns what [`step_down_requested`](Self::step_down_requested) has returned.
     pub(crate) fn step_down(&self) -> Option<StepDown> {
-        self.0.step_down.get().copied()
+        self.0.step_down()
     }
 
     /// Waits until another member of the shard group asks for this shard, and ignores all other requests.
@@ -631,7 +645,7 @@ impl LeadershipHandle {
 
     /// Records that the shard's owner grants that request, for the log and the metrics.
     pub(crate) fn grant_rebalance(&self) {
-        let _ = self.0.step_down.set(StepDown::Rebalanced);
+        let _ = self.0.extras().step_down.set(StepDown::Rebalanced);
     }
 
     /// Runs `step` until the leadership ends. A graceful shutdown does not end it.
@@ -773,7 +787,7 @@ pub async fn until_not_held(leadership: &LeadershipHandle) -> Loss {
 pub fn next_save(leadership: &LeadershipHandle, value: &[u8]) -> Result<u64> {
     let held = leadership.still_valid().map_err(|loss| not_leader(loss, Operation::Checkpoint));
     held.and_then(|_| check_size(value)).map_err(|error| error.with_election(leadership.election()))?;
-    Ok(leadership.0.saves.fetch_add(1, Ordering::SeqCst) + 1)
+    Ok(leadership.0.extras().saves.fetch_add(1, Ordering::SeqCst) + 1)
 }
 
 /// Ends a leadership with [`Loss::Deposed`], because the service no longer has its record. If the leadership or its
@@ -824,10 +838,8 @@ impl Leadership {
             countdown: Mutex::default(),
             changed: Notify::new(),
             #[cfg(feature = "tokio-util")]
-            cancelled: std::sync::OnceLock::new(),
-            saves: AtomicU64::new(0),
-            saving: tokio::sync::Mutex::default(),
-            step_down: tokio::sync::OnceCell::new(),
+            cancelled: OnceLock::new(),
+            extras: OnceLock::new(),
             record: Mutex::new(Some(record)),
         };
         let leadership = Self { handle: LeadershipHandle::new(Arc::new(shared)) };

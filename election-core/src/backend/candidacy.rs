@@ -70,10 +70,8 @@ struct Context<B: Backend> {
     election: ElectionName,
     /// How long a resignation waits for confirmation, not counting the wait for a permit.
     timeout: Duration,
-    /// Held while the value is written, so that a call that was dropped cannot overtake the next.
+    /// Held through a request about the value or the checkpoint, so that a call that was dropped cannot overtake the next.
     writing: tokio::sync::Mutex<()>,
-    /// The same for the checkpoint.
-    checkpointing: tokio::sync::Mutex<()>,
     /// Dropping the coordinator would close the session.
     coordinator: Arc<Shared<B>>,
 }
@@ -97,7 +95,6 @@ impl<B: Backend> Candidacy<B> {
             election,
             timeout: coordinator.backend.options().timeout,
             writing: tokio::sync::Mutex::default(),
-            checkpointing: tokio::sync::Mutex::default(),
             coordinator: coordinator.clone(),
         };
         Self { record: Some(record), context: Arc::new(context) }
@@ -129,9 +126,7 @@ impl<B: Backend> Candidacy<B> {
         let context = self.context.clone();
         let runtime = context.session.runtime();
         let request = async move {
-            let turn =
-                if operation == Operation::SetValue { &context.writing } else { &context.checkpointing };
-            let _turn = turn.lock().await;
+            let _writing = context.writing.lock().await;
             let answer = async {
                 let permit = acquire(&*record, operation, context.timeout).await?;
                 attempt(record.clone()).await.inspect(|_| permit.map_or((), RequestPermit::answered))
