@@ -47,7 +47,7 @@ pub use clock::WallClock;
 pub use expression::Schedule;
 pub use job::Job;
 pub use run::{Run, Stop};
-pub use runner::{Once, rewind};
+pub use runner::{Once, Rewound, rewind};
 pub use state::{LastTick, MAX_CURSOR_BYTES, Outcome, State};
 pub use tick::Tick;
 

@@ -198,7 +198,7 @@ impl<'a> Goal<'a> {
     /// Says what the transfer still waits for.
     fn obstacle(self, queue: &[CandidateStatus]) -> String {
         const SLOW: &str = "its work is still stopping, and the queue's order will decide who follows; or it hangs; or it \
-                            holds the leadership without `lead_until`";
+                            is a program that ignores requests to step down";
         match (self, place_of(queue, self.key())) {
             (Self::Target(target), Some(2..)) => format!(
                 "{:?}, which waits before {:?}, has not yielded: one of the two is dead or hangs",

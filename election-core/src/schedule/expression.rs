@@ -54,6 +54,12 @@ impl Schedule {
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig) if either is invalid, or the expression never fires.
     pub fn cron(expression: &str, time_zone: &str) -> Result<Self> {
+        if expression.trim_start().starts_with("@every") {
+            return Err(Error::invalid_config(format!(
+                "the schedule {expression:?} is a period, which has no time zone: leave out the time zone, or write a \
+                 cron expression"
+            )));
+        }
         let zone = TimeZone::get(time_zone).map_err(|_| {
             Error::invalid_config(format!(
                 "the time zone {time_zone:?} is unknown: use an IANA name, such as Europe/Berlin or UTC"

@@ -19,7 +19,7 @@ pub struct Job {
     pub(super) schedule: Schedule,
     pub(super) is_at_most_once: bool,
     attempts: u32,
-    pub(super) backoff: Backoff,
+    backoff: Backoff,
     pub(super) timeout: Duration,
     pub(super) grace: Duration,
     max_lateness: Duration,
@@ -54,6 +54,9 @@ impl Job {
     /// Sets after how many attempts a tick has failed, and the schedule goes on. The default is 3, and 0 counts as 1.
     ///
     /// An error, a panic, a timeout, a crash and a lost leadership each use up an attempt. A shutdown or a transfer does not.
+    ///
+    /// After a failed attempt the leader waits out the backoff, resigns and campaigns again. So a waiting process makes the
+    /// next attempt, or runs the next tick, and one broken host does not fail every tick.
     pub fn with_attempts(self, attempts: u32) -> Self {
         Self { attempts: attempts.max(1), ..self }
     }
@@ -75,8 +78,8 @@ impl Job {
         Self { grace, ..self }
     }
 
-    /// Sets how late a tick's first attempt may start, in whole seconds. A later tick is skipped. By default there is no
-    /// limit.
+    /// Sets how long after its tick an attempt may start, in whole seconds. A later tick is skipped, and one that has
+    /// failed or was interrupted is not repeated. By default there is no limit.
     pub fn with_max_lateness(self, max_lateness: Duration) -> Self {
         Self { max_lateness, ..self }
     }
@@ -109,12 +112,35 @@ impl Job {
         self.schedule.next_after(now).filter(is_near).or(latest)
     }
 
-    /// Makes a loaded state this job's. A new or changed schedule has no ticks up to `origin`.
+    /// Warns if a one-shot process that runs `tick` seems to have been started for the next one.
+    pub(super) fn warn_if_out_of_step(&self, tick: Tick) {
+        /// No two time zones are closer.
+        const QUARTER_HOUR: u64 = 15 * 60;
+        let now = Tick::floor(self.clock.now());
+        let late = now.seconds_since(tick);
+        if let Some(next) = self.schedule.after(now)
+            && late >= QUARTER_HOUR
+            && late > 3 * next.seconds_since(now)
+        {
+            tracing::warn!(
+                %tick, %next, schedule = %self.schedule,
+                "the tick that is due is long past, and the next is near: if a crontab or a timer has started this \
+                 process, give both the same schedule and time zone (--time-zone)"
+            );
+        }
+    }
+
+    /// Makes a loaded state this job's. A new or changed schedule has no ticks of its own up to `origin`.
     pub(super) fn adopt(&self, loaded: Option<State>, origin: Tick) -> State {
         let mut state = loaded.unwrap_or_else(|| State::new(&self.schedule, origin));
         let schedule = self.schedule.to_string();
         if state.schedule != schedule {
-            tracing::info!(from = state.schedule, to = schedule, "the schedule has changed");
+            tracing::warn!(
+                from = state.schedule,
+                to = schedule,
+                "the schedule has changed: all hosts must have the same schedule and time zone, or the job runs at \
+                 the ticks of each"
+            );
             // A missed tick that both schedules name is not invented, and stays due.
             let old = state.schedule.parse::<Schedule>().ok();
             let missed = self.schedule.oldest_of_latest(1, state.handled, origin);
@@ -128,13 +154,27 @@ impl Job {
 
     /// The tick to start next, of those after `handled` and up to `until`.
     pub(super) fn due(&self, handled: Tick, until: Tick, now: Tick) -> Option<Tick> {
-        let too_late = now.minus(self.max_lateness.as_secs()).minus(1);
-        self.schedule.oldest_of_latest(self.catch_up, handled.max(too_late), until)
+        self.schedule.oldest_of_latest(self.catch_up, handled.max(self.too_late(now)), until)
     }
 
-    /// The outcome of a tick whose latest attempt has failed or was cut short: `Started` if it gets another.
-    pub(super) fn verdict(&self, last: LastTick, has_failed: bool) -> Outcome {
-        match self.is_at_most_once {
+    /// The latest instant whose tick may not be attempted at `now`.
+    fn too_late(&self, now: Tick) -> Tick {
+        now.minus(self.max_lateness.as_secs()).minus(1)
+    }
+
+    /// The wait after the failed attempt `last`. It grows with the tick's attempts, whichever processes have made them.
+    pub(super) fn pause_after(&self, last: LastTick) -> Duration {
+        let mut backoff = self.backoff.clone();
+        backoff.reset();
+        // After 64 doublings, every backoff is at its maximum.
+        let failures = last.attempts.saturating_sub(last.stopped).min(64);
+        (0..failures).fold(Duration::ZERO, |_, _| backoff.next_delay())
+    }
+
+    /// The outcome of a tick whose latest attempt has failed or was cut short: `Started` if it gets another, after
+    /// `pause`.
+    pub(super) fn verdict(&self, last: LastTick, has_failed: bool, pause: Duration) -> Outcome {
+        match self.is_at_most_once || last.tick <= self.too_late(Tick::floor(self.clock.now() + pause)) {
             true if has_failed => Outcome::Failed,
             true => Outcome::Interrupted,
             false if last.attempts.saturating_sub(last.stopped) >= self.attempts => Outcome::Failed,

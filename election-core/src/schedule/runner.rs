@@ -46,6 +46,16 @@ pub enum Once {
     Stopped,
 }
 
+/// What [`rewind`] has done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rewound {
+    /// The tick that it has taken back.
+    pub from: Tick,
+    /// The time after which the schedule goes on.
+    pub to: Tick,
+}
+
 impl Job {
     /// Campaigns, and runs `work` for each tick while this process leads, until `shutdown` completes. In a new election, the
     /// first tick is the next one.
@@ -110,6 +120,7 @@ impl Job {
                 self.schedule
             ))
         })?;
+        self.warn_if_out_of_step(tick);
         let runner = Runner::new(self, Some(tick), work);
         // The leader may never resign, so the checkpoint is read while this process waits.
         let done_elsewhere = async {
@@ -151,16 +162,17 @@ impl Job {
         report(election, None, None);
         Err(Error::new(Kind::Refused, Operation::Lead).with_election(election).with_message(format!(
             "the saved tick {tick} lies in the future (it is {} here), and no tick runs before it: correct the clock \
-             that is wrong, and if that was ahead, run `elect checkpoint --rewind {election}` or `schedule::rewind`",
+             that is wrong, and only if the clock that saved it was ahead, run `elect checkpoint --rewind {election}`",
             Tick::floor(now)
         )))
     }
 }
 
 /// Mends a saved tick that lies [in the future](State::tick_in_future): the schedule goes on from the time of `clock`, and
-/// the cursor is kept. Returns the tick that it has taken back, or `None` if none lies in the future.
+/// the cursor is kept. Returns `None` if no tick lies in the future.
 ///
-/// Correct the clocks first. **The ticks that ran early run again** when their time comes.
+/// Correct the clocks first. **The ticks that ran early run again** when their time comes. If it is `clock` that is
+/// behind, so do ticks that have finished on time.
 ///
 /// This campaigns, if there is something to mend. The job's processes can keep running: a leader that finds such a tick
 /// resigns.
@@ -176,7 +188,7 @@ pub async fn rewind(
     election: &str,
     candidate: Candidate,
     clock: &WallClock,
-) -> Result<Option<Tick>> {
+) -> Result<Option<Rewound>> {
     if read(coordinator, election).await?.and_then(|state| state.tick_in_future(clock.now())).is_none() {
         return Ok(None);
     }
@@ -188,7 +200,7 @@ pub async fn rewind(
         state.last = state.last.filter(|last| last.tick <= now);
         state.last_success = state.last_success.filter(|tick| *tick <= now);
         leadership.save_checkpoint(state.encode()?).await?;
-        Ok(Some(tick))
+        Ok(Some(Rewound { from: tick, to: now }))
     };
     coordinator.elector(election)?.lead(candidate, mend).await?
 }
@@ -256,10 +268,13 @@ where
         let lead = |leadership| async move {
             match self.lead(leadership).await {
                 // Resigning gives a process with a better clock its turn, or `rewind`.
-                Ok(state) if self.only.is_none() => return self.job.refuse_future(&state, election),
+                Ok(Some(state)) if self.only.is_none() => return self.job.refuse_future(&state, election),
+                Ok(Some(state)) => self.finish(Ok(state)),
+                // The fault may be this host's, so another gets its turn.
+                Ok(None) => {}
                 Err(error)
                     if error.is_retryable() || matches!(error.kind(), Kind::NotLeader | Kind::Closed) => {}
-                end => self.finish(end.map_err(|error| error.with_election(election))),
+                Err(error) => self.finish(Err(error.with_election(election))),
             }
             Ok(())
         };
@@ -268,17 +283,18 @@ where
     }
 
     /// Runs ticks until the leadership ends, which is an error, or until `only` is done or the saved tick lies in the future.
-    async fn lead(&self, leadership: LeadershipHandle) -> Result<State> {
+    /// Otherwise it returns `None` after a failed attempt.
+    async fn lead(&self, leadership: LeadershipHandle) -> Result<Option<State>> {
         let job = self.job;
         let store = &Arc::new(self.load(leadership).await?);
         let leadership = &store.leadership;
-        let mut backoff = job.backoff.clone();
+        let mut has_failed = false;
         loop {
             expect_progress(leadership, Duration::ZERO);
             let state = store.state();
             let time = job.clock.now();
             if state.tick_in_future(time).is_some() {
-                return Ok(state);
+                return Ok(Some(state));
             }
             let next = job.schedule.after(state.handled);
             let unfinished = state.unfinished();
@@ -288,24 +304,26 @@ where
                 state.last_success,
             );
             if self.only.is_some_and(|tick| state.is_done_with(tick)) {
-                return Ok(state);
+                return Ok(Some(state));
+            }
+            if has_failed {
+                return Ok(None);
             }
             leadership.check()?;
 
             let now = Tick::floor(time);
             let until = self.only.unwrap_or(now);
             if let Some(last) = unfinished {
-                match job.verdict(last, false) {
-                    Outcome::Started => self.attempt(store, last, &mut backoff).await?,
+                match job.verdict(last, false, Duration::ZERO) {
+                    Outcome::Started => has_failed = self.attempt(store, last).await?,
                     outcome => conclude(store, LastTick { outcome, ..last }).await?,
                 }
             } else if let Some(tick) = job.due(state.handled, until, now) {
                 if let Some(from) = next.filter(|next| *next < tick) {
                     tracing::warn!(%from, before = %tick, "skipping missed ticks");
                 }
-                backoff.reset();
                 let first = LastTick { tick, outcome: Outcome::Started, attempts: 0, stopped: 0 };
-                self.attempt(store, first, &mut backoff).await?;
+                has_failed = self.attempt(store, first).await?;
             } else if self.only.is_some() || next.is_some_and(|next| next <= now) {
                 tracing::warn!(%until, "skipping missed ticks, which are too late");
                 store.save(|state| state.handled = until).await?;
@@ -335,8 +353,8 @@ where
         Ok(store)
     }
 
-    /// Makes the attempt after `last`, and saves what has become of it.
-    async fn attempt(&self, store: &Arc<Store>, last: LastTick, backoff: &mut Backoff) -> Result<()> {
+    /// Makes the attempt after `last`, and saves what has become of it. Returns whether it has failed.
+    async fn attempt(&self, store: &Arc<Store>, last: LastTick) -> Result<bool> {
         let job = self.job;
         let leadership = &store.leadership;
         let mut last = LastTick { attempts: last.attempts.saturating_add(1), ..last };
@@ -363,21 +381,27 @@ where
         let is_complete = run.end();
         let failure = match (returned, run.check().err()) {
             (Ok(Ok(Ok(()))), stop) if is_complete || stop.is_none() => {
-                return conclude(store, LastTick { outcome: Outcome::Finished, ..last }).await;
+                return conclude(store, LastTick { outcome: Outcome::Finished, ..last })
+                    .await
+                    .map(|()| false);
             }
             (Ok(Err(_)), _) => "the work has panicked".to_owned(),
             (Ok(_), Some(Stop::Leadership(_))) => {
                 last.stopped += 1;
-                return conclude(store, LastTick { outcome: job.verdict(last, false), ..last }).await;
+                let outcome = job.verdict(last, false, Duration::ZERO);
+                return conclude(store, LastTick { outcome, ..last }).await.map(|()| false);
             }
             (Ok(Ok(Err(error))), None) => error,
             _ => Stop::TimedOut.to_string(),
         };
         tracing::warn!(tick = %last.tick, attempt = last.attempts, error = failure, "the attempt has failed");
-        match job.verdict(last, true) {
-            Outcome::Started => Ok(leadership.sleep(backoff.next_delay()).await?),
-            outcome => conclude(store, LastTick { outcome, ..last }).await,
+        let pause = job.pause_after(last);
+        match job.verdict(last, true, pause) {
+            // It waits as the leader, because a successor would start at once.
+            Outcome::Started => leadership.sleep(pause).await?,
+            outcome => conclude(store, LastTick { outcome, ..last }).await?,
         }
+        Ok(true)
     }
 }
 

@@ -61,9 +61,10 @@ pub enum Outcome {
     Started,
     /// An attempt has succeeded.
     Finished,
-    /// Its attempts are used up.
+    /// Its attempts are used up, or the next would be [too late](super::Job::with_max_lateness).
     Failed,
-    /// It was cut short, and is not repeated because the job runs at most once.
+    /// It was cut short, and is not repeated because the job runs at most once, or because it is
+    /// [too late](super::Job::with_max_lateness).
     Interrupted,
 }
 

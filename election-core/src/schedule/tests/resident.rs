@@ -36,8 +36,7 @@ async fn an_interrupted_tick_is_repeated_unless_the_job_runs_at_most_once() {
         [(false, vec![60, 60], Outcome::Finished, 2), (true, vec![60], Outcome::Interrupted, 1)]
     {
         let world = World::new();
-        // The limit is for the first attempt.
-        let job = world.job(MINUTELY).with_max_lateness(secs(1));
+        let job = world.job(MINUTELY).with_max_lateness(secs(15));
         let job = if is_at_most_once { job.at_most_once() } else { job };
         let first = world.start(job.clone(), take_20s);
         world.until(65).await;
@@ -46,6 +45,36 @@ async fn an_interrupted_tick_is_repeated_unless_the_job_runs_at_most_once() {
         first.crash();
         world.until(110).await;
         assert_eq!((world.ticks(), world.last().await), (ticks, (at(60), outcome, attempts)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_repeat_starts_after_the_maximum_lateness() {
+    let world = World::new();
+    let job = world.job(MINUTELY).with_max_lateness(secs(10)).with_backoff(Backoff::new(secs(30), secs(30)));
+    let first = world.start(job.clone(), take_20s);
+    world.until(65).await;
+    first.crash();
+    world.until(90).await;
+    let _second = world.start(job, async |_| Err("no"));
+    world.until(110).await;
+    assert_eq!(world.last().await, (at(60), Outcome::Interrupted, 1));
+    world.until(170).await;
+    assert_eq!((world.ticks(), world.last().await), (vec![60, 120], (at(120), Outcome::Failed, 1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_failure_a_waiting_host_makes_the_next_attempt_or_runs_the_next_tick() {
+    for (attempts, times) in [(3, [60..=60, 64..=68, 120..=120]), (1, [60..=60, 120..=120, 180..=180])] {
+        let world = World::new();
+        let job = world.job(MINUTELY).with_attempts(attempts).with_backoff(Backoff::new(secs(8), secs(8)));
+        let _broken = world.start(job.clone(), async |_| Err("not found"));
+        world.until(1).await;
+        let _healthy = world.start(job, succeed);
+        world.until(180).await;
+        let started = world.times();
+        assert!(times.iter().zip(&started).all(|(range, time)| range.contains(time)), "{started:?}");
+        assert_eq!(world.last().await, (at(180), Outcome::Finished, 1));
     }
 }
 
@@ -348,7 +377,8 @@ async fn a_tick_in_the_future_is_reported_and_can_be_rewound_while_the_hosts_run
     let error = world.start_once(world.job(MINUTELY), succeed).exit().await.unwrap_err();
     assert!(error.to_string().contains("elect checkpoint --rewind job"), "{error}");
 
-    assert_eq!(rewind(&*admin, ELECTION, candidate(), &world.clock()).await.unwrap(), Some(at(86_400)));
+    let rewound = rewind(&*admin, ELECTION, candidate(), &world.clock()).await.unwrap();
+    assert_eq!(rewound, Some(Rewound { from: at(86_400), to: at(100) }));
     world.until(180).await;
     assert_eq!((world.ticks(), world.state().await.cursor), (vec![86_400, 120, 180], "kept".into()));
 }
