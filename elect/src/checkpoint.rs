@@ -11,7 +11,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use clap::{ArgGroup, Args};
 use election::{
     Candidate, Coordinator, ElectionName, MAX_CHECKPOINT_BYTES,
-    schedule::{self, WallClock},
+    schedule::{self, MAX_CURSOR_BYTES, Rewound, WallClock},
 };
 use serde_json::json;
 
@@ -42,6 +42,8 @@ pub(crate) struct Checkpoint {
     #[arg(long, requires = "election")]
     remove: bool,
     /// Takes back a tick that a wrong clock has saved in the future, so that the schedule goes on from now
+    ///
+    /// Check this machine's clock first: if that is behind, ticks that have finished run again.
     #[arg(long, requires = "election")]
     rewind: bool,
 }
@@ -65,6 +67,14 @@ impl Checkpoint {
     }
 
     async fn administer(&self, coordinator: &dyn Coordinator, election: &str, global: &Global) -> Result<()> {
+        if (self.remove || self.rewind)
+            && coordinator.checkpoint(election).await.is_ok_and(|checkpoint| checkpoint.token.is_none())
+        {
+            tracing::warn!(
+                election,
+                "the election has no checkpoint: check its name, which `elect status` lists"
+            );
+        }
         if self.remove {
             return Ok(coordinator.remove_checkpoint(election).await?);
         }
@@ -72,12 +82,15 @@ impl Checkpoint {
             return print(coordinator.checkpoint(election).await?.into(), global);
         }
         let candidate = Candidate::new("elect-rewind")?;
-        let tick = schedule::rewind(coordinator, election, candidate, &WallClock::system()).await?;
-        output::print(&match tick {
+        let rewound = schedule::rewind(coordinator, election, candidate, &WallClock::system()).await?;
+        output::print(&match rewound {
             _ if global.json => {
-                json!({ "election": election, "rewound": tick.map(|tick| tick.to_string()) }).to_string()
+                let (from, to) = rewound.map(|rewound| (rewound.from, rewound.to)).unzip();
+                json!({ "election": election, "rewound": from, "to": to }).to_string()
             }
-            Some(tick) => format!("{election}: took back the tick {tick}; the schedule goes on from now"),
+            Some(Rewound { from, to, .. }) => format!(
+                "{election}: took back the tick {from}; the schedule goes on from {to}, by this machine's clock"
+            ),
             None => format!("{election}: no tick lies in the future"),
         })
     }
@@ -109,8 +122,8 @@ fn value_of(argument: OsString) -> Result<Vec<u8>> {
     }
     ensure!(
         value.len() <= MAX_CHECKPOINT_BYTES,
-        "the value of --save exceeds the limit of {MAX_CHECKPOINT_BYTES} bytes, and the checkpoint is unchanged: store \
-         the data elsewhere and save its address"
+        "the value of --save exceeds the limit of {MAX_CHECKPOINT_BYTES} bytes ({MAX_CURSOR_BYTES} under `elect cron`), \
+         and the checkpoint is unchanged: store the data elsewhere and save its address"
     );
     Ok(value)
 }

@@ -46,7 +46,7 @@ pub(crate) struct Cron {
     /// Never starts a tick twice: an interrupted one is skipped, and a failed one is not tried again
     #[arg(long)]
     at_most_once: bool,
-    /// How often a tick is started before it has failed [default: 3]
+    /// How often a tick is started before it has failed. After a failure, a waiting machine takes over [default: 3]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..), conflicts_with = "at_most_once")]
     attempts: Option<u32>,
     /// After this long COMMAND gets SIGTERM, and the attempt has failed
@@ -55,7 +55,7 @@ pub(crate) struct Cron {
     /// How many missed ticks are made up: the latest ones, oldest first [default: 1]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     catch_up: Option<u32>,
-    /// Skips a tick that is later than this [default: no limit]
+    /// Starts no attempt later than this after its tick, not even a repeat [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = positive)]
     max_lateness: Option<Duration>,
     /// How far the machines' clocks may differ [default: 10s]

@@ -83,14 +83,19 @@ fn queues(reports: &[Report<'_>]) -> Vec<String> {
 fn schedules(reports: &[Report<'_>]) -> Vec<String> {
     let mut rows = vec![["ELECTION", "LAST TICK", "OUTCOME", "NEXT TICK", "SCHEDULE"].map(str::to_owned)];
     let mut problems = Vec::new();
-    for Report { election, ticks, .. } in reports {
+    for Report { election, queue, ticks } in reports {
         let Some(Ticks { schedule, last, next, overdue, problem, .. }) = ticks else { continue };
         let (tick, outcome) = match last {
             None => ("-", "-".to_owned()),
             Some(last) if last.attempts <= 1 => (&*last.tick, last.outcome.clone()),
             Some(last) => (&*last.tick, format!("{} (attempt {})", last.outcome, last.attempts)),
         };
-        let next = format!("{}{}", next.as_deref().unwrap_or("-"), if *overdue { " (overdue)" } else { "" });
+        let next = match last {
+            Some(last) if last.outcome == "started" && queue.state.leader().is_none() => {
+                format!("{tick} (unfinished)")
+            }
+            _ => format!("{}{}", next.as_deref().unwrap_or("-"), if *overdue { " (overdue)" } else { "" }),
+        };
         rows.push([election, tick, &outcome, &next, schedule].map(output::printable));
         problems.extend(problem.iter().map(|problem| format!("{election}: {problem}")));
     }

@@ -61,8 +61,10 @@ impl Ticks {
             overdue: next.is_some_and(|tick| tick.time() + OVERDUE < now),
             problem: state.tick_in_future(now).map(|tick| {
                 format!(
-                    "the saved tick {tick} lies in the future, and none runs until then: correct the clocks, and run \
-                     `elect checkpoint --rewind {election}`"
+                    "the saved tick {tick} lies in the future (it is {} here), and none runs until then: correct the \
+                     clock that is wrong, and only if the clock that saved it was ahead, run \
+                     `elect checkpoint --rewind {election}`",
+                    humantime::format_rfc3339_seconds(now)
                 )
             }),
             schedule: state.schedule,

@@ -1,6 +1,12 @@
 //! `elect cron`. The scheduler's own rules are tested in the library.
 
-use std::{convert::Infallible, fs, future::pending, process::Command, time::Duration};
+use std::{
+    convert::Infallible,
+    fs,
+    future::pending,
+    process::Command,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use anyhow::{Context, Result};
 use election::{
@@ -123,6 +129,8 @@ async fn sighup_and_sigquit_interrupt_only_a_job_that_dies_of_them() -> Result<(
     dies.prints("started").await?;
     dies.signal(Signal::HUP)?;
     assert_eq!(dies.ended().await?.signal, Some(Signal::HUP.as_raw()));
+    let status = finish(&site.elect(&["status", &site.election("e")])).await?;
+    assert!(status.stdout.contains("-02-29T00:00:00Z (unfinished)"), "{status:?}");
 
     let survives = start(&format!(r#"for s in HUP QUIT; do trap "echo got $s" $s; done; {UNTIL_GO}"#))?;
     survives.prints("started").await?;
@@ -207,10 +215,29 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     let host = Running::start(&cron(&site, &[], "* * * * * *", "echo ran"))?;
     host.logs("--rewind").await?;
     let status = finish(&site.elect(&["status", &election])).await?;
+    assert!(status.stdout.contains("Z here)") && status.stdout.contains("only if the clock"), "{status:?}");
     let remedy = status.stdout.split('`').nth(1).with_context(|| format!("{status:?}"))?;
     let mended = finish(&site.elect(&remedy.split(' ').skip(1).collect::<Vec<_>>())).await?;
     assert!(mended.code == Some(0) && mended.stdout.contains("took back"), "{mended:?}");
+    assert!(mended.stdout.contains("goes on from 2"), "{mended:?}");
     host.prints("ran").await?;
+
+    let mistyped = finish(&site.elect(&["checkpoint", "--rewind", &site.election("f")])).await?;
+    assert!(mistyped.code == Some(0) && mistyped.stderr.contains("has no checkpoint"), "{mistyped:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_forgotten_time_zone_is_warned_of() -> Result<()> {
+    let site = Site::any().await?;
+    // Its next tick is one to two hours away.
+    let hour = WallClock::system().now().duration_since(UNIX_EPOCH)?.as_secs() / 3600;
+    let daily = format!("0 {} * * *", (hour + 2) % 24);
+    finish(&cron(&site, &["--once", "--time-zone", "Asia/Tokyo"], RARELY, "true")).await?;
+    let ended = finish(&cron(&site, &["--once"], &daily, "true")).await?;
+    for says in ["all hosts must", "CRON_TZ=Asia/Tokyo", &daily, "--time-zone"] {
+        assert!(ended.stderr.contains(says), "{says}: {ended:?}");
+    }
     Ok(())
 }
 
@@ -221,6 +248,7 @@ async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
         (&[][..], "61 * * * *", "61"),
         (&[], "0 0 30 2 *", "never"),
         (&["--time-zone", "Mars/Olympus"], RARELY, "Mars/Olympus"),
+        (&["--time-zone", "Asia/Tokyo"], "@every 1h", "has no time zone"),
         (&["--at-most-once", "--attempts", "2"], RARELY, "cannot be used with"),
         (&["--once", "--linger", "1s"], RARELY, "--linger"),
     ] {
