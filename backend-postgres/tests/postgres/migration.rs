@@ -139,7 +139,7 @@ async fn what_an_administrator_adds_belongs_to_the_owner_of_the_schema() -> Resu
     postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 16, open_epoch = 17").await?;
     postgres.sql(0, &Config::default().migration()?).await?;
     app.batch_execute(&Config::default().migration()?).await?;
-    let coordinator = connect_to(&url).await?;
+    let coordinator = connect_to(&format!("{url}?ttl=2s")).await?;
     let leader = lead(&coordinator, "e").await?;
     ensure!(!leader.load_checkpoint().await?.may_be_stale);
     Ok(leader.save_checkpoint("1").await?)
