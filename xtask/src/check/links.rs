@@ -42,7 +42,8 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn is_test(word: &str) -> bool {
-    word.split('_').count() >= WORDS_OF_A_TEST && !word.contains(char::is_uppercase)
+    let is_metric = word.starts_with("election_");
+    word.split('_').count() >= WORDS_OF_A_TEST && !word.contains(char::is_uppercase) && !is_metric
 }
 
 /// Links to the web are not checked.
