@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-#[cfg(any(feature = "zk", feature = "raft", feature = "postgres"))]
+#[cfg(any(feature = "raft", feature = "postgres"))]
 use anyhow::Context;
 use anyhow::{Result, bail};
 use async_trait::async_trait;
