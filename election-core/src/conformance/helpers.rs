@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::fixture::{Fixture, Process};
+use crate::backend::Retry;
 use crate::{
     Candidate, ElectionName, Elector, Error, Leadership, LeadershipHandle, Loss, Result, clock::Instant,
 };
@@ -81,15 +82,9 @@ pub(super) async fn retrying<T, F: Future<Output = Result<T>>>(
     what: &str,
     request: impl Fn() -> F,
 ) -> Result<T> {
-    let answered = async {
-        loop {
-            match request().await {
-                Err(error) if error.is_retryable() => sleep(Duration::from_millis(10)).await,
-                answer => return answer,
-            }
-        }
-    };
-    within(HANG_TIMEOUT, what, answered).await
+    let pause = Duration::from_millis(10);
+    let retry = Retry::forever().with_backoff(pause, pause).retry_if(Error::is_retryable);
+    within(HANG_TIMEOUT, what, retry.run(request)).await
 }
 
 /// Waits until the service holds `count` records for the election.
