@@ -25,7 +25,7 @@ use crate::pod_label::LeaderLabel;
 use crate::session::Session;
 use crate::session_leases::MAX_QUEUED_VALUE_BYTES;
 use crate::watch::Watched;
-use crate::{requests, session_leases, waiters};
+use crate::{mailbox, session_leases, waiters};
 
 /// One candidacy of this process.
 pub struct Contender {
@@ -191,7 +191,7 @@ impl Contender {
         let record = session.record(candidate);
         let mailbox = Mailbox::default();
         let mut duties = JoinSet::new();
-        duties.spawn(requests::receive(election.clone(), record.clone(), mailbox.clone()));
+        duties.spawn(mailbox::receive(election.clone(), record.clone(), mailbox.clone()));
         Self {
             backend: backend.clone(),
             session: session.clone(),

@@ -18,7 +18,7 @@ use crate::pod_label::LeaderLabel;
 use crate::rights::Rights;
 use crate::session::{self, Session};
 use crate::watch::Elections;
-use crate::{checkpoint, observe, requests};
+use crate::{checkpoint, mailbox, observe};
 
 /// How many requests other than renewals are in flight at most.
 const IN_FLIGHT: usize = 16;
@@ -113,7 +113,7 @@ impl Backend for Kubernetes {
     }
 
     async fn send(&self, _: &Sessions<Self>, name: &ElectionName, to: &str, request: &str) -> Result<()> {
-        requests::send(self, name, to, request).await
+        mailbox::send(self, name, to, request).await
     }
 
     async fn end_session(config: Config, handle: &str) -> Result<()> {

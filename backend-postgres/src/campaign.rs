@@ -15,7 +15,7 @@ use crate::database::{Row, bytea};
 use crate::error::invalid;
 use crate::session_row::{Format, MIGRATE, Session};
 use crate::watches::{Status, Subject, WatchGuard};
-use crate::{checkpoint, requests};
+use crate::{checkpoint, mailbox};
 
 /// A candidate's row.
 pub struct Record {
@@ -124,7 +124,7 @@ impl CandidateRecord for Record {
     }
 
     fn key(&self) -> String {
-        requests::key(self.session.id, self.serial)
+        mailbox::key(self.session.id, self.serial)
     }
 
     fn mailbox(&self) -> &Mailbox {

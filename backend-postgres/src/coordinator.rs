@@ -14,7 +14,7 @@ use crate::campaign::Record;
 use crate::config::Config;
 use crate::database::Database;
 use crate::session_row::Session;
-use crate::{checkpoint, observe, requests, session};
+use crate::{checkpoint, mailbox, observe, session};
 
 /// The coordinator on PostgreSQL: `PostgresCoordinator::connect(config)`.
 ///
@@ -96,7 +96,7 @@ impl Backend for Postgres {
         to: &str,
         request: &str,
     ) -> Result<()> {
-        requests::send(&*sessions.current(Operation::Transfer).await?, election, to, request).await
+        mailbox::send(&*sessions.current(Operation::Transfer).await?, election, to, request).await
     }
 
     async fn end_session(mut config: Config, handle: &str) -> Result<()> {

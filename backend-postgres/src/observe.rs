@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::backend::Postgres;
 use crate::database::Row;
-use crate::requests;
+use crate::mailbox;
 use crate::session_row::{Format, Session};
 use crate::watches::{Place, Status, Subject, WatchGuard};
 
@@ -76,7 +76,7 @@ fn candidate(row: &Row) -> Result<CandidateStatus> {
     let status = CandidateStatus::new(row.get::<String>(3)?, row.bytes(4)?, token);
     // Only `list_queues` returns that column.
     Ok(match row.get::<String>(9) {
-        Ok(attributes) => status.with_key(requests::key(row.get(7)?, row.get(8)?), &attributes),
+        Ok(attributes) => status.with_key(mailbox::key(row.get(7)?, row.get(8)?), &attributes),
         Err(_) => status,
     })
 }

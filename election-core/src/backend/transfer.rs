@@ -127,7 +127,7 @@ fn check_yielding(queue: &[CandidateStatus], place: usize, is_asked: bool) -> Re
     }
 }
 
-/// Who is to lead after a transfer.
+/// The successor that a transfer aims at.
 #[derive(Clone, Copy)]
 enum Goal<'a> {
     Target(&'a CandidateStatus),
