@@ -12,8 +12,7 @@ use election_core::{
 use tokio::sync::watch;
 
 use crate::database::{Row, bytea};
-use crate::error::invalid;
-use crate::session_row::{Format, MIGRATE, Session};
+use crate::session_row::Session;
 use crate::watches::{Status, Subject, WatchGuard};
 use crate::{checkpoint, mailbox};
 
@@ -40,13 +39,6 @@ impl Record {
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Self> {
-        if session.format < Format::V3 && !candidate.attributes().is_empty() {
-            return Err(invalid(format!(
-                "transfers, priorities and shards need format 3 of the schema, and this process has format {}: {MIGRATE}; grant this \
-                 role EXECUTE ON ALL ROUTINES again, if it needed that before; and restart this process",
-                session.format as u8
-            )));
-        }
         // Connect first: a join that cannot be sent needs no withdrawal, whose tombstone would stay as long as the session.
         session.database.connect(Operation::Campaign).await?;
         let serial = session.next_serial();
@@ -65,12 +57,8 @@ impl Record {
 
     async fn insert(&self) -> Result<Joined<(FencingToken, watch::Receiver<Status>)>> {
         let Self { session, election, candidate, serial, .. } = self;
-        let arguments = format!("{serial}, '{election}', '{}', {}", candidate.id(), bytea(candidate.value()));
-        let arguments = if session.format >= Format::V3 {
-            format!("{arguments}, '{}'", candidate.attributes())
-        } else {
-            arguments
-        };
+        let (id, value, attributes) = (candidate.id(), bytea(candidate.value()), candidate.attributes());
+        let arguments = format!("{serial}, '{election}', '{id}', {value}, '{attributes}'");
         let highest = session.known.token.load(Ordering::SeqCst);
         let joined = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
         self.join_pending.store(false, Ordering::SeqCst);

@@ -2,15 +2,12 @@
 //!
 //! A save holds the fence's lock on the leader's row, and the next leader is elected only once that row is deleted. So
 //! every save of a leadership has ended before its successor can load, and a load needs no lock.
-//!
-//! These requests do not depend on the session's format: they succeed as soon as the schema is migrated.
 
 use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
 
 use crate::database::{Row, bytea};
-use crate::error::{DENIED, NO_FUNCTION, has_code};
 use crate::observe;
-use crate::session_row::{Format, Session};
+use crate::session_row::Session;
 
 const OPERATION: Operation = Operation::Checkpoint;
 
@@ -37,19 +34,12 @@ pub(crate) async fn save(
 }
 
 pub(crate) async fn read(session: &Session, election: &ElectionName) -> Result<Checkpoint> {
-    let rows = session.call_limited(OPERATION, "read_checkpoint", &format!("'{election}'")).await;
-    none_before_migration(session, rows.and_then(parse))
+    let rows = session.call_limited(OPERATION, "read_checkpoint", &format!("'{election}'")).await?;
+    parse(rows)
 }
 
 pub(crate) async fn names(session: &Session) -> Result<Vec<ElectionName>> {
-    let rows = match session.call_limited(OPERATION, "list_checkpoints", "").await {
-        // A role with the grants of format 2 can still list the elections that have a leader.
-        Err(error) if has_code(&error, &[DENIED]) => {
-            tracing::warn!(%error, "elections that have a checkpoint but no leader are not listed");
-            Vec::new()
-        }
-        rows => none_before_migration(session, rows)?,
-    };
+    let rows = session.call_limited(OPERATION, "list_checkpoints", "").await?;
     Ok(rows.iter().filter_map(|row| ElectionName::new(row.get::<String>(0).ok()?).ok()).collect())
 }
 
@@ -66,12 +56,4 @@ fn parse(rows: Vec<Row>) -> Result<Checkpoint> {
         None => Checkpoint::default(),
     };
     Ok(checkpoint.stale_if(row.flag(2)?))
-}
-
-/// A schema of an earlier format has no checkpoints. Only a leader, which is about to save one, gets an error for that.
-fn none_before_migration<T: Default>(session: &Session, read: Result<T>) -> Result<T> {
-    match read {
-        Err(error) if session.format < Format::V3 && has_code(&error, &[NO_FUNCTION]) => Ok(T::default()),
-        read => read,
-    }
 }

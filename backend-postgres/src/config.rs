@@ -102,7 +102,7 @@ pub struct Config {
     pub connection: tokio_postgres::Config,
     /// The schema of the tables and functions: up to 63 of `a-z`, `0-9` and `_`. Give them a schema of their own.
     pub schema: String,
-    /// Whether to apply the [`migration`](Self::migration) at startup if the schema is missing, empty or of format 1.
+    /// Whether to apply the [`migration`](Self::migration) at startup if the schema is missing or empty.
     pub create: bool,
     /// The longest TTL that the schema accepts from any process, and how long no leader is elected after a failover.
     /// It is stored when the schema is created: to change it later, see [the schema](crate#the-schema).
@@ -243,7 +243,7 @@ impl Config {
         Ok(())
     }
 
-    /// Returns the SQL that creates or migrates the tables and functions, for your own migration tool.
+    /// Returns the SQL that creates the tables and functions, for your own migration tool.
     ///
     /// ```
     /// let config: election_postgres::Config = "postgres://?schema=leaders".parse()?;

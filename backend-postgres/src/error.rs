@@ -13,15 +13,13 @@ pub(crate) const EARLIER_EPOCH: &str = "EL002";
 const NOT_LEADER: &str = "EL003";
 pub(crate) const REJECTED_SETTING: &str = "EL004";
 const FOREIGN_TRANSACTION: &str = "EL005";
-const TABLES_IN_USE: &str = "EL006";
 const NOT_OWNER: &str = "EL007";
 const SUPERSEDED: &str = "EL008";
 
-pub(crate) const DENIED: &str = "42501";
-pub(crate) const NO_FUNCTION: &str = "42883";
+const DENIED: &str = "42501";
 
 /// The SQLSTATEs for a missing schema, function or table, and for a `cluster` without its row.
-pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", NO_FUNCTION, "42P01", "P0002"];
+pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", "42883", "42P01", "P0002"];
 
 /// An error of a client library or of a [`Pool`](crate::Pool).
 pub type ClientError = Box<dyn StdError + Send + Sync>;
@@ -127,20 +125,18 @@ fn classify(code: &str) -> (Kind, &'static str) {
         }
         (NOT_LEADER, _) => (Kind::NotLeader, "roll back, stop the work, and campaign again"),
         (SUPERSEDED, _) => (Kind::Refused, "a later save has committed: roll back, and go on from that one"),
-        (REJECTED_SETTING, _) => {
-            (Kind::InvalidConfig, "use the version of the library that migrated the schema")
-        }
-        (TABLES_IN_USE, _) => {
-            (Kind::InvalidConfig, "try again when no fenced transaction and no dump is running")
-        }
+        (REJECTED_SETTING, _) => (
+            Kind::InvalidConfig,
+            "use the version of the library that created the schema; or stop all processes and give them a new schema, \
+             where tokens start again and there are no checkpoints",
+        ),
         // Retryable: the pool's next connection may be clean.
         (FOREIGN_TRANSACTION, _) => {
             (Kind::Unavailable, "the pool must not return a connection that is in a transaction")
         }
         _ if NO_SCHEMA.contains(&code) => (
             Kind::InvalidConfig,
-            "unless a restore is under way, start a process with create=yes in its URL, or apply Config::migration; \
-             only its owner can migrate a schema of an earlier format",
+            "unless a restore is under way, start a process with create=yes in its URL, or apply Config::migration",
         ),
         // A table or function of the same name exists, or lacks a column.
         ("42P07" | "42723" | "42703", _) => (
@@ -152,7 +148,7 @@ fn classify(code: &str) -> (Kind, &'static str) {
         (NOT_OWNER, _) => (Kind::PermissionDenied, "start a process with create=yes as that role"),
         (DENIED, _) => (
             Kind::PermissionDenied,
-            "check the role's grants: it needs USAGE on the schema and its sequences and, again after each migration, \
+            "check the role's grants: it needs USAGE on the schema and its sequences, and \
              SELECT, INSERT, UPDATE, DELETE ON ALL TABLES and EXECUTE ON ALL ROUTINES in it",
         ),
         (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
@@ -176,7 +172,7 @@ mod tests {
             (Kind::SessionLost, &["EL001"][..]),
             (Kind::NotLeader, &["EL003"]),
             (Kind::Refused, &["EL008"]),
-            (Kind::InvalidConfig, &["EL004", "EL006", "3F000", "42883", "42P01", "P0002", "3D000"]),
+            (Kind::InvalidConfig, &["EL004", "3F000", "42883", "42P01", "P0002", "3D000"]),
             (Kind::InvalidConfig, &["42P07", "42723", "42703", "0A000"]),
             (Kind::Unavailable, &["53100", "54000"]),
             (Kind::PermissionDenied, &["EL007", "42501", "28P01", "28000"]),

@@ -52,16 +52,7 @@
 //! The last one matters where `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one is a procedure.
 //! A role to which row-level security applies in these tables is refused.
 //!
-//! The same SQL migrates a schema of format 1 or 2 to format 3, while processes of any version run; `create=yes` does so if
-//! the role owns the schema. It grants nothing, so **repeat the grants after a migration**. Until then a role with the
-//! grants of format 2 still campaigns and observes, but gets an error for the checkpoint. It is harmless if an earlier
-//! version applies its own migration again. A schema of a format above 3 is refused.
-//!
-//! On a schema of an earlier format, or without the right to execute the new routines, a process logs a warning and works as
-//! earlier versions did. Loading or saving a checkpoint, a transfer and a campaign with a priority then fail with
-//! an error that names the remedy. Checkpoints work once the schema is migrated and the rights are granted; until then,
-//! a list of all elections has only those with a leader. Priorities and
-//! requests to yield work from the process's next session on, so restart it.
+//! The schema has format 3. A process and the SQL both refuse a schema of another format, and leave it unchanged.
 //!
 //! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. To raise that limit to
 //! 50 s, at any time: `UPDATE election.cluster SET max_ttl_ms = 50000`. Let the change reach the standbys before you use it.
@@ -71,8 +62,7 @@
 //! A promotion starts a new epoch. It ends all sessions, and no leader is elected for [`Config::max_ttl`]. Meanwhile
 //! observers report `Disconnected`, because the old leader may still be valid. Tokens of the
 //! new epoch are higher than all before, even if commits were lost. A save may have been lost too, so each checkpoint, even an
-//! absent one, [may be stale](election_core::Checkpoint::may_be_stale) until it is saved in the new epoch. Only a failover or
-//! a restore that undoes the migration to format 3 loses checkpoints without that sign.
+//! absent one, [may be stale](election_core::Checkpoint::may_be_stale) until it is saved in the new epoch.
 //!
 //! **There is at most one leader only if the old primary acknowledges no commit after the promotion.** Either stop it
 //! first, or use synchronous replication in which it needs the promoted standby for every commit. `ANY 1 (b, c)` does

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use crate::backend::Postgres;
 use crate::database::Row;
 use crate::mailbox;
-use crate::session_row::{Format, Session};
+use crate::session_row::Session;
 use crate::watches::{Place, Status, Subject, WatchGuard};
 
 /// What to read.
@@ -23,7 +23,7 @@ enum Scope {
     Leader,
     /// All rows of an election.
     Queue,
-    /// The first rows of all elections with a prefix. Before format 3, of one election.
+    /// The first rows of all elections with a prefix.
     Leaders,
 }
 
@@ -34,12 +34,9 @@ enum Scope {
 /// dead process would hold up the news of all other elections, and the polls end it in any case.
 async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -> Result<Vec<Row>> {
     let gives_up_at = Instant::now() + patience;
-    let list = if session.format >= Format::V2 { "list_checked" } else { "list" };
     let (function, arguments) = match scope {
-        Scope::Leader => (list, format!("'{name}', 1")),
-        Scope::Queue if session.format < Format::V3 => (list, format!("'{name}', NULL")),
+        Scope::Leader => ("list", format!("'{name}', 1")),
         Scope::Queue => ("list_queues", format!("'{name}', '{name}', false")),
-        Scope::Leaders if session.format < Format::V3 => ("list", format!("'{name}', 1")),
         // The tilde sorts after all characters of a name.
         Scope::Leaders => ("list_queues", format!("'{name}', '{name}~', true")),
     };
@@ -91,31 +88,13 @@ pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<V
 
 pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
     let mut leaders = BTreeMap::new();
-    let names =
-        if session.format < Format::V3 { elections(session, prefix).await? } else { vec![prefix.to_owned()] };
-    for name in &names {
-        for row in read(session, name, Scope::Leaders, session.database.config.session.timeout).await? {
-            // Only `list_queues` returns that column.
-            if let Ok(election) = ElectionName::new(row.get(6).unwrap_or_else(|_| name.clone())) {
-                let token = FencingToken::new(row.get(0)?);
-                leaders.insert(election, Leader::new(row.get::<String>(3)?, row.bytes(4)?, token));
-            }
+    for row in read(session, prefix, Scope::Leaders, session.database.config.session.timeout).await? {
+        if let Ok(election) = ElectionName::new(row.get::<String>(6)?) {
+            let token = FencingToken::new(row.get(0)?);
+            leaders.insert(election, Leader::new(row.get::<String>(3)?, row.bytes(4)?, token));
         }
     }
     Ok(leaders)
-}
-
-/// Reads the valid names of the elections that have candidates, for which formats 1 and 2 have no routine.
-async fn elections(session: &Session, prefix: &str) -> Result<Vec<String>> {
-    let schema = &session.database.schema;
-    let sql =
-        format!("SELECT DISTINCT election FROM {schema}.candidates WHERE starts_with(election, '{prefix}')");
-    let rows = session.database.run(Operation::Observe, &sql).await?;
-    Ok(rows
-        .iter()
-        .filter_map(|row| row.get::<String>(0).ok())
-        .filter(|name| ElectionName::new(name).is_ok())
-        .collect())
 }
 
 /// Waits until the first row of the queue is of a session that has renewed or joined since the call, or there is none.
@@ -203,10 +182,6 @@ pub(crate) async fn watch_queue(
                 if *polls.borrow() == Status::Unreachable {
                     let why = "the queue cannot be polled: the log says why";
                     return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
-                }
-                // The polls of an earlier format show only the first row.
-                if session.format < Format::V3 {
-                    changed.notify_one();
                 }
             }
         }

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::database::{Row, literal};
 use crate::error::{NO_SCHEMA, has_code};
-use crate::session_row::{Format, Session};
+use crate::session_row::Session;
 use crate::watches::{Key, Place, Status};
 
 /// How many neighbours a session times. So many dead sessions in a row expire together, not one TTL after another.
@@ -31,7 +31,7 @@ pub(crate) async fn run(session: &Session) {
     let mut notifications = session.database.notifications.subscribe();
     let mut poller = Poller {
         session,
-        subscribed: (session.format >= Format::V2).then(BTreeSet::new),
+        subscribed: Some(BTreeSet::new()),
         next: Instant::now(),
         retry: Backoff::new(interval / 64, interval),
     };
@@ -97,14 +97,10 @@ impl Poller<'_> {
         let elections: Vec<_> = watches.iter().map(|((election, _), _)| format!("\"{election}\"")).collect();
         let tokens: Vec<_> = watches.iter().map(|(_, token)| literal(*token)).collect();
         let neighbours = if all { NEIGHBOURS } else { 0 };
-        let arguments = format!("'{{{}}}', '{{{}}}', {neighbours}", elections.join(","), tokens.join(","));
         let queues = session.watches.queues(&watches);
-        let arguments = if session.format >= Format::V3 {
-            let names: Vec<_> = queues.iter().map(|election| format!("\"{election}\"")).collect();
-            format!("{arguments}, '{{{}}}'", names.join(","))
-        } else {
-            arguments
-        };
+        let names: Vec<_> = queues.iter().map(|election| format!("\"{election}\"")).collect();
+        let (elections, tokens, names) = (elections.join(","), tokens.join(","), names.join(","));
+        let arguments = format!("'{{{elections}}}', '{{{tokens}}}', {neighbours}, '{{{names}}}'");
         let rows = session.call_saving_timers(Operation::Observe, "poll", &arguments).await?;
         // Not when the request was sent: it may show a renewal that was sent after that.
         let received = Instant::now();
@@ -143,9 +139,7 @@ impl Poller<'_> {
                 format!("the leader of {election} has a row ahead of its own, or its epoch is closed");
             return Err(session.end_epoch(Operation::Observe, &evidence).await);
         }
-        if session.format >= Format::V3 {
-            self.publish(&rows, &queues)?;
-        }
+        self.publish(&rows, &queues)?;
         self.expire(dead, all).await
     }
 

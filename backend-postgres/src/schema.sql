@@ -1,14 +1,24 @@
 -- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 3.
--- Run this in one transaction. It creates the schema, or migrates one of format 1 or 2, also while processes of any
--- format use it, and can be run again. The database's clock never decides who leads.
--- The script of format 2 may be run after this one, and puts its own routines back: format 3 needs no change in them.
--- A routine of an earlier format never uses a routine or table of a later one, to which its caller may have no right.
+-- Run this in one transaction. It creates the schema. If it is run again, it restores the routines and keeps the data.
+-- The database's clock never decides who leads.
 
--- The tables of format 1.
-DO $$ BEGIN
+DO $$
+DECLARE
+    _format int;
+BEGIN
     -- CREATE SCHEMA IF NOT EXISTS would need the right to create schemas even if this one exists.
     IF to_regnamespace('@schema@') IS NULL THEN CREATE SCHEMA @schema@; END IF;
-    IF to_regclass('@schema@.cluster') IS NOT NULL THEN RETURN; END IF;
+    IF to_regclass('@schema@.cluster') IS NOT NULL THEN
+        IF NOT (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass('@schema@.cluster')) THEN
+            RAISE 'only the owner of the tables of the schema @schema@ can repair it' USING ERRCODE = 'EL007';
+        END IF;
+        SELECT c.format INTO _format FROM @schema@.cluster c;
+        IF _format <> 3 THEN
+            RAISE 'the schema has format %, and this script needs format 3', _format
+            USING ERRCODE = 'EL004', HINT = 'Use the version of the library that created the schema.';
+        END IF;
+        RETURN;
+    END IF;
     -- They may be an application's, and would be replaced below.
     IF coalesce(to_regproc('@schema@.timeline'), to_regproc('@schema@.epoch'), to_regproc('@schema@.notify')) IS NOT NULL THEN
         RAISE 'the schema @schema@ has a function named timeline, epoch or notify' USING ERRCODE = '42723';
@@ -17,13 +27,20 @@ DO $$ BEGIN
     -- One row. The epoch is epoch_offset + timeline. After restoring a backup, raise epoch_offset.
     CREATE TABLE @schema@.cluster (
         singleton    boolean PRIMARY KEY DEFAULT true CHECK (singleton),
+        format       int NOT NULL DEFAULT 3,
         system_id    bigint NOT NULL,  -- system_id and timeline: as of the last session that was opened
         timeline     bigint NOT NULL,
         epoch_offset bigint NOT NULL,
         open_epoch   bigint NOT NULL,  -- leaders are elected only while this is the current epoch
         -- The longest TTL of any session, and so the wait before a new epoch is opened. It can be raised at any time.
         -- Lower it only while no process is connected: a wait that is shorter than a session's TTL allows two leaders.
-        max_ttl_ms   bigint NOT NULL
+        max_ttl_ms   bigint NOT NULL,
+        first_epoch  bigint,       -- no checkpoint was saved before it
+        sequence_file bigint,      -- of `numbers`, as of the last session that was opened
+        started      timestamptz,  -- of the server that got the last request; NULL before the first
+        addresses    text[] NOT NULL DEFAULT '{}',  -- of that server, at which sessions were opened
+        timed_epoch  bigint,       -- this epoch may be opened after left_ms: see save_timers()
+        left_ms      bigint
     );
 
     -- A session is live if it has not ended and belongs to the current epoch.
@@ -32,7 +49,12 @@ DO $$ BEGIN
         epoch    bigint NOT NULL,
         ttl_ms   bigint NOT NULL,
         renewals bigint NOT NULL DEFAULT 0,
-        ended    boolean NOT NULL DEFAULT false
+        ended    boolean NOT NULL DEFAULT false,
+        renewed  timestamptz NOT NULL DEFAULT now(),  -- see is_overdue()
+        timed_renewals bigint,  -- with this counter, the session expires after left_ms: see save_timers()
+        left_ms  bigint,
+        listens  boolean NOT NULL DEFAULT true,  -- listens and observes: see subscribe()
+        observes text[] DEFAULT '{}'
     ) WITH (fillfactor = 50);
 
     -- The queues, in token order. A row without a token is a tombstone: see withdraw().
@@ -45,69 +67,17 @@ DO $$ BEGIN
         value    bytea,
         version  bigint NOT NULL DEFAULT 0,  -- of the value
         ended    boolean NOT NULL DEFAULT false,
+        attributes text,
+        request  text,    -- the latest request to yield
+        requests bigint,  -- their number, so that one that repeats the last is delivered too
         PRIMARY KEY (session, serial)
     );
     CREATE INDEX ON @schema@.candidates (election, token);
+    CREATE INDEX candidates_with_request ON @schema@.candidates (session) WHERE request IS NOT NULL;
 
     -- The low 44 bits of a token; the epoch is above them. With a cache, the numbers would not be in order.
     CREATE SEQUENCE @schema@.numbers MAXVALUE 17592186044415 CACHE 1;
-END $$;
 
--- Renewals queue behind a request for these locks, so it does not wait for a long fenced transaction.
-DO $$
-DECLARE
-    _lock_timeout text := current_setting('lock_timeout');
-BEGIN
-    IF NOT (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = '@schema@.cluster'::regclass) THEN
-        RAISE 'only the owner of the tables of the schema @schema@ can migrate it' USING ERRCODE = 'EL007';
-    END IF;
-    FOR attempt IN 1..4 LOOP
-        BEGIN
-            PERFORM set_config('lock_timeout', '100ms', true);
-            LOCK @schema@.cluster, @schema@.sessions, @schema@.candidates;
-            PERFORM set_config('lock_timeout', _lock_timeout, true);
-            RETURN;
-        EXCEPTION WHEN lock_not_available THEN
-            PERFORM pg_sleep(0.05);
-        END;
-    END LOOP;
-    RAISE 'open transactions hold the tables of the schema @schema@' USING ERRCODE = 'EL006';
-END $$;
-
--- The columns of format 2. It had no new table.
-ALTER TABLE @schema@.cluster
-    ADD IF NOT EXISTS sequence_file bigint,  -- of `numbers`, as of the last session that was opened
-    ADD IF NOT EXISTS started timestamptz,   -- of the server that got the last request; NULL before the first
-    ADD IF NOT EXISTS addresses text[] NOT NULL DEFAULT '{}',  -- of that server, at which sessions were opened
-    ADD IF NOT EXISTS timed_epoch bigint,    -- this epoch may be opened after left_ms: see save_timers()
-    ADD IF NOT EXISTS left_ms bigint;
-ALTER TABLE @schema@.sessions
-    ADD IF NOT EXISTS renewed timestamptz NOT NULL DEFAULT now(),  -- see is_overdue()
-    ADD IF NOT EXISTS timed_renewals bigint,  -- with this counter, the session expires after left_ms: see save_timers()
-    ADD IF NOT EXISTS left_ms bigint,
-    ADD IF NOT EXISTS listens boolean NOT NULL DEFAULT true,  -- listens and observes: see subscribe()
-    ADD IF NOT EXISTS observes text[];
-
--- The columns and the table of format 3. Only checkpoints need new grants on a table.
-ALTER TABLE @schema@.cluster
-    ADD IF NOT EXISTS format int NOT NULL DEFAULT 3,  -- a later script raises it
-    ADD IF NOT EXISTS first_epoch bigint;  -- no checkpoint was saved before it
-DO $$ BEGIN
-    IF EXISTS (SELECT FROM @schema@.cluster c WHERE c.format > 3) THEN
-        RAISE 'the schema @schema@ has a later format than 3, which this script would undo' USING ERRCODE = 'EL004';
-    END IF;
-END $$;
-ALTER TABLE @schema@.candidates
-    -- NULL unless the row's owner receives requests to yield: see join_queue().
-    ADD IF NOT EXISTS attributes text DEFAULT substr(nullif(current_setting('election.attributes', true), ''), 2),
-    ADD IF NOT EXISTS request text,     -- the latest of them
-    ADD IF NOT EXISTS requests bigint;  -- their number, so that one that repeats the last is delivered too
-CREATE INDEX IF NOT EXISTS candidates_with_request ON @schema@.candidates (session) WHERE request IS NOT NULL;
-DO $$ BEGIN
-    -- CREATE TABLE IF NOT EXISTS would adopt an application's table of that name.
-    IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('@schema@.checkpoints') AND attname = 'election') THEN
-        RETURN;
-    END IF;
     CREATE TABLE @schema@.checkpoints (
         election text COLLATE "C" PRIMARY KEY,
         token    bigint NOT NULL,
@@ -127,12 +97,11 @@ EXCEPTION WHEN object_not_in_prerequisite_state OR feature_not_supported THEN
 END $$;
 
 -- If the row is missing although tokens were issued, the table was emptied, and a leader may still be valid.
-INSERT INTO @schema@.cluster (system_id, timeline, epoch_offset, open_epoch, max_ttl_ms)
-SELECT s.system_identifier, t, greatest(t, 1) - t, CASE WHEN n.is_called THEN 0 ELSE greatest(t, 1) END,
-       @max_ttl_ms@ FROM pg_control_system() s, @schema@.timeline() t, @schema@.numbers n
+INSERT INTO @schema@.cluster (system_id, timeline, epoch_offset, open_epoch, first_epoch, sequence_file, max_ttl_ms)
+SELECT s.system_identifier, t, greatest(t, 1) - t, e, e, pg_relation_filenode('@schema@.numbers'),
+       @max_ttl_ms@ FROM pg_control_system() s, @schema@.timeline() t, @schema@.numbers n,
+       CAST(CASE WHEN n.is_called THEN 0 ELSE greatest(t, 1) END AS bigint) e
 ON CONFLICT DO NOTHING;
-UPDATE @schema@.cluster SET sequence_file = pg_relation_filenode('@schema@.numbers') WHERE sequence_file IS NULL;
-UPDATE @schema@.cluster SET first_epoch = open_epoch WHERE first_epoch IS NULL;
 
 -- A notification only saves its receiver the wait for the next poll. But PostgreSQL commits the transactions that notify
 -- one at a time, and fails them if the queue is full, which all databases share. So few are sent.
@@ -194,7 +163,6 @@ END $$;
 CREATE OR REPLACE FUNCTION @schema@.prepare(_known_epoch bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     _epoch bigint;
-    -- Not a new function, which the processes that run during the migration might have no right to call.
     _address text := format('%s port %s', inet_server_addr(), current_setting('port'));
 BEGIN
     -- The timestamps differ inside a transaction that began earlier, where a response would not imply a commit.
@@ -241,17 +209,14 @@ CREATE OR REPLACE FUNCTION @schema@.open_session(_format int, _session bigint, _
 LANGUAGE plpgsql AS $$
 DECLARE
     _address text := format('%s port %s', inet_server_addr(), current_setting('port'));  -- as in prepare()
+    _found int;
 BEGIN
     PERFORM @schema@.prepare(_known_epoch);
     -- With this lock only one attempt at a time waits for a missing synchronous standby. The others fail with
     -- lock_timeout, and so do not use up the server's connections.
-    SELECT c.max_ttl_ms INTO STRICT wait_ms FROM @schema@.cluster c WHERE c.singleton FOR UPDATE;
-    IF _format NOT IN (1, 2, 3) THEN
-        RAISE 'the schema has format 3, and the client needs format %', _format USING ERRCODE = 'EL004';
-    ELSIF _format = 3 AND EXISTS (
-        SELECT FROM pg_proc p WHERE p.proname IN ('join_queue', 'poll', 'list_queues')
-           AND p.pronamespace = '@schema@'::regnamespace AND NOT has_function_privilege(p.oid, 'EXECUTE')) THEN
-        RAISE 'the role may not execute the routines of format 3' USING ERRCODE = 'EL004';
+    SELECT c.format, c.max_ttl_ms INTO STRICT _found, wait_ms FROM @schema@.cluster c WHERE c.singleton FOR UPDATE;
+    IF _found <> _format THEN
+        RAISE 'the schema has format %, and the client needs format %', _found, _format USING ERRCODE = 'EL004';
     ELSIF _ttl_ms > wait_ms THEN
         RAISE 'ttl is % ms, above the schema''s max_ttl of % ms', _ttl_ms, wait_ms USING ERRCODE = 'EL004';
     END IF;
@@ -266,11 +231,8 @@ BEGIN
     IF epoch = _known_epoch AND system <> _known_system THEN
         RAISE 'epoch % belongs to another PostgreSQL cluster than this server''s', epoch USING ERRCODE = 'EL002';
     END IF;
-    -- A process of format 1 does not say what it observes.
-    INSERT INTO @schema@.sessions (id, epoch, ttl_ms, observes)
-    VALUES (_session, epoch, _ttl_ms, CASE WHEN _format > 1 THEN '{}'::text[] END);
-    -- It also counts the wait from its first session in this epoch, so it must get all of it.
-    SELECT c.open_epoch = epoch, CASE WHEN _format > 1 AND c.timed_epoch = epoch THEN c.left_ms ELSE wait_ms END
+    INSERT INTO @schema@.sessions (id, epoch, ttl_ms) VALUES (_session, epoch, _ttl_ms);
+    SELECT c.open_epoch = epoch, CASE WHEN c.timed_epoch = epoch THEN c.left_ms ELSE wait_ms END
     INTO is_open, wait_ms FROM @schema@.cluster c WHERE c.singleton;
 END $$;
 
@@ -367,15 +329,16 @@ END $$;
 
 -- Appends a candidate to a queue. Returns no token if the candidate was withdrawn before.
 CREATE OR REPLACE FUNCTION @schema@.join_queue(_session bigint, _epoch bigint, _serial bigint, _election text, _id text,
-                                    _value bytea, OUT new_token bigint, OUT leads boolean) LANGUAGE plpgsql AS $$
+                                    _value bytea, _attributes text, OUT new_token bigint, OUT leads boolean)
+LANGUAGE plpgsql AS $$
 BEGIN
     -- Lock first, read later: each statement below takes its snapshot after the previous join has committed.
     -- This advisory lock ends with the transaction, so it is safe behind a pooler.
     PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, hashtext(_election));
     PERFORM FROM @schema@.sessions s WHERE s.id = _session FOR KEY SHARE;
     PERFORM @schema@.enter(_session, _epoch);
-    INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value)
-    VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value)
+    INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value, attributes)
+    VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value, _attributes)
     ON CONFLICT DO NOTHING RETURNING c.token INTO new_token;
     -- The sequence was set back, and this row would overtake a leader. Only a new epoch ends that one in time.
     IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token >= new_token
@@ -387,16 +350,6 @@ BEGIN
     leads := new_token IS NOT NULL
         AND NOT EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token < new_token)
         AND @schema@.epoch_is_open(_epoch);
-END $$;
-
--- The same, for a candidate that receives requests to yield.
-CREATE OR REPLACE FUNCTION @schema@.join_queue(_session bigint, _epoch bigint, _serial bigint, _election text, _id text,
-                                    _value bytea, _attributes text, OUT new_token bigint, OUT leads boolean)
-LANGUAGE plpgsql AS $$
-BEGIN
-    -- For the column's default: a later UPDATE would notify. The prefix tells empty attributes from a setting that was reset.
-    PERFORM set_config('election.attributes', '+' || _attributes, true);
-    SELECT * INTO new_token, leads FROM @schema@.join_queue(_session, _epoch, _serial, _election, _id, _value);
 END $$;
 
 -- Leaves a request to yield in a candidate's row, for its owner's next poll.
@@ -450,30 +403,21 @@ BEGIN
     RETURN FOUND;
 END $$;
 
--- The live candidates among the first _limit rows of a queue, and a row of NULLs if the epoch is not open.
+-- The live candidates among the first _limit rows of a queue, and a row of NULLs if the epoch is not open. Only the
+-- leader is reported as overdue.
 CREATE OR REPLACE FUNCTION @schema@.list(_session bigint, _epoch bigint, _election text, _limit bigint)
-RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text) LANGUAGE plpgsql AS $$
+RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text, is_overdue boolean) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     RETURN QUERY
-    SELECT q.token, q.version, q.place = 1, q.id, encode(q.value, 'hex')
+    SELECT q.token, q.version, q.place = 1, q.id, encode(q.value, 'hex'),
+           q.place = 1 AND @schema@.is_overdue(s.renewed, s.ttl_ms)
     FROM (SELECT c.*, row_number() OVER (ORDER BY c.token) AS place FROM @schema@.candidates c
           WHERE c.election = _election ORDER BY c.token LIMIT _limit) q
     JOIN @schema@.sessions s ON s.id = q.session
     WHERE NOT q.ended AND NOT s.ended AND s.epoch = _epoch
-    UNION ALL SELECT NULL, NULL, NULL, NULL, NULL WHERE NOT (SELECT @schema@.epoch_is_open(_epoch))
+    UNION ALL SELECT NULL, NULL, NULL, NULL, NULL, NULL WHERE NOT (SELECT @schema@.epoch_is_open(_epoch))
     ORDER BY 1;
-END $$;
-
--- The same, and for the leader whether its session is overdue.
-CREATE OR REPLACE FUNCTION @schema@.list_checked(_session bigint, _epoch bigint, _election text, _limit bigint)
-RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text, is_overdue boolean) LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN QUERY
-    SELECT l.*, CASE WHEN l.leads THEN EXISTS (
-        SELECT FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
-        WHERE c.election = _election AND c.token = l.token AND @schema@.is_overdue(s.renewed, s.ttl_ms)) ELSE false END
-    FROM @schema@.list(_session, _epoch, _election, _limit) l;
 END $$;
 
 -- The same, for all elections from _from to _to, and with what it takes to send a request.
@@ -640,26 +584,4 @@ BEGIN
     IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election) THEN RETURN false; END IF;
     DELETE FROM @schema@.checkpoints p WHERE p.election = _election;
     RETURN true;
-END $$;
-
--- If an administrator migrates, what is new goes to the owner of the rest, which must be able to use and migrate it.
-DO $$
-DECLARE
-    _owner regrole := (SELECT relowner FROM pg_class WHERE oid = '@schema@.cluster'::regclass);
-    _object text;
-BEGIN
-    FOR _object IN
-        SELECT 'TABLE ' || oid::regclass FROM pg_class WHERE oid = '@schema@.checkpoints'::regclass AND relowner <> _owner
-        UNION ALL
-        SELECT 'ROUTINE ' || p.oid::regprocedure FROM unnest(ARRAY[
-            'is_overdue(timestamptz, int8)', 'save_timers(int8, int8, int8[], int8[], int8[])',
-            'subscribe(int8, int8, bool, text[])', 'list_checked(int8, int8, text, int8)',
-            'join_queue(int8, int8, int8, text, text, bytea, text)', 'send_request(int8, int8, text, int8, int8, bytea)',
-            'list_queues(int8, int8, text, text, bool)', 'poll(int8, int8, text[], int8[], int4, text[])',
-            'save_checkpoint(text, int8, int8, bytea, bool)', 'try_save_checkpoint(int8, int8, text, int8, int8, bytea)',
-            'read_checkpoint(int8, int8, text)', 'list_checkpoints(int8, int8)', 'remove_checkpoint(int8, int8, text)'
-        ]) signature JOIN pg_proc p ON p.oid = ('@schema@.' || signature)::regprocedure WHERE p.proowner <> _owner
-    LOOP
-        EXECUTE format('ALTER %s OWNER TO %s', _object, _owner);
-    END LOOP;
 END $$;

@@ -37,47 +37,20 @@ use crate::config::millis;
 use crate::database::{Database, Row};
 use crate::error::{BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, message_with_code};
 use crate::poller;
-use crate::session_row::{Format, MIGRATE, Session};
+use crate::session_row::Session;
 use crate::timers::Timers;
 
-/// Returns the schema's format, if it has refused a session because it is an earlier one.
-fn earlier_format(error: &Error) -> Option<Format> {
-    let why = message_with_code(error, &[REJECTED_SETTING])?;
-    let is_named = |format: &Format| why.starts_with(&format!("the schema has format {},", *format as u8));
-    [Format::V1, Format::V2].into_iter().find(is_named)
-}
-
-fn needs_migration(error: &Error) -> bool {
-    earlier_format(error).is_some()
-}
-
-/// Returns the format to use after a session of the latest was refused, and a warning that says what is then missing.
-fn fallback(error: &Error) -> Option<(Format, String)> {
-    let lacks = "this process has no checkpoints and takes no part in transfers";
-    Some(match earlier_format(error) {
-        Some(Format::V1) => (
-            Format::V1,
-            format!(
-                "the schema has format 1, which notices fewer restores and needs long-lived processes; {lacks}: {MIGRATE}"
-            ),
-        ),
-        Some(format) => (format, format!("the schema has format 2, so {lacks}: {MIGRATE}")),
-        None => {
-            let why = message_with_code(error, &[REJECTED_SETTING])
-                .filter(|why| why.starts_with("the role may not"))?;
-            (Format::V2, format!("{why}, so {lacks}: grant it EXECUTE ON ALL ROUTINES in the schema again"))
-        }
-    })
-}
+/// The format of `schema.sql`. A schema of another format refuses the session.
+const FORMAT: u32 = 3;
 
 impl Postgres {
-    async fn try_open(&self, format: Format) -> Result<Session> {
+    async fn try_open(&self) -> Result<Session> {
         let config = &self.database.config;
         let id = rand::rng().random_range(1..i64::MAX);
         let known = *self.known.epoch.lock();
         let (known_epoch, system) = known.unwrap_or_default();
         let ttl = millis(config.session.ttl);
-        let call = format!("open_session({}, {id}, {known_epoch}, {ttl}, {system})", format as u8);
+        let call = format!("open_session({FORMAT}, {id}, {known_epoch}, {ttl}, {system})");
         let sent = Instant::now();
         let row = Row::only(self.database.call(Operation::Connect, &call).await?)?;
         let epoch = row.get(0)?;
@@ -93,7 +66,6 @@ impl Postgres {
         Ok(Session {
             id,
             epoch,
-            format,
             is_first: known.is_none(),
             timers: Mutex::new(Timers::new(config.session.drift, closed_for_ms)),
             known: self.known.clone(),
@@ -105,26 +77,11 @@ impl Postgres {
         })
     }
 
-    /// Whether this role can use the routines of format 3. They remain if an earlier version applies its migration again,
-    /// although its `open_session` then refuses that format.
-    async fn has_format_3(&self) -> Result<bool> {
-        let sql = format!(
-            "SELECT bool_or(proname = 'list_queues') AND bool_and(has_function_privilege(oid, 'EXECUTE')) FROM pg_proc \
-             WHERE proname IN ('join_queue', 'poll', 'list_queues') AND pronamespace = '{}'::regnamespace",
-            self.database.schema
-        );
-        Row::only(self.database.run(Operation::Connect, &sql).await?)?.flag(0)
-    }
-
-    /// Creates or migrates the schema, and opens a session.
-    async fn migrate_and_open(&self) -> Result<Session> {
-        let migrated = self.database.run(Operation::Connect, &self.database.config.migration()?).await;
+    /// Creates or repairs the schema, and opens a session.
+    async fn create_and_open(&self) -> Result<Session> {
+        let created = self.database.run(Operation::Connect, &self.database.config.migration()?).await;
         // The migration also fails if another process was faster, so try the session in any case.
-        match (self.try_open(Format::V3).await, migrated) {
-            (Err(error), Err(cause)) if needs_migration(&error) => {
-                tracing::warn!(error = %cause, "cannot migrate the schema");
-                Err(error)
-            }
+        match (self.try_open().await, created) {
             // After a retryable error the connection is closed, which is all that `error` may say.
             (Err(error), Err(cause)) if has_code(&error, &NO_SCHEMA) || cause.is_retryable() => {
                 Err(match message_with_code(&cause, &NO_SCHEMA) {
@@ -180,23 +137,12 @@ impl SessionService for Postgres {
             self.database.check_servers().await?;
         }
         let may_create = self.database.config.create && is_first;
-        let mut opened = self.try_open(Format::V3).await;
+        let mut opened = self.try_open().await;
         if is_first && opened.as_ref().is_err_and(|error| has_code(error, &NO_SCHEMA)) {
             self.database.check_schema_is_ours().await?;
         }
-        if may_create
-            && opened.as_ref().is_err_and(|error| has_code(error, &NO_SCHEMA) || needs_migration(error))
-        {
-            opened = self.migrate_and_open().await;
-        }
-        if let Some((format, warning)) = opened.as_ref().err().and_then(fallback) {
-            let usable = if format == Format::V2 && self.has_format_3().await? {
-                Format::V3
-            } else {
-                tracing::warn!("{warning}; then restart this process");
-                format
-            };
-            opened = self.try_open(format).await.map(|session| Session { format: usable, ..session });
+        if may_create && opened.as_ref().is_err_and(|error| has_code(error, &NO_SCHEMA)) {
+            opened = self.create_and_open().await;
         }
         opened.map_err(|error| self.advise(error))
     }

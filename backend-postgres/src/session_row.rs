@@ -11,25 +11,10 @@ use crate::database::{Database, Row};
 use crate::timers::Timers;
 use crate::watches::Watches;
 
-/// The formats of the schema that this version can use.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Format {
-    V1 = 1,
-    /// Adds `save_timers`, `subscribe` and `list_checked`.
-    V2 = 2,
-    /// That of `schema.sql`. Adds checkpoints, requests to yield, and `list_queues`.
-    V3 = 3,
-}
-
-/// How to get the latest format.
-pub(crate) const MIGRATE: &str =
-    "as the schema's owner, apply Config::migration, or start a process with create=yes in its URL";
-
 /// A session's row.
 pub struct Session {
     pub(crate) id: i64,
     pub(crate) epoch: i64,
-    pub(crate) format: Format,
     /// Whether the process has had no other session.
     pub(crate) is_first: bool,
     pub(crate) timers: Mutex<Timers>,
@@ -81,7 +66,7 @@ impl Session {
         function: &str,
         more: &str,
     ) -> Result<Vec<Row>> {
-        let save = self.timers.lock().save(self.epoch).filter(|_| self.format >= Format::V2);
+        let save = self.timers.lock().save(self.epoch);
         self.call_after(operation, save.as_deref(), function, more).await
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_core::{Candidate, CandidateLists, CandidateStatus, Coordinator, Kind, StepDown};
+use election_core::{Candidate, CandidateLists, CandidateStatus, Coordinator, StepDown};
 use futures::TryStreamExt;
 use testkit::need::{self, Tool};
 use testkit::postgres::{PgBouncer, Postgres};
@@ -24,10 +24,10 @@ async fn sees(lists: &mut CandidateLists, ids: &[&str]) -> Result<Vec<CandidateS
     within(format!("the queue {ids:?}"), HANG, wanted).await?
 }
 
-/// Joins as a process of format 2 does, which then never renews its session.
+/// Joins with a session that is never renewed.
 async fn join_and_die(postgres: &Postgres, session: u8, election: &str, ttl: Duration) -> Result<()> {
-    let open = format!("election.open_session(2, {session}, 0, {})", ttl.as_millis());
-    let join = format!("election.join_queue({session}, 1, 0, '{election}', 'old', '')");
+    let open = format!("election.open_session(3, {session}, 0, {})", ttl.as_millis());
+    let join = format!("election.join_queue({session}, 1, 0, '{election}', 'dead', '', '')");
     postgres.sql(0, &format!("SELECT {open}; SELECT {join}")).await.map(drop)
 }
 
@@ -42,9 +42,8 @@ async fn behind_a_pooler_a_watcher_sees_candidates_join_and_die() -> Result<()> 
     let minute = Duration::from_secs(60);
     join_and_die(&postgres, 1, "e", minute).await?;
     join_and_die(&postgres, 2, "e", minute).await?;
-    let list = sees(&mut lists, &["old", "old"]).await?;
-    ensure!(!list.iter().any(CandidateStatus::yields), "{list:?}");
-    for (session, left) in [(2, &["old"][..]), (1, &[])] {
+    sees(&mut lists, &["dead", "dead"]).await?;
+    for (session, left) in [(2, &["dead"][..]), (1, &[])] {
         postgres
             .sql(
                 0,
@@ -68,7 +67,7 @@ async fn what_a_list_shows_counts_as_a_poll_of_the_queue() -> Result<()> {
     sees(&mut lists, &[]).await?;
     join_and_die(&postgres, 1, "e", Duration::from_secs(60)).await?;
     watcher.candidates("e").await?;
-    sees(&mut lists, &["old"]).await.map(drop)
+    sees(&mut lists, &["dead"]).await.map(drop)
 }
 
 #[tokio::test]
@@ -114,19 +113,6 @@ async fn a_resignation_does_not_take_a_request_for_a_fence() -> Result<()> {
     let (outcome, ()) =
         tokio::try_join!(postgres.sql(0, "SELECT election.withdraw(1, 1, 0, false)"), commit)?;
     ensure!(outcome == "removed", "{outcome}");
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_transfer_past_a_candidate_of_format_2_is_refused() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
-    let coordinator = connect(&postgres.endpoints(), LONG).await?;
-    let leader = coordinator.elector("e")?.campaign(Candidate::new("a")?).await?;
-    join_and_die(&postgres, 1, "e", Duration::from_secs(60)).await?;
-    let _waiting = Campaign::queued(&coordinator, "e").await?;
-    let error = coordinator.transfer("e", Some("candidate"), HANG).await.unwrap_err();
-    ensure!(error.kind() == Kind::Refused && error.to_string().contains("old"), "{error}");
-    leader.check()?;
     Ok(())
 }
 

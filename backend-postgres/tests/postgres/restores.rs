@@ -10,8 +10,7 @@ use testkit::proxy::Proxy;
 use testkit::{until, within};
 
 use crate::support::{
-    Campaign, HANG, client, connect, create_format_1, first_process, follow_advice, lead, renewed, start,
-    start_with, ttl,
+    Campaign, HANG, client, connect, first_process, follow_advice, lead, renewed, start, start_with, ttl,
 };
 
 /// Leads with a token that is not the sequence's first.
@@ -79,18 +78,23 @@ async fn a_process_that_gets_a_lower_token_than_before_begins_an_epoch() -> Resu
     Ok(())
 }
 
-/// A schema of format 1 does not notice the restart itself.
+/// The row is inserted directly, because a join would begin the epoch itself.
 #[tokio::test]
 async fn a_leader_that_sees_a_row_ahead_of_its_own_stops_and_begins_an_epoch() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    create_format_1(&postgres).await?;
-    let leader = lead_later(&connect(&postgres.endpoints(), "create=no").await?).await?;
-    postgres.sql(0, "ALTER SEQUENCE election.numbers RESTART").await?;
-    let second = connect(&postgres.endpoints(), "create=no").await?;
-    let overtaking = lead(&second, "e").await?;
+    let coordinator = first_process(&postgres.endpoints()).await?;
+    let leader = lead_later(&coordinator).await?;
+    let (token, millis) = (leader.token().get(), ttl().as_millis());
+    let overtake = format!(
+        "SELECT election.open_session(3, 7, 0, {millis}); \
+         INSERT INTO election.candidates (session, serial, election, token, id, value) \
+         VALUES (7, 0, 'e', {token} - 1, 'rival', '')"
+    );
+    postgres.sql(0, &overtake).await?;
     ensure!(within("the loss", HANG, leader.lost()).await? == Loss::Deposed);
-    within("the end of the epoch", HANG, overtaking.lost()).await?;
-    Campaign::start(&second, "e").succeeds(&leader).await.map(drop)
+    let successor = Campaign::start(&coordinator, "e").succeeds(&leader).await?;
+    ensure!((successor.token().get() >> 44) > (token >> 44), "no epoch has begun");
+    Ok(())
 }
 
 #[tokio::test]
@@ -127,7 +131,7 @@ async fn a_restart_begins_an_epoch_only_at_an_address_that_no_session_has_used()
     let run = async |url: &str, sql: &str| anyhow::Ok(client(url).await?.batch_execute(sql).await?);
     // Opens a session, and returns its epoch.
     let open = async |url: &str| {
-        run(url, "SELECT election.open_session(2, (random() * 1e18)::bigint, 0, 100)").await?;
+        run(url, "SELECT election.open_session(3, (random() * 1e18)::bigint, 0, 100)").await?;
         postgres.sql(0, "SELECT election.epoch()").await
     };
     run(&socket, &Config::default().migration()?).await?;

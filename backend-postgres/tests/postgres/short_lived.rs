@@ -104,16 +104,13 @@ async fn single_tries_together_open_an_epoch() -> Result<()> {
     let begun = Instant::now();
     let wait = ttl() * 2;
     // Each waits for its timeout, which is half of max_ttl.
-    for attempt in 1..=4 {
+    for _ in 0..4 {
         let process = connect(&postgres.endpoints(), "").await?;
         if let Ok(Some(_)) = process.elector("e")?.try_campaign(Candidate::new("a")?).await {
             ensure!(Instant::now() >= begun + wait, "SAFETY BROKEN: the epoch was opened early");
             return Ok(());
         }
         process.close().await?;
-        let previous_format = format!("SELECT wait_ms FROM election.open_session(1, {attempt}, 0, 100)");
-        let told = postgres.sql(0, &previous_format).await?;
-        ensure!(told == wait.as_millis().to_string(), "SAFETY BROKEN: format 1 would wait for {told} ms");
     }
     bail!("no process has led")
 }

@@ -126,19 +126,6 @@ pub(crate) async fn first_process(servers: &[String]) -> Result<Arc<PostgresCoor
     connect(servers, &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await
 }
 
-/// Completes the SQL of an earlier version, with the `max_ttl` of [`first_process`].
-fn migration(sql: &str) -> String {
-    sql.replace("@schema@", "election").replace("@max_ttl_ms@", &(ttl().as_millis() * 2).to_string())
-}
-
-pub(crate) async fn create_format_1(postgres: &Postgres) -> Result<()> {
-    postgres.sql(0, &migration(include_str!("schema_format_1.sql"))).await.map(drop)
-}
-
-pub(crate) fn format_2() -> String {
-    migration(include_str!("schema_format_2.sql"))
-}
-
 /// Makes a function of the server raise an error. `signature` is such as `pg_notify(text, text) RETURNS void`.
 pub(crate) async fn make_fail(postgres: &Postgres, signature: &str, code: &str, message: &str) -> Result<()> {
     let body = format!("BEGIN RAISE '{message}' USING ERRCODE = '{code}'; END");
