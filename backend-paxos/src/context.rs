@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use election_core::backend::log_due;
 use election_core::clock::Instant;
-use election_embedded::network::protocol::VERSION;
 use election_embedded::network::{
     self, BootInfo, CallError, Failure, Hello, NodeClient, NodeClientConfig, Response, Security, Sender,
 };
@@ -110,16 +109,6 @@ impl Context {
 
     pub(crate) fn is_majority(&self, count: usize) -> bool {
         count > self.ids.len() / 2
-    }
-
-    /// Whether `node` would refuse this group's state, because it has an earlier protocol version. Logs that.
-    pub(crate) fn is_outdated(&self, node: NodeId) -> bool {
-        let version = self.peers.get(&node).and_then(NodeClient::version);
-        let is_outdated = version.is_some_and(|version| version < VERSION) && self.replica.is_upgraded();
-        if is_outdated && log_due("paxos outdated") {
-            tracing::error!(node, "a member gets no seat: upgrade it to version {VERSION} of the protocol");
-        }
-        is_outdated
     }
 
     /// Sends a message to another member.

@@ -74,13 +74,6 @@ impl Engine for PaxosEngine {
         self.ctx.acceptor().leader().map(|ballot| ballot.node).filter(|node| *node != self.ctx.id)
     }
 
-    /// Those that have a seat or are connected. A group that was founded without a member must not wait for it.
-    fn versions(&self) -> Vec<(NodeId, Option<u16>)> {
-        let seats = self.ctx.acceptor().seats().clone();
-        let versions = self.ctx.peers.iter().map(|(node, peer)| (*node, peer.version()));
-        versions.filter(|(node, version)| version.is_some() || seats.contains_key(node)).collect()
-    }
-
     fn is_durable(&self) -> bool {
         false
     }

@@ -24,7 +24,6 @@ use std::time::Duration;
 
 use election_core::backend::{about, log_due};
 use election_core::clock::Instant;
-use election_embedded::network::{CallError, Failure};
 use election_embedded::state_machine::State;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -48,8 +47,8 @@ pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
     let mut started = Instant::now();
     let give_up = started + MISSING_CLOCKS_TIMEOUT;
     let clock = loop {
-        let (clocks, answered) = read_clocks(ctx).await?;
-        if !differ(&clocks) || answered == ctx.ids.len() || Instant::now() >= give_up {
+        let clocks = read_clocks(ctx).await?;
+        if !differ(&clocks) || clocks.len() == ctx.ids.len() || Instant::now() >= give_up {
             break group_clock(ctx, &clocks);
         }
         sleep(ctx.config.heartbeat).await;
@@ -87,34 +86,29 @@ fn differ(clocks: &[Index]) -> bool {
     clocks[clocks.len() - 1] - clocks[0] > CLOCK_TOLERANCE
 }
 
-/// The sorted wall clocks of a majority that agrees, or else of all members within reach, and how many members have
-/// answered. `None` if no majority has.
-async fn read_clocks(ctx: &Context) -> Option<(Vec<Index>, usize)> {
+/// The sorted wall clocks of a majority that agrees, or else of all members within reach. `None` if no majority has
+/// answered.
+async fn read_clocks(ctx: &Context) -> Option<Vec<Index>> {
     let message = encode(&Message::Clock).ok()?;
     let ask = |peer| timeout(CLOCK_TIMEOUT, call::<Index>(peer, message.clone()));
     let mut answers: FuturesUnordered<_> = ctx.peers.values().map(ask).collect();
     let mut clocks = vec![ctx.clock()];
-    // Members of an older version do not tell their clocks. They raise the floor to them when they join.
-    let mut older = 0;
     while (!ctx.is_majority(clocks.len()) || differ(&clocks))
         && let Some(answer) = answers.next().await
     {
-        match answer {
-            Ok(Ok(clock)) => clocks.push(clock),
-            Ok(Err(CallError::Failure(Failure::Forbidden { .. }))) => older += 1,
-            Ok(Err(_)) | Err(_) => {}
+        if let Ok(Ok(clock)) = answer {
+            clocks.push(clock);
+            clocks.sort_unstable();
         }
-        clocks.sort_unstable();
     }
-    let answered = clocks.len() + older;
-    ctx.is_majority(answered).then_some((clocks, answered))
+    ctx.is_majority(clocks.len()).then_some(clocks)
 }
 
 /// The lowest of the sorted clocks that is not behind a majority of the members' clocks: of three, the median. A minority
 /// of clocks that are behind cannot lower it. A minority that are ahead raise it only if too few of the others answer.
 fn group_clock(ctx: &Context, clocks: &[Index]) -> Index {
     let majority = ctx.ids.len() / 2 + 1;
-    let clock = clocks[majority.min(clocks.len()) - 1];
+    let clock = clocks[majority - 1];
     if differ(clocks) && log_due("paxos clocks") {
         tracing::warn!(
             ?clocks,

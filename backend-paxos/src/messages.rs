@@ -154,9 +154,9 @@ pub(crate) enum Message {
     State(Chunk),
     /// Answered with `false` as soon as the recipient does not propose, or with `true` after a while.
     Follow,
-    /// Answered with the recipient's wall clock, as an [`Index`]. Older members refuse it.
+    /// Answered with the recipient's wall clock, as an [`Index`].
     Clock,
-    /// Answered with whether the recipient reaches that member. Older members refuse it.
+    /// Answered with whether the recipient reaches that member.
     Reaches(NodeId),
 }
 
@@ -170,4 +170,53 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
 
 pub(crate) fn malformed(error: impl std::fmt::Display) -> Failure {
     Failure::Forbidden { why: format!("malformed Paxos message: {error}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use election_embedded::network::protocol::VERSION;
+    use election_embedded::testing::formats::Format;
+
+    use super::*;
+
+    #[test]
+    fn the_format_of_the_messages_matches_the_fixture_of_the_protocol_version() {
+        let ballot = Ballot { founding: 1, round: 2, node: 3, incarnation: 4 };
+        let seats = Seats::from([(3, 4)]);
+        let commands = vec![Command::CloseSession { session: 6 }];
+        let batch = Arc::new(Batch { start: 5, commands, seats: seats.clone() });
+        let proposal = Proposal { ballot, batch: batch.clone() };
+        let chunk =
+            Chunk { ballot, index: 7, seats, offset: 8, bytes: Bytes::from_static(b"x"), is_last: true };
+        let mut format = Format::default();
+        format.messages(&[
+            Message::Paxos(Request::Poll),
+            Message::State(chunk),
+            Message::Follow,
+            Message::Clock,
+            Message::Reaches(3),
+        ]);
+        format.messages(&[
+            Request::Poll,
+            Request::Found { founding: 1, founder: 3 },
+            Request::Prepare { ballot, index: 7 },
+            Request::Accept(proposal.clone(), Chosen::default()),
+            Request::Heartbeat(ballot, Chosen { index: 7, missed: vec![batch] }),
+        ]);
+        format.messages(&[
+            Answer::Polled { leaderless: true, silent: false, highest: 7 },
+            Answer::Joined { floor: 7 },
+            Answer::Promised(Some(proposal)),
+            Answer::Voted { through: 7 },
+            Answer::Behind,
+            Answer::Refused,
+        ]);
+        format.messages(&[Reply {
+            answer: Answer::Behind,
+            incarnation: 9,
+            promised: ballot,
+            index: Some(7),
+        }]);
+        format.compare(env!("CARGO_MANIFEST_DIR"), "paxos", VERSION.into(), "VERSION in network/protocol.rs");
+    }
 }

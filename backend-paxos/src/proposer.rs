@@ -310,7 +310,7 @@ impl Proposer {
                 timeout(at_most(ctx.config.heartbeat), asked.changed()).await.ok();
             } else if reply.promised.founding == self.ballot.founding && reply.promised > self.ballot {
                 return None;
-            } else if reply.answer != Answer::Behind || ctx.is_outdated(node) {
+            } else if reply.answer != Answer::Behind {
                 kept_log.take();
                 sleep(ctx.config.heartbeat).await;
             } else if let Some(index) = reply.index.filter(|index| self.can_send_batches_after(*index)) {

@@ -162,7 +162,7 @@ mod tests {
             (
                 store(StoreError::Format { path: path.clone(), found: 9, expected: 1 }),
                 Kind::InvalidConfig,
-                "upgrade",
+                "run the version that wrote it",
             ),
             (
                 store(StoreError::DiskFull { path: path.clone(), error: io(io::ErrorKind::StorageFull) }),

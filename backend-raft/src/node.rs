@@ -255,13 +255,13 @@ async fn start_raft(
         verify: raft_service::peer_verifier(replica.clone(), log.clone(), boots.clone()),
         boots,
     });
-    let state_machine = StateMachineAdapter::new(replica.clone(), store.snapshot, log.clone());
+    let state_machine = StateMachineAdapter::new(replica.clone(), store.snapshot);
     let raft =
         Raft::new(id, Arc::new(openraft_config(config, own)?), peers.clone(), log.clone(), state_machine);
     let raft = raft.await.map_err(NodeError::stopped)?;
     // Enough for one election and some disk latency.
     let quorum_timeout = (config.raft.election_max * 4).max(Duration::from_millis(500));
-    let engine = Arc::new(RaftEngine::start(raft.clone(), peers.clone(), quorum_timeout));
+    let engine = Arc::new(RaftEngine::start(raft.clone(), quorum_timeout));
     Ok(NodeContext {
         id,
         cluster: store.identity.cluster,

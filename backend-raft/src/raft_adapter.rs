@@ -11,7 +11,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
-use crate::store::{LogStore, SnapshotFile};
+use crate::store::SnapshotFile;
 use crate::types::{LogId, Membership, NodeId, Snapshot, SnapshotMeta, TypeConfig};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachineAdapter>;
@@ -21,15 +21,14 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachineAdapter>;
 pub(crate) struct StateMachineAdapter {
     replica: Replica,
     file: Arc<SnapshotFile>,
-    log: LogStore,
     /// The last applied entry, and the membership as of that entry.
     applied: Option<LogId>,
     membership: Membership,
 }
 
 impl StateMachineAdapter {
-    pub(crate) fn new(replica: Replica, file: Arc<SnapshotFile>, log: LogStore) -> Self {
-        Self { replica, file, log, applied: None, membership: Membership::default() }
+    pub(crate) fn new(replica: Replica, file: Arc<SnapshotFile>) -> Self {
+        Self { replica, file, applied: None, membership: Membership::default() }
     }
 }
 
@@ -50,9 +49,7 @@ fn members(membership: &Membership) -> Vec<Member> {
 /// KiB, which bounds the cost of tracing a large group.
 fn traced_state(replica: &Replica) -> Option<Vec<u8>> {
     let mut buffer = vec![0; 64 * 1024];
-    replica.with_state(|state| {
-        postcard::to_slice(&state.snapshot(), &mut buffer).ok().map(|encoded| encoded.to_vec())
-    })
+    replica.with_state(|state| postcard::to_slice(state, &mut buffer).ok().map(|encoded| encoded.to_vec()))
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
@@ -102,13 +99,10 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
-        SnapshotBuilder { meta, state: self.replica.state(), file: self.file.clone(), log: self.log.clone() }
+        SnapshotBuilder { meta, state: self.replica.state(), file: self.file.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
-        if State::needs_upgrade(&snapshot) {
-            self.log.raise_format().await?;
-        }
         let file = self.file.clone();
         let saved = meta.clone();
         let install = move || {
@@ -146,17 +140,12 @@ pub(crate) struct SnapshotBuilder {
     meta: SnapshotMeta,
     state: State,
     file: Arc<SnapshotFile>,
-    log: LogStore,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        // An entry may be applied before this member has written it.
-        if self.state.is_upgraded() {
-            self.log.raise_format().await?;
-        }
         let meta = self.meta.clone();
         let state = std::mem::take(&mut self.state);
         let file = self.file.clone();

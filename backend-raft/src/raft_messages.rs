@@ -39,14 +39,11 @@ pub(crate) enum RaftRequest {
     PreVote(VoteRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
     Transfer(TransferLeader),
-    /// Asks whether the recipient reaches member `to`. A version that does not know it refuses it.
+    /// Asks whether the recipient reaches member `to`.
     Reaches {
         from: NodeId,
         to: NodeId,
     },
-    /// A chunk of an upgraded group's snapshot. Protocol version 1 refuses this request, whereas it would stop if it had
-    /// to install that snapshot.
-    UpgradedSnapshot(SnapshotChunk),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -61,8 +58,7 @@ pub(crate) enum RaftResponse {
     /// Answers every other chunk.
     Done,
     Transfer(TransferLeaderResponse<TypeConfig>),
-    /// Answers every request once the responder has seen a leader whose log contradicts its committed entries. To a
-    /// version that does not know it, it is a failed request.
+    /// Answers every request once the responder has seen a leader whose log contradicts its committed entries.
     Diverged,
     Reaches(bool),
 }
@@ -73,7 +69,7 @@ impl RaftRequest {
         let vote = match self {
             Self::Append(rpc) => &rpc.vote,
             Self::Vote(rpc) | Self::PreVote(rpc) => &rpc.vote,
-            Self::Snapshot(chunk) | Self::UpgradedSnapshot(chunk) => &chunk.vote,
+            Self::Snapshot(chunk) => &chunk.vote,
             Self::Transfer(transfer) => &transfer.from,
             Self::Reaches { from, .. } => return *from,
         };

@@ -14,7 +14,6 @@ use election_embedded::network::{
     limits,
 };
 use election_embedded::server::CopyDetector;
-use election_embedded::state_machine::State;
 use futures::future::BoxFuture;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, stream_append_sequential};
@@ -241,18 +240,13 @@ impl Peer {
         timeout: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let Snapshot { meta, snapshot } = snapshot;
-        let request = if State::needs_upgrade(&snapshot) {
-            RaftRequest::UpgradedSnapshot
-        } else {
-            RaftRequest::Snapshot
-        };
         let mut offset = 0;
         loop {
             let end = snapshot.len().min(offset + SNAPSHOT_CHUNK_BYTES);
             let last = end == snapshot.len();
             let bytes = snapshot.slice(offset..end);
             let chunk = SnapshotChunk { vote, meta: meta.clone(), offset: offset as u64, bytes, last };
-            match self.call(RPCTypes::InstallSnapshot, &request(chunk), timeout).await? {
+            match self.call(RPCTypes::InstallSnapshot, &RaftRequest::Snapshot(chunk), timeout).await? {
                 RaftResponse::Snapshot(vote) => return Ok(SnapshotResponse::new(vote)),
                 RaftResponse::Done if !last => offset = end,
                 _ => return Err(StreamingError::from(self.unexpected())),
@@ -378,7 +372,6 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::tests::samples::vote;
 
     /// The peers of member 1, without verification of their identity.
     pub(super) fn peers() -> Peers {
@@ -394,28 +387,6 @@ pub(crate) mod tests {
         Peers::new(config)
     }
 
-    #[tokio::test]
-    async fn a_snapshot_goes_in_the_request_of_version_1_only_if_that_can_read_it() {
-        use election_embedded::testing::members::answering;
-        use election_embedded::testing::messages::{state, upgraded_state};
-
-        let version_1 = answering(|request| {
-            let Request::Peer(message) = request else { unreachable!("{request:?}") };
-            match raft_messages::decode(&message)? {
-                RaftRequest::Snapshot(_) => {
-                    raft_messages::encode(&RaftResponse::Snapshot(vote())).map(Response::Peer)
-                }
-                _ => Ok(Response::Done),
-            }
-        });
-        let peer = peers().new_snapshot_client(2, &BasicNode::new(version_1.await)).await;
-        for (state, is_installed) in [(state(), true), (upgraded_state(), false)] {
-            let snapshot = Snapshot { meta: Default::default(), snapshot: state.encode().unwrap().into() };
-            let sent = peer.send_snapshot(vote(), snapshot, Duration::from_secs(30)).await;
-            assert_eq!(sent.is_ok(), is_installed);
-        }
-    }
-
     /// openraft reads the snapshot from the disk before each attempt.
     #[cfg(target_os = "linux")]
     #[tokio::test]
@@ -423,6 +394,9 @@ pub(crate) mod tests {
         use election_embedded::testing::members::answering_at;
         use testkit::ports::Port;
         use tokio::time::timeout;
+
+        use crate::tests::samples::vote;
+
         let port = Port::lease().unwrap();
         let address = port.address().to_string();
         let node = BasicNode::new(&address);

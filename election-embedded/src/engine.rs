@@ -19,10 +19,6 @@ pub trait Engine: Send + Sync {
     /// The leader of the group, if it is known and is another member.
     fn leader(&self) -> Option<NodeId>;
 
-    /// The other members that must have the current protocol version before the group is upgraded, each with the
-    /// [version](crate::network::NodeClient::version) that it is known to have.
-    fn versions(&self) -> Vec<(NodeId, Option<u16>)>;
-
     /// Whether the log outlives the members' processes. If not, an earlier group may have had checkpoints.
     fn is_durable(&self) -> bool;
 }

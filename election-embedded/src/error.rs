@@ -40,11 +40,8 @@ fn kind(error: &CallError) -> Kind {
             | Failure::VotingSuspended
             | Failure::Stopped { .. }
             | Failure::LimitExceeded { .. }
-            | Failure::ChangeNotPossibleNow { .. }
-            | Failure::VersionUnknown { .. } => Kind::Unavailable,
-            Failure::InvalidChange { .. } | Failure::Removed(_) | Failure::Outdated { .. } => {
-                Kind::InvalidConfig
-            }
+            | Failure::ChangeNotPossibleNow { .. } => Kind::Unavailable,
+            Failure::InvalidChange { .. } | Failure::Removed(_) => Kind::InvalidConfig,
             Failure::OutcomeUnknown => Kind::Timeout,
             Failure::Forbidden { .. } => Kind::PermissionDenied,
         },
@@ -126,8 +123,6 @@ mod tests {
             (CallError::Tls(TlsError::Clock(why())), Kind::Unavailable),
             (CallError::Tls(TlsError::Ours(why())), Kind::PermissionDenied),
             (failure(Failure::NotLeader { leader: None }), Kind::Unavailable),
-            (failure(Failure::Outdated { node: 1 }), Kind::InvalidConfig),
-            (failure(Failure::VersionUnknown { node: 1 }), Kind::Unavailable),
             (failure(Failure::NoQuorum), Kind::Unavailable),
             (failure(Failure::VotingSuspended), Kind::Unavailable),
             (failure(Failure::Stopped { why: why() }), Kind::Unavailable),

@@ -22,8 +22,7 @@ fn the_wire_format_matches_the_protocol_version() {
     format.messages(&messages::items());
     format.messages(&messages::session_events());
     format.add("state", messages::state_with_members().encode().unwrap());
-    format.add("upgraded-state", messages::upgraded_state().encode().unwrap());
-    format.add("welcome", frames::frame(&(&messages::greetings()[0], frames::VERSION)));
+    format.add("state-with-checkpoint", messages::state_with_checkpoint().encode().unwrap());
     format.add("frame", frames::frame(&messages::hellos()[0]));
     format.compare(
         env!("CARGO_MANIFEST_DIR"),

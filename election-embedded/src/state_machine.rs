@@ -17,8 +17,8 @@ mod state;
 mod tests;
 mod watchers;
 
+pub(crate) use command::TTL_BOUNDS_MS;
 pub use command::{CandidacyId, Command, Incarnation, NodeId, Outcome, Refusal, SessionId};
-pub(crate) use command::{FIRST_NUMBER, TTL_BOUNDS_MS};
 pub use members::MemberState;
 pub use queries::{CandidacyState, ElectionSummary, LeaderRecord, Member};
 pub use replica::{Replica, Term};

@@ -188,7 +188,6 @@ async fn a_restart_of_a_majority_ends_every_leadership_before_the_next_begins() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_survives_a_rolling_restart_and_may_be_stale_after_a_founding() -> Result<()> {
-    // The member that is missing, and whose version is unknown, does not hold up the first save.
     let mut group = Group::of(3)?;
     group.start(1).await?;
     group.start(2).await?;

@@ -15,9 +15,7 @@ use crate::types::LogId;
 pub(super) async fn find(ctx: &NodeContext, request: &RaftRequest) -> Option<String> {
     let (vote, bounds, entries) = match request {
         RaftRequest::Append(rpc) => (rpc.vote, [rpc.prev_log_id, rpc.leader_commit], &rpc.entries[..]),
-        RaftRequest::Snapshot(chunk) | RaftRequest::UpgradedSnapshot(chunk) => {
-            (chunk.vote, [chunk.meta.last_log_id, None], &[][..])
-        }
+        RaftRequest::Snapshot(chunk) => (chunk.vote, [chunk.meta.last_log_id, None], &[][..]),
         _ => return None,
     };
     let committed = ctx.raft.metrics().borrow_watched().local_committed?;

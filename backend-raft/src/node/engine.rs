@@ -17,7 +17,6 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::raft_adapter::Raft;
-use crate::raft_network::Peers;
 use crate::types::{NodeId, TypeConfig};
 
 type Proposal = (Arc<Command>, ProgressResponder<TypeConfig, ClientWriteResult<TypeConfig>>);
@@ -29,17 +28,16 @@ pub(super) fn fatal(error: impl std::fmt::Display) -> Failure {
 
 pub(super) struct RaftEngine {
     raft: Raft,
-    peers: Peers,
     proposals: mpsc::Sender<Proposal>,
     /// How long a write or a quorum round may take.
     timeout: Duration,
 }
 
 impl RaftEngine {
-    pub(super) fn start(raft: Raft, peers: Peers, timeout: Duration) -> Self {
+    pub(super) fn start(raft: Raft, timeout: Duration) -> Self {
         let (proposals, queue) = mpsc::channel(limits::MAX_PENDING_WRITES);
         spawn(propose_in_batches(raft.clone(), queue));
-        Self { raft, peers, proposals, timeout }
+        Self { raft, proposals, timeout }
     }
 
     /// Stops Raft and waits for it. May be called more than once.
@@ -123,13 +121,6 @@ impl Engine for RaftEngine {
     fn leader(&self) -> Option<NodeId> {
         let own = *self.raft.node_id();
         self.raft.server_metrics().borrow_watched().current_leader.filter(|leader| *leader != own)
-    }
-
-    /// All voters and learners.
-    fn versions(&self) -> Vec<(NodeId, Option<u16>)> {
-        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
-        let others = membership.nodes().filter(|(id, _)| *id != self.raft.node_id());
-        others.map(|(id, node)| (*id, self.peers.client(*id, &node.addr).version())).collect()
     }
 
     fn is_durable(&self) -> bool {

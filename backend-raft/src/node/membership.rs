@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use election_core::backend::{Mutex, about};
 use election_core::clock::Instant;
-use election_embedded::network::protocol::VERSION;
 use election_embedded::network::{Failure, MembershipChange};
 use election_embedded::state_machine::{Command, Incarnation, Member, Outcome};
 use election_embedded::{Engine, spawn};
@@ -326,12 +325,6 @@ async fn enroll_new_node(ctx: &NodeContext, node: NodeId, address: &str) -> Resu
     let status = fetch_status(&client, NEW_NODE_TIMEOUT).await.or_else(|error| {
         not_now(format!("node {node} does not answer at {address} ({error}): start it there, with join=yes"))
     })?;
-    if ctx.replica.is_upgraded() && client.version() < Some(VERSION) {
-        return invalid(format!(
-            "node {node} at {address} cannot read the group's log, which needs version {VERSION} of the protocol: \
-             upgrade it"
-        ));
-    }
     let enrolled = ctx.replica.incarnation(node) == Some(status.incarnation);
     if !status.pristine && !enrolled {
         return invalid(format!(

@@ -152,7 +152,7 @@ impl RaftService {
             RaftRequest::Reaches { to, .. } => {
                 Ok(RaftResponse::Reaches(reachability::reaches(&self.ctx, to).await))
             }
-            RaftRequest::Snapshot(chunk) | RaftRequest::UpgradedSnapshot(chunk) => {
+            RaftRequest::Snapshot(chunk) => {
                 let complete = self.snapshot.lock().receive(sender, &chunk)?;
                 let Some(snapshot) = complete else { return Ok(RaftResponse::Done) };
                 let installed =

@@ -100,7 +100,14 @@ async fn open(node: &Node, key: u128, ttl_ms: u64) -> u64 {
 
 fn campaign(session: u64, number: u64) -> Command {
     let candidacy = CandidacyId { session, number };
-    Command::Campaign { candidacy, floor: 0, election: "e".into(), id: "c".into(), value: Default::default() }
+    Command::Campaign {
+        candidacy,
+        floor: 0,
+        election: "e".into(),
+        id: "c".into(),
+        value: Default::default(),
+        attributes: String::new(),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,8 +135,8 @@ async fn a_full_disk_stops_the_node_and_loses_no_acknowledged_write() {
     disk.full.store(false, Ordering::SeqCst);
     let store = reopen(dir.path()).await;
     let node = start_serving(store, dir.path()).await;
-    match ask(&node, Request::Candidates { election: "e".into(), after: 0 }).await.unwrap() {
-        Response::Candidates(places) => assert_eq!(places[0].candidacy, CandidacyId { session, number: 0 }),
+    match ask(&node, Request::Queue { election: "e".into(), after: 0 }).await.unwrap() {
+        Response::Queue(places) => assert_eq!(places[0].0.candidacy, CandidacyId { session, number: 0 }),
         other => panic!("{other:?}"),
     }
     node.shutdown().await;

@@ -29,7 +29,10 @@ pub(crate) enum StoreError {
     )]
     OtherNode { path: PathBuf, found: u64, expected: u64 },
     /// It was written by a version that this one cannot read.
-    #[error("the data directory {path:?} has format {found}, this version reads format {expected}: upgrade")]
+    #[error(
+        "the data directory {path:?} has format {found}, this version reads format {expected}: run the version that \
+         wrote it, or let the node join with an empty directory, under a new id"
+    )]
     Format { path: PathBuf, found: u32, expected: u32 },
     /// The disk is full.
     #[error("the disk under {path:?} is full: free some space ({error})")]

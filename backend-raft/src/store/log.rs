@@ -49,8 +49,6 @@ struct Memory {
 enum Job {
     /// Makes changes durable.
     Write { changes: Vec<Change>, done: Box<dyn FnOnce(io::Result<()>) + Send> },
-    /// See [`LogStore::raise_format`].
-    RaiseFormat { done: oneshot::Sender<io::Result<()>> },
     /// See [`LogStore::check_incarnation`].
     CheckIncarnation { peer: NodeId, incarnation: Incarnation, done: oneshot::Sender<io::Result<bool>> },
 }
@@ -121,8 +119,7 @@ impl LogStore {
         self.write(Change::Lost(commits)).await
     }
 
-    /// Durably records that the group has another history than this log. From then on, opening the directory fails,
-    /// also for earlier versions.
+    /// Durably records that the group has another history than this log. From then on, opening the directory fails.
     pub(crate) async fn note_divergence(&self) -> io::Result<()> {
         self.write(Change::Lost(0)).await
     }
@@ -139,14 +136,6 @@ impl LogStore {
         let (done, checked) = oneshot::channel();
         self.submit(Job::CheckIncarnation { peer, incarnation, done })?;
         checked.await.map_err(|_| ended())?
-    }
-
-    /// Makes the previous version refuse the directory for its format. Call it before saving a snapshot that the
-    /// previous version cannot read.
-    pub(crate) async fn raise_format(&self) -> io::Result<()> {
-        let (done, raised) = oneshot::channel();
-        self.submit(Job::RaiseFormat { done })?;
-        raised.await.map_err(|_| ended())?
     }
 
     fn submit(&self, job: Job) -> io::Result<()> {
@@ -296,7 +285,6 @@ impl Writer {
                     changes.extend(more);
                     waiting.push(done);
                 }
-                Job::RaiseFormat { done } => drop(done.send(self.change(Wal::raise_format).map_err(to_io))),
                 Job::CheckIncarnation { peer, incarnation, done } => peers.push((peer, incarnation, done)),
             }
         }
@@ -316,24 +304,17 @@ impl Writer {
         }
     }
 
-    /// Writes `changes` as one WAL commit. `jobs` is the batch size, for metrics.
+    /// Writes `changes` as one WAL commit. `jobs` is the batch size, for metrics. An error stops the log.
     fn write(&mut self, changes: Vec<Change>, jobs: usize) -> Result<(), Failure> {
-        self.change(|wal| {
-            let begun = Instant::now();
-            let committed = wal.commit(changes);
-            metrics::fsync(Instant::now().saturating_duration_since(begun), jobs);
-            committed
-        })
-    }
-
-    /// Changes the file. An error stops the log.
-    fn change(&mut self, change: impl FnOnce(&mut Wal) -> io::Result<()>) -> Result<(), Failure> {
         // Write nothing after a failure: an acknowledged commit must never follow a lost one.
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
         }
-        self.memory().writes_since = Some(Instant::now());
-        if let Err(error) = change(&mut self.wal) {
+        let begun = Instant::now();
+        self.memory().writes_since = Some(begun);
+        let committed = self.wal.commit(changes);
+        metrics::fsync(Instant::now().saturating_duration_since(begun), jobs);
+        if let Err(error) = committed {
             tracing::error!(%error, "cannot write the Raft log: this node stops");
             return Err(self.failure.get_or_init(|| (error.kind(), error.to_string())).clone());
         }

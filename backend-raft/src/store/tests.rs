@@ -29,7 +29,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, TempDir> for Builde
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachineAdapter), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), "test", 1).unwrap();
-        Ok((dir, store.log.clone(), StateMachineAdapter::new(Replica::default(), store.snapshot, store.log)))
+        Ok((dir, store.log, StateMachineAdapter::new(Replica::default(), store.snapshot)))
     }
 }
 
@@ -77,6 +77,7 @@ fn entry_of(index: u64, value: Vec<u8>) -> Entry {
         election: "e".into(),
         id: "c".into(),
         value: value.into(),
+        attributes: String::new(),
     };
     Entry::new(log_id(index), EntryPayload::Normal(command.into()))
 }
@@ -120,8 +121,7 @@ async fn vote_log_snapshot_and_peers_survive_a_restart() {
         store.log.truncate_after(Some(log_id(18))).await.unwrap();
         store.log.purge(log_id(5)).await.unwrap();
         assert!(store.log.check_incarnation(2, 77).await.unwrap());
-        let mut machine =
-            StateMachineAdapter::new(Replica::default(), store.snapshot.clone(), store.log.clone());
+        let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone());
         let meta = crate::types::SnapshotMeta { last_log_id: Some(log_id(5)), ..Default::default() };
         let state = State::default().encode().unwrap();
         machine.install_snapshot(&meta, state.into()).await.unwrap();
@@ -241,43 +241,20 @@ async fn a_directory_of_another_cluster_node_or_process_is_refused_by_name() {
     assert!(other_node.contains("belongs to node 1, not 2"), "{other_node}");
 }
 
-#[tokio::test]
-async fn the_format_is_raised_with_the_first_entry_that_version_1_cannot_read() {
-    let dir = tempfile::tempdir().unwrap();
-    let upgrade = Entry::new(log_id(2), EntryPayload::Normal(Command::Upgrade.into()));
-    let entries = [entry(1, 10), upgrade, entry(3, 10)];
-    for (entry, format) in entries.iter().zip([1, 2, 2]) {
-        append(&mut reopen(dir.path()).await.log, vec![entry.clone()]).await.unwrap();
-        assert_eq!(std::fs::read(dir.path().join("log")).unwrap()[4..8], [0, 0, 0, format]);
-    }
-    assert_eq!(reopen(dir.path()).await.log.try_get_log_entries(0..9).await.unwrap(), entries);
-}
-
-#[tokio::test]
-async fn the_format_is_raised_with_the_first_snapshot_that_version_1_cannot_read() {
-    use election_embedded::testing::messages::{state, upgraded_state};
-    let dir = tempfile::tempdir().unwrap();
-    for (state, format) in [(state(), 1), (upgraded_state(), 2)] {
-        let store = reopen(dir.path()).await;
-        let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot, store.log);
-        let meta = crate::types::SnapshotMeta {
-            last_log_id: Some(log_id(format.into())),
-            last_membership: Default::default(),
-        };
-        machine.install_snapshot(&meta, state.encode().unwrap().into()).await.unwrap();
-        assert_eq!(std::fs::read(dir.path().join("log")).unwrap()[4..8], [0, 0, 0, format]);
-    }
-}
-
 #[test]
-fn a_directory_of_a_later_format_is_refused_with_both_numbers() {
-    let dir = tempfile::tempdir().unwrap();
+fn a_directory_of_another_format_is_refused_and_left_unchanged() {
     // Only the magic and the format number are stable across versions.
-    std::fs::write(dir.path().join("log"), b"ELRL\0\0\0\x07and so on").unwrap();
-    // The first attempt must not overwrite it.
-    for _ in 0..2 {
+    for (format, bytes) in [(1, b"ELRL\0\0\0\x01and so on"), (3, b"ELRL\0\0\0\x03and so on")] {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ["log", "log.new", "acknowledged", "snapshot"].map(|name| dir.path().join(name));
+        for file in &files {
+            std::fs::write(file, bytes).unwrap();
+        }
         let error = Store::open(dir.path(), "test", 1).map(|_| ()).unwrap_err().to_string();
-        assert!(error.contains("has format 7, this version reads format 2: upgrade"), "{error}");
+        assert!(error.contains(&format!("has format {format}, this version reads format 2: run")), "{error}");
+        for file in &files {
+            assert_eq!(std::fs::read(file).unwrap(), bytes);
+        }
     }
 }
 
@@ -337,7 +314,7 @@ async fn concurrent_appends_share_an_fsync() {
 async fn an_unreadable_snapshot_from_a_peer_replaces_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), "test", 1).unwrap();
-    let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone(), store.log.clone());
+    let mut machine = StateMachineAdapter::new(Replica::default(), store.snapshot.clone());
     let meta = crate::types::SnapshotMeta { last_log_id: Some(log_id(5)), ..Default::default() };
     assert!(machine.install_snapshot(&meta, Bytes::from_static(&[255; 40])).await.is_err());
     assert!(store.snapshot.load().unwrap().is_none());

@@ -36,12 +36,9 @@ const UNFINISHED: &str = "log.new";
 pub(super) const MARKER: &str = "acknowledged";
 
 const MAGIC: &[u8; 4] = b"ELRL";
-/// The format of the data directory. Raise it with every change that an older version cannot read, and keep the
-/// previous format readable.
+/// The format of the data directory; any other is refused. A release that raises it must also read that of the release
+/// before.
 pub(crate) const FORMAT: u32 = 2;
-/// The format until the first entry or snapshot that needs an upgraded group. So an upgrade of some members can be
-/// rolled back.
-const PREVIOUS_FORMAT: u32 = 1;
 /// The size of a record's length prefix. A length of zero ends the log.
 const LENGTH: usize = 4;
 /// Approximate bytes of entries per commit in a rewritten log.
@@ -97,8 +94,6 @@ pub(super) struct Contents {
     pub(super) peers: BTreeMap<NodeId, Incarnation>,
     pub(super) removed: Option<NodeId>,
     pub(super) lost: Option<u64>,
-    /// Whether the file has [`FORMAT`], and not the previous one.
-    upgraded: bool,
     /// Approximate size of the entries.
     bytes: usize,
 }
@@ -108,11 +103,6 @@ pub(super) fn size(entry: &Entry) -> usize {
     let command =
         if let openraft::EntryPayload::Normal(command) = &entry.payload { command.size() } else { 256 };
     command + 32
-}
-
-fn needs_upgrade(change: &Change) -> bool {
-    let Change::Append(entry) = change else { return false };
-    matches!(&entry.payload, openraft::EntryPayload::Normal(command) if command.needs_upgrade())
 }
 
 impl Contents {
@@ -202,28 +192,28 @@ impl Wal {
         let path = directory.path().join(LOG);
         let io = |error| StoreError::io(&path, error);
         let damaged = |why: &str| StoreError::Damaged { path: path.clone(), why: why.into() };
+        let log = directory.read(LOG).map_err(io)?;
+        // Before anything is changed.
+        if let Some(bytes) = &log {
+            let format = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk::<4>());
+            let found = u32::from_be_bytes(*format.ok_or_else(|| damaged("it does not begin as a log"))?);
+            if found != FORMAT {
+                return Err(StoreError::Format { path: directory.path().into(), found, expected: FORMAT });
+            }
+        }
         // Left by a crash in the middle of a write, or by a full disk.
         directory.remove(UNFINISHED).map_err(io)?;
         // Ignore a damaged marker: it is not synced, so it may be torn.
         let marker = directory.read(MARKER).map_err(io)?;
         let marked =
             marker.and_then(|marker| checksum::decode::<[u8; 8]>(&marker).ok()).map_or(0, u64::from_be_bytes);
-        let Some(bytes) = directory.read(LOG).map_err(io)? else {
+        let Some(bytes) = log else {
             if marked > 0 || directory.len(SNAPSHOT).map_err(io)?.is_some() {
                 return Err(damaged("it is missing"));
             }
             let identity = Identity { cluster: cluster.into(), node, incarnation: rand::rng().random() };
             return Self::create(directory.clone(), identity, 0, Contents::default()).map_err(io);
         };
-        let begins = bytes.get(..MAGIC.len() + 4).and_then(|start| start.strip_prefix(MAGIC));
-        let format = begins.and_then(|format| format.try_into().ok()).map(u32::from_be_bytes);
-        match format {
-            Some(PREVIOUS_FORMAT | FORMAT) => {}
-            Some(found) => {
-                return Err(StoreError::Format { path: directory.path().into(), found, expected: FORMAT });
-            }
-            None => return Err(damaged("it does not begin as a log")),
-        }
         let mut used = MAGIC.len() + 4;
         let (head, length) =
             read::<Head>(&bytes[used..]).ok_or_else(|| damaged("its head cannot be read"))?;
@@ -238,7 +228,7 @@ impl Wal {
             return Err(StoreError::OtherNode { path: directory.path().into(), found: *id, expected: node });
         }
         let mut newest = head.before;
-        let mut contents = Contents { upgraded: format == Some(FORMAT), ..Contents::default() };
+        let mut contents = Contents::default();
         while let Some((number, changes, length)) = read_commit(&bytes[used..], head.secret)
             && number == newest + 1
         {
@@ -275,8 +265,7 @@ impl Wal {
     ) -> io::Result<Self> {
         let secret = rand::rng().random();
         let head = Head { identity, secret, before };
-        let format = if contents.upgraded { FORMAT } else { PREVIOUS_FORMAT };
-        let mut bytes = [&MAGIC[..], &format.to_be_bytes(), &frame(&head)?].concat();
+        let mut bytes = [&MAGIC[..], &FORMAT.to_be_bytes(), &frame(&head)?].concat();
         let mut newest = before;
         let mut changes = Vec::new();
         let mut size = 0;
@@ -317,17 +306,8 @@ impl Wal {
         self.newest
     }
 
-    /// Durably gives the file [`FORMAT`], unless it has it.
-    pub(super) fn raise_format(&mut self) -> io::Result<()> {
-        if std::mem::replace(&mut self.contents.upgraded, true) { Ok(()) } else { self.rewrite() }
-    }
-
     /// Makes changes durable: on return they are on disk.
     pub(super) fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
-        // Raise the format first: the previous version would take a commit that it cannot decode for a torn one.
-        if changes.iter().any(needs_upgrade) {
-            self.raise_format()?;
-        }
         let mut bytes = frame(&(self.head.secret, self.newest + 1, &changes))?;
         let end = self.used + bytes.len();
         // Write zeros after the commit, so that recovery stops there and not in the remains of an earlier torn commit.

@@ -58,11 +58,7 @@ pub(crate) fn payloads() -> Vec<EntryPayload<Arc<Command>, u64, BasicNode>> {
 }
 
 pub(crate) fn entries() -> Vec<Entry> {
-    // Those of version 1, so that its samples keep their bytes.
-    let payloads = payloads().into_iter();
-    let payloads =
-        payloads.filter(|it| !matches!(it, EntryPayload::Normal(command) if command.needs_upgrade()));
-    (1..).zip(payloads).map(|(index, payload)| Entry::new(log_id(index), payload)).collect()
+    (1..).zip(payloads()).map(|(index, payload)| Entry::new(log_id(index), payload)).collect()
 }
 
 pub(crate) fn raft_requests() -> Vec<RaftRequest> {
@@ -78,10 +74,9 @@ pub(crate) fn raft_requests() -> Vec<RaftRequest> {
         RaftRequest::Append(append),
         RaftRequest::Vote(VoteRequest::new(vote(), Some(log_id(9)))),
         RaftRequest::PreVote(VoteRequest::new(vote(), None)),
-        RaftRequest::Snapshot(chunk.clone()),
+        RaftRequest::Snapshot(chunk),
         RaftRequest::Transfer(TransferLeader { from: vote(), to: 3, last: Some(log_id(5)) }),
         RaftRequest::Reaches { from: 2, to: 3 },
-        RaftRequest::UpgradedSnapshot(chunk),
     ]
 }
 

@@ -144,11 +144,11 @@ async fn certificates_for_another_identity_are_refused() {
     assert_eq!(refused, Err(Refused::Cluster { theirs: "election".into(), ours: "other".into() }));
     let refused = greeting(&cluster, &client, &Hello::new(Sender::Client, 2)).await;
     assert_eq!(refused, Err(Refused::Node { theirs: 1, ours: 2 }));
-    for version in [raw_client::VERSION - 1, raw_client::NEWEST_VERSION + 1] {
+    for version in [raw_client::VERSION - 1, raw_client::VERSION + 1] {
         let hello = Hello { version, ..Hello::new(Sender::Client, 1) };
         assert_eq!(
             greeting(&cluster, &client, &hello).await,
-            Err(Refused::Version { theirs: raw_client::NEWEST_VERSION })
+            Err(Refused::Version { theirs: raw_client::VERSION })
         );
     }
     assert!(greeting(&cluster, &client, &Hello::new(Sender::Client, 1)).await.is_ok());

@@ -170,12 +170,9 @@ impl<C: GroupConfig> Backend for Embedded<C> {
     }
 
     async fn list(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-        let status = |(entry, attributes): (QueueEntry, Option<String>)| {
+        let status = |(entry, attributes): (QueueEntry, String)| {
             let status = CandidateStatus::new(entry.id, entry.value, entry.token.map(FencingToken::new));
-            match attributes {
-                Some(attributes) => status.with_key(entry.candidacy.to_string(), &attributes),
-                None => status,
-            }
+            status.with_key(entry.candidacy.to_string(), &attributes)
         };
         let queue = read_queue(&self.client.group, election, self.client.timeout).await?;
         Ok(queue.into_iter().map(status).collect())

@@ -84,9 +84,7 @@ impl Record {
     /// The candidacy's number and status. It is registered with its first request and no sooner: a record that is
     /// dropped before that is not removed, and its number would hold back the session's floor.
     fn registration(&self) -> &(u64, watch::Receiver<CandidacyStatus>) {
-        self.registration.get_or_init(|| {
-            self.session.candidacies.register(self.mailbox.clone(), !self.candidate.attributes().is_empty())
-        })
+        self.registration.get_or_init(|| self.session.candidacies.register(self.mailbox.clone()))
     }
 
     fn id(&self) -> CandidacyId {
@@ -112,11 +110,7 @@ impl Record {
         let id = self.candidate.id().as_str().into();
         let value = self.candidate.value().clone();
         let attributes = self.candidate.attributes();
-        let command = if attributes.is_empty() {
-            Command::Campaign { candidacy, floor, election, id, value }
-        } else {
-            Command::CampaignWithAttributes { candidacy, floor, election, id, value, attributes }
-        };
+        let command = Command::Campaign { candidacy, floor, election, id, value, attributes };
         let request = Request::Write { key: self.session.key, command };
         Err(match self.campaigns.group.call(request, self.session.timeout).await {
             Ok(Response::Written { outcome: Outcome::Queued { position, token }, .. }) => {

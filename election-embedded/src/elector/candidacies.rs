@@ -60,19 +60,11 @@ struct Inner {
 }
 
 impl Candidacies {
-    pub(super) fn starting_at(number: u64) -> Self {
-        Self(Mutex::new(Inner { next: number, ..Inner::default() }))
-    }
-
-    /// Registers a candidacy, and returns its number and status. The number is odd if it has attributes.
-    pub(super) fn register(
-        &self,
-        mailbox: Mailbox,
-        has_attributes: bool,
-    ) -> (u64, watch::Receiver<CandidacyStatus>) {
+    /// Registers a candidacy, and returns its number and status.
+    pub(super) fn register(&self, mailbox: Mailbox) -> (u64, watch::Receiver<CandidacyStatus>) {
         let mut inner = self.0.lock();
-        let number = inner.next + u64::from(has_attributes);
-        inner.next += 2;
+        let number = inner.next;
+        inner.next += 1;
         inner.in_flight.insert(number);
         let (status, receiver) = watch::channel(CandidacyStatus::Waiting);
         inner
@@ -181,12 +173,12 @@ mod tests {
     #[test]
     fn a_candidacy_that_is_missing_from_a_later_state_was_removed() {
         let candidacies = Candidacies::default();
-        let status: Vec<_> = (0..4).map(|_| candidacies.register(Mailbox::default(), false).1).collect();
+        let status: Vec<_> = (0..4).map(|_| candidacies.register(Mailbox::default()).1).collect();
         candidacies.queued(0, 10);
-        candidacies.queued(2, 11);
-        candidacies.queued(4, 30);
-        // At index 20: 0 is missing, 2 was granted, 4 was queued later, and 6 has no response yet.
-        assert!(candidacies.apply(SessionEvent::State { at: 20, candidacies: vec![state(2, Some(15))] }));
+        candidacies.queued(1, 11);
+        candidacies.queued(2, 30);
+        // At index 20: 0 is missing, 1 was granted, 2 was queued later, and 3 has no response yet.
+        assert!(candidacies.apply(SessionEvent::State { at: 20, candidacies: vec![state(1, Some(15))] }));
         let read: Vec<CandidacyStatus> = status.iter().map(|status| *status.borrow()).collect();
         assert_eq!(
             read,
@@ -203,7 +195,7 @@ mod tests {
     fn a_grant_is_void_if_a_later_state_lacks_the_record() {
         let read = |index, token, states: &[u64], answer_first: bool| {
             let candidacies = Candidacies::default();
-            let (number, status) = candidacies.register(Mailbox::default(), false);
+            let (number, status) = candidacies.register(Mailbox::default());
             let answered = || {
                 candidacies.queued(number, index);
                 candidacies.granted(number, token);
@@ -233,7 +225,7 @@ mod tests {
     #[test]
     fn the_token_stands_in_for_the_index_of_a_lost_response() {
         let candidacies = Candidacies::default();
-        let (number, status) = candidacies.register(Mailbox::default(), false);
+        let (number, status) = candidacies.register(Mailbox::default());
         candidacies.apply(SessionEvent::State { at: 40, candidacies: vec![] });
         candidacies.apply(SessionEvent::Granted { number, token: 41 });
         assert_eq!(*status.borrow(), CandidacyStatus::Granted(41));
@@ -244,7 +236,7 @@ mod tests {
     #[test]
     fn a_late_grant_does_not_revive_a_deposed_candidacy() {
         let candidacies = Candidacies::default();
-        let (number, status) = candidacies.register(Mailbox::default(), false);
+        let (number, status) = candidacies.register(Mailbox::default());
         candidacies.apply(SessionEvent::Deposed { number });
         candidacies.apply(SessionEvent::Granted { number, token: 7 });
         assert_eq!(*status.borrow(), CandidacyStatus::Deposed);
@@ -253,15 +245,14 @@ mod tests {
     #[test]
     fn the_floor_is_the_lowest_number_in_flight() {
         let candidacies = Candidacies::default();
-        let numbers =
-            [false, false, true].map(|attributes| candidacies.register(Mailbox::default(), attributes).0);
-        assert_eq!(numbers, [0, 2, 5]);
-        candidacies.queued(2, 5);
+        let numbers = [(); 3].map(|()| candidacies.register(Mailbox::default()).0);
+        assert_eq!(numbers, [0, 1, 2]);
+        candidacies.queued(1, 5);
         assert_eq!(candidacies.floor(), 0);
         candidacies.remove(0);
-        assert_eq!(candidacies.floor(), 5);
-        candidacies.queued(5, 6);
-        assert_eq!(candidacies.floor(), 6);
+        assert_eq!(candidacies.floor(), 2);
+        candidacies.queued(2, 6);
+        assert_eq!(candidacies.floor(), 3);
     }
 
     #[test]

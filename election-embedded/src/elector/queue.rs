@@ -10,28 +10,21 @@ use crate::error;
 use crate::network::{ClusterClient, Request, Response};
 use crate::state_machine::QueueEntry;
 
-/// How often a queue is read if the group leader has protocol version 1, which cannot watch one.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Reads the queue of an election page by page, the leader first. Each page may take up to `timeout`. An entry has its
-/// attributes if a request to yield can reach its owner.
+/// Reads the queue of an election page by page, the leader first. Each page may take up to `timeout`. Each entry comes
+/// with its attributes.
 pub(crate) async fn read_queue(
     client: &ClusterClient,
     election: &ElectionName,
     timeout: Duration,
-) -> Result<Vec<(QueueEntry, Option<String>)>> {
-    let mut queue: Vec<(QueueEntry, Option<String>)> = Vec::new();
+) -> Result<Vec<(QueueEntry, String)>> {
+    let mut queue: Vec<(QueueEntry, String)> = Vec::new();
     loop {
         let after = queue.last().map_or(0, |(last, _)| last.position);
         let response =
             client.call(Request::Queue { election: election.as_str().into(), after }, timeout).await;
         let length = queue.len();
         match response.map_err(|failed| error::group(&failed, Operation::Observe).with_election(election))? {
-            Response::Queue(page) => queue.extend(page.into_iter().map(|(entry, attributes)| {
-                let attributes = entry.candidacy.receives_requests(&attributes).then_some(attributes);
-                (entry, attributes)
-            })),
-            Response::Candidates(page) => queue.extend(page.into_iter().map(|entry| (entry, None))),
+            Response::Queue(page) => queue.extend(page),
             other => return Err(error::unexpected(Operation::Observe, other).with_election(election)),
         }
         if queue.len() == length {
@@ -49,17 +42,10 @@ pub(super) async fn watch_queue(
     changed: &Notify,
     timeout: Duration,
 ) -> Result<()> {
-    match client.stream(Request::WatchQueue { election: election.as_str().into() }, timeout).await {
-        Ok(mut items) => {
-            while items.next().await.is_some() {
-                changed.notify_one();
-            }
-        }
-        Err(failed) if failed.is_outdated() => {
-            changed.notify_one();
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Err(failed) => return Err(error::group(&failed, Operation::Observe)),
+    let opened = client.stream(Request::WatchQueue { election: election.as_str().into() }, timeout).await;
+    let mut items = opened.map_err(|failed| error::group(&failed, Operation::Observe))?;
+    while items.next().await.is_some() {
+        changed.notify_one();
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 
 use super::candidacies::Candidacies;
 use crate::network::{ClusterClient, ClusterError, Item, Request, Response, SessionKey};
-use crate::state_machine::{Command, FIRST_NUMBER, Outcome, SessionId};
+use crate::state_machine::{Command, Outcome, SessionId};
 use crate::{error, metrics};
 
 /// Timeout for opening the session's watch. Short, because no grant is delivered until it is open.
@@ -76,14 +76,7 @@ impl SessionClient {
         match answer.map_err(|error| error::group(&error, Operation::Connect))? {
             Response::Written { outcome: Outcome::Opened { session: id }, .. } => {
                 let state = SessionState::new(Arc::new(BootClock), timing, sent);
-                Ok(Session {
-                    id,
-                    key,
-                    state,
-                    candidacies: Candidacies::starting_at(FIRST_NUMBER),
-                    timing,
-                    timeout,
-                })
+                Ok(Session { id, key, state, candidacies: Candidacies::default(), timing, timeout })
             }
             Response::Written { outcome: Outcome::Refused(refusal), .. } => {
                 Err(error::refusal(refusal, Operation::Connect))
@@ -139,7 +132,7 @@ impl SessionClient {
         let mut last_watched = Instant::now();
         let give_up_after = (session.timing.ttl * 2).max(WATCH_TIMEOUT * 3);
         loop {
-            let request = Request::WatchSessionAndMailbox { session: session.id, key: session.key };
+            let request = Request::WatchSession { session: session.id, key: session.key };
             match self.group.stream(request, WATCH_TIMEOUT).await {
                 Ok(mut items) => {
                     while let Some(Item::Session(event)) = items.next().await {

@@ -166,7 +166,7 @@ async fn a_record_that_never_joins_does_not_hold_back_the_floor() {
     let session = Arc::new(backend.open().await.unwrap());
     let election = ElectionName::new("e").unwrap();
     drop(backend.record(&session, &election, &Candidate::new("c").unwrap()).await.unwrap());
-    assert_eq!(session.candidacies.register(Mailbox::default(), false).0, session.candidacies.floor());
+    assert_eq!(session.candidacies.register(Mailbox::default()).0, session.candidacies.floor());
 }
 
 async fn follow(group: &ClusterClient, feed: &mut LeaderFeed) -> Error {
@@ -208,57 +208,4 @@ async fn an_observation_over_the_stream_limit_fails_and_is_not_reopened() {
     let before = asked.load(Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(asked.load(Ordering::Relaxed) <= before + 1, "only the last attempt may arrive late");
-}
-
-/// Version 1 would close the connection on a request that it cannot decode.
-#[tokio::test]
-async fn a_group_of_version_1_gets_only_its_own_requests() {
-    let golden = include_str!("../../tests/fixtures/formats/protocol-1.txt");
-    let is_known = |kind: &str, message: String| {
-        golden.contains(&format!("{kind}::{} ", message.split([' ', '(']).next().unwrap()))
-    };
-    let (unknown, mut received) = mpsc::unbounded_channel();
-    let answers = move |request: Request| {
-        let has_unknown_command = match &request {
-            Request::Write { command, .. } => !is_known("Command", format!("{command:?}")),
-            _ => false,
-        };
-        if has_unknown_command || !is_known("Request", format!("{request:?}")) {
-            unknown.send(request.clone()).ok();
-        }
-        let written = |outcome| Response::Written { outcome, position: 2 };
-        Ok(match request {
-            Request::Open { .. } => written(Outcome::Opened { session: 1 }),
-            Request::Write { .. } => written(Outcome::Queued { position: 2, token: Some(2) }),
-            Request::Read { .. } => Response::View(View { at: 2, leader: None }),
-            Request::Candidates { .. } => Response::Candidates(Vec::new()),
-            Request::Renew { .. } => Response::Renewed(true),
-            _ => Response::Done,
-        })
-    };
-    let mut config = Fake::new(Duration::from_secs(60), answers).await;
-    config.servers = [testing::as_version_1(config.servers[0].clone()).await];
-    let coordinator = config.connect().await;
-    let candidate = Candidate::new("c").unwrap().with_priority(7);
-    let leadership = coordinator.elector("e").unwrap().campaign(candidate).await.unwrap();
-    coordinator.observe_candidates("e").next().await.unwrap().unwrap();
-    let errors = [
-        leadership.save_checkpoint("x").await.unwrap_err(),
-        leadership.load_checkpoint().await.unwrap_err(),
-        coordinator.leaders("").await.unwrap_err(),
-    ];
-    for error in errors {
-        assert!(!error.is_retryable() && error.to_string().contains("upgrade all members"), "{error}");
-    }
-    leadership.check().unwrap();
-    assert!(received.try_recv().inspect(|request| println!("{request:?}")).is_err());
-}
-
-#[tokio::test]
-async fn a_follower_of_version_1_redirects_a_request_that_it_does_not_know() {
-    let follower = testing::answering(|_| Err(Failure::NotLeader { leader: Some(2) })).await;
-    let leader = testing::answering(|_| Ok(Response::Checkpoints(Vec::new()))).await;
-    let members = [(1, testing::as_version_1(follower).await), (2, leader)].into();
-    let group = ClusterClient::new("a", &members, None, Duration::from_secs(10), &Security::Plaintext);
-    group.call(Request::Checkpoints { after: String::new() }, Duration::from_secs(30)).await.unwrap();
 }

@@ -15,7 +15,7 @@ use super::client_connection::{Connection, Reply};
 use super::connect;
 use super::error::CallError;
 use super::handshake::{self, Transport};
-use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response, VERSION};
+use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response};
 use super::tls::{PeerCertificates, REVALIDATE_INTERVAL, Security, Verdict};
 use crate::spawn;
 use crate::state_machine::NodeId;
@@ -85,11 +85,6 @@ impl NodeClient {
         self.0.refused.lock().clone()
     }
 
-    /// The protocol version of the open connection. Without one it is unknown: the node may have been rolled back.
-    pub fn version(&self) -> Option<u16> {
-        self.open_connection().map(|connection| connection.version)
-    }
-
     fn set_refused(&self, refused: Option<&HandshakeError>) {
         *self.0.refused.lock() = refused.cloned();
     }
@@ -109,12 +104,6 @@ impl NodeClient {
     pub(super) async fn send(&self, request: Request, within: Duration) -> Result<Reply, CallError> {
         let send = async {
             let connection = self.connection().await?;
-            let request = if connection.version < VERSION { request.downgrade() } else { Some(request) };
-            let Some(request) = request else {
-                // Only the group leader answers a read. Another member redirects, perhaps to one that is upgraded.
-                connection.send(Request::Read { election: "any".into() }).await?;
-                return Err(Failure::Outdated { node: self.0.config.hello.target }.into());
-            };
             let reply = connection.send(request).await;
             // The node says that this process's member was removed from the group after it connected. Close the
             // connection, so that the next handshake confirms or refutes that.
@@ -192,8 +181,8 @@ impl NodeClient {
 
     /// Makes a new connection, and uses it from now on. A failure leaves the state unchanged.
     async fn connect(&self) -> Result<(), CallError> {
-        let (Transport { reader, writer, certificates, version }, boot) = self.open().await?;
-        let connection = Connection::start(reader, writer, self.0.config.hello.sender, version)?;
+        let (Transport { reader, writer, certificates }, boot) = self.open().await?;
+        let connection = Connection::start(reader, writer, self.0.config.hello.sender)?;
         self.set_refused(None);
         *self.0.process.lock() = Some(boot);
         self.0.state.send_replace(State::Ready(connection.clone()));
@@ -283,25 +272,4 @@ fn watch_certificates(
             }
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::network::Sender;
-
-    #[tokio::test]
-    async fn the_version_is_forgotten_with_the_connection() {
-        let client = NodeClient::new(NodeClientConfig {
-            address: crate::testing::members::answering(|_| Ok(Response::Done)).await,
-            hello: Hello::new("test", Sender::Client, 2),
-            security: Security::Plaintext,
-            verify_peer: None,
-            runtime: Handle::current(),
-        });
-        let connection = client.connection().await.unwrap();
-        assert_eq!(client.version(), Some(VERSION));
-        connection.close("the node is down".into());
-        assert_eq!(client.version(), None);
-    }
 }

@@ -58,8 +58,6 @@ fn fail_all(pending: &Pending, why: String) {
 
 /// One connection to one node. It closes when it is dropped.
 pub(crate) struct Connection {
-    /// The node's protocol version.
-    pub(crate) version: u16,
     frames: mpsc::Sender<Bytes>,
     pending: Arc<Pending>,
     next_id: AtomicU64,
@@ -69,12 +67,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Spawns the tasks that read and write a socket whose handshake is complete.
-    pub(crate) fn start(
-        reader: FrameReader,
-        writer: FrameWriter,
-        sender: Sender,
-        version: u16,
-    ) -> io::Result<Arc<Self>> {
+    pub(crate) fn start(reader: FrameReader, writer: FrameWriter, sender: Sender) -> io::Result<Arc<Self>> {
         let (frames, queue) = mpsc::channel(frame::SEND_QUEUE);
         let ping = frame::encode(&ClientMessage::Ping)?;
         let writing = spawn(writer.run(queue, ping, frame::PING_AFTER, sender).map(drop));
@@ -91,7 +84,6 @@ impl Connection {
             writing.abort();
         });
         Ok(Arc::new(Self {
-            version,
             frames,
             pending,
             next_id: AtomicU64::default(),

@@ -266,7 +266,6 @@ impl ClusterClient {
             }
             Request::Read { .. }
             | Request::Observe { .. }
-            | Request::Candidates { .. }
             | Request::Queue { .. }
             | Request::WatchQueue { .. }
             | Request::Leaders { .. }
@@ -483,9 +482,7 @@ impl Retry {
                 Failure::Forbidden { .. }
                 | Failure::ChangeNotPossibleNow { .. }
                 | Failure::InvalidChange { .. }
-                | Failure::Removed(_)
-                | Failure::Outdated { .. }
-                | Failure::VersionUnknown { .. } => Self::Never,
+                | Failure::Removed(_) => Self::Never,
             },
             CallError::Connection(_) | CallError::WrongDataDirectory(_) | CallError::Timeout(_) => {
                 Self::NextMemberMaybeApplied

@@ -147,11 +147,6 @@ impl ClusterError {
         self.has_answered && wrong_peer
     }
 
-    /// Whether the request needs a newer protocol version than the group has.
-    pub(crate) fn is_outdated(&self) -> bool {
-        matches!(self.last, CallError::Failure(Failure::Outdated { .. }))
-    }
-
     /// Whether the request exceeded a limit of the node.
     pub(crate) fn is_limit(&self) -> bool {
         matches!(self.last, CallError::Failure(Failure::LimitExceeded { .. }))
@@ -172,9 +167,7 @@ impl fmt::Display for ClusterError {
                 Failure::LimitExceeded { .. }
                 | Failure::ChangeNotPossibleNow { .. }
                 | Failure::InvalidChange { .. }
-                | Failure::Forbidden { .. }
-                | Failure::Outdated { .. }
-                | Failure::VersionUnknown { .. },
+                | Failure::Forbidden { .. },
             )) => last.fmt(f),
             // Do not show the inner timeout: it is only what was left of `within` for the last attempt.
             CallError::Timeout(_) => {

@@ -12,7 +12,7 @@ use super::frame::{self, FrameReader, FrameWriter};
 use super::limits::{HANDSHAKE_TIMEOUT, MAX_HELLO_FRAME, MAX_MEMBER_FRAME};
 use super::principal::Principal;
 use super::protocol::{
-    BootInfo, ClientMessage, HandshakeError, HandshakeResult, Hello, MAGIC, OLDEST_VERSION, VERSION, Welcome,
+    BootInfo, ClientMessage, HandshakeError, HandshakeResult, Hello, MAGIC, VERSION, Welcome,
 };
 use super::tls::{PeerCertificates, PeerRole, Security, Verdict};
 use crate::host::Socket;
@@ -30,19 +30,17 @@ pub(crate) struct Transport {
     pub writer: FrameWriter,
     /// `None` without TLS.
     pub certificates: Option<PeerCertificates>,
-    /// The newest protocol version that the peer is known to have.
-    pub version: u16,
 }
 
 impl Transport {
     fn new(socket: Socket, max_length: usize, certificates: Option<PeerCertificates>) -> Self {
         let (reader, writer) = frame::split(socket, max_length);
-        Self { reader, writer, certificates, version: OLDEST_VERSION }
+        Self { reader, writer, certificates }
     }
 
     /// Completes the handshake on the server.
     pub(crate) async fn welcome(&mut self, boot: BootInfo) -> io::Result<()> {
-        self.writer.write(&frame::encode(&(HandshakeResult::Ok(Welcome { boot }), VERSION))?).await
+        self.writer.write(&frame::encode(&HandshakeResult::Ok(Welcome { boot }))?).await
     }
 
     /// Tells the peer why it is rejected, and returns the error to log.
@@ -91,9 +89,6 @@ pub(crate) async fn connect(
     };
     let response = response.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
     let welcome = frame::decode::<HandshakeResult>(&response)??;
-    if let Ok((_, version)) = frame::decode::<(HandshakeResult, u16)>(&response) {
-        transport.version = version;
-    }
     sent?;
     Ok((transport, welcome.boot))
 }
@@ -148,7 +143,7 @@ pub(crate) async fn accept(
     let frame = transport.reader.next_frame(HANDSHAKE_TIMEOUT).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     // Decode the version first: the rest of `Hello` may differ between versions.
     match frame::decode::<(u32, u16)>(&frame)? {
-        (MAGIC, OLDEST_VERSION..=VERSION) => Ok((transport, frame::decode(&frame)?, principal)),
+        (MAGIC, VERSION) => Ok((transport, frame::decode(&frame)?, principal)),
         (MAGIC, _) => Err(transport.reject(HandshakeError::Version { theirs: VERSION }).await),
         _ => Err(frame::invalid("the peer speaks another protocol")),
     }

@@ -2,16 +2,6 @@
 //!
 //! In every version, [`Hello`] starts with [`MAGIC`] and a version, and [`HandshakeError::Version`] is the first
 //! variant. Any two versions can therefore detect that they differ.
-//!
-//! # Versions
-//! Version 2 has only added variants, for checkpoints, attributes, requests to yield and more reads. Version 1 closes a
-//! connection on which it gets one, so:
-//!
-//! - `Hello` names the oldest version that its sender speaks. A node appends its newest to the [`Welcome`], where version
-//!   1 ignores it. A node that appends nothing gets only requests of version 1.
-//! - A new response or item only ever answers a new request.
-//! - The group leader proposes a [new command](Command::needs_upgrade) only if all members have version 2, or the log has
-//!   had one before. From the first one on the group is *upgraded*, and its snapshots have a new format too.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,11 +18,9 @@ use crate::state_machine::{
 
 /// Starts every connection, so that a client of another protocol is detected at once.
 pub const MAGIC: u32 = 0x454c_5246;
-/// The protocol version. Raise it with every incompatible change, and keep supporting the previous version, because
-/// members are upgraded one at a time.
+/// The protocol version; a node refuses any other. A release that raises it must also speak that of the release before,
+/// because members are upgraded one at a time.
 pub const VERSION: u16 = 2;
-/// The oldest version that this one works with.
-pub const OLDEST_VERSION: u16 = 1;
 
 /// The role of the process that opens a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +41,7 @@ pub enum Sender {
 pub struct Hello {
     /// [`MAGIC`].
     pub magic: u32,
-    /// [`OLDEST_VERSION`].
+    /// [`VERSION`].
     pub version: u16,
     /// The cluster's name.
     pub cluster: String,
@@ -64,9 +52,9 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// A `Hello` that nodes of all supported versions accept.
+    /// A `Hello` of this version.
     pub fn new(cluster: &str, sender: Sender, target: NodeId) -> Self {
-        Self { magic: MAGIC, version: OLDEST_VERSION, cluster: cluster.into(), sender, target }
+        Self { magic: MAGIC, version: VERSION, cluster: cluster.into(), sender, target }
     }
 }
 
@@ -164,24 +152,10 @@ pub enum Request {
         after: String,
     },
     /// Reads one page of an election's queue, confirmed by a quorum.
-    Candidates {
-        /// The election.
-        election: String,
-        /// The `QueueEntry::position` of the previous page's last entry; 0 for the first page.
-        after: u64,
-    },
-    /// Like `WatchSession`, and the stream also has the requests to yield.
-    WatchSessionAndMailbox {
-        /// The session.
-        session: SessionId,
-        /// Its key.
-        key: SessionKey,
-    },
-    /// Like `Candidates`, with their attributes.
     Queue {
         /// The election.
         election: String,
-        /// As in `Candidates`.
+        /// The `QueueEntry::position` of the previous page's last entry; 0 for the first page.
         after: u64,
     },
     /// Opens a stream that has an item at once, and whenever the election's queue has changed.
@@ -222,46 +196,8 @@ impl Request {
     pub(crate) fn is_stream(&self) -> bool {
         matches!(
             self,
-            Self::WatchSession { .. }
-                | Self::WatchSessionAndMailbox { .. }
-                | Self::Observe { .. }
-                | Self::WatchQueue { .. }
-                | Self::WatchMembers
+            Self::WatchSession { .. } | Self::Observe { .. } | Self::WatchQueue { .. } | Self::WatchMembers
         )
-    }
-
-    /// The nearest request that a node of version 1 serves, if there is one.
-    pub(crate) fn downgrade(self) -> Option<Self> {
-        match self {
-            // Version 1 refuses the names of the library's own elections.
-            Self::Queue { election, .. }
-            | Self::Write { command: Command::Campaign { election, .. }, .. }
-                if election.starts_with('.') =>
-            {
-                None
-            }
-            Self::Write { key, command } => Some(Self::Write { key, command: command.downgrade()? }),
-            Self::Administer(command) => command.downgrade().map(Self::Administer),
-            Self::WatchSessionAndMailbox { session, key } => Some(Self::WatchSession { session, key }),
-            Self::Queue { election, after } => Some(Self::Candidates { election, after }),
-            Self::WatchQueue { .. }
-            | Self::Leaders { .. }
-            | Self::Checkpoint { .. }
-            | Self::Checkpoints { .. }
-            | Self::Send { .. } => None,
-            Self::Peer(_)
-            | Self::Open { .. }
-            | Self::Renew { .. }
-            | Self::Read { .. }
-            | Self::WatchSession { .. }
-            | Self::Observe { .. }
-            | Self::Status
-            | Self::Confirm
-            | Self::ChangeMembership(_)
-            | Self::WatchMembers
-            | Self::Elections { .. }
-            | Self::Candidates { .. } => Some(self),
-        }
     }
 }
 
@@ -377,8 +313,6 @@ pub enum Response {
     Members(Vec<Member>),
     /// To `Elections`.
     Elections(Vec<ElectionSummary>),
-    /// To `Candidates`: empty after the last page.
-    Candidates(Vec<QueueEntry>),
     /// To `Queue`: each entry with its attributes. Empty after the last page.
     Queue(Vec<(QueueEntry, String)>),
     /// To `Leaders`.
@@ -466,7 +400,9 @@ pub enum ServerMessage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum HandshakeError {
     /// The protocol versions differ.
-    #[error("the node speaks version {theirs} of the protocol, this process version {VERSION}: upgrade one")]
+    #[error(
+        "the node speaks version {theirs} of the protocol, this process version {VERSION}: upgrade the older one"
+    )]
     Version {
         /// The node's version.
         theirs: u16,
@@ -652,24 +588,6 @@ pub enum Failure {
     /// The caller was removed or replaced after it connected.
     #[error(transparent)]
     Removed(HandshakeError),
-    /// The request needs protocol version 2, and a member has version 1. It had no effect.
-    #[error(
-        "node {node} has version {OLDEST_VERSION} of the protocol, and this needs version {VERSION}: upgrade all \
-         members of the group"
-    )]
-    Outdated {
-        /// The member.
-        node: NodeId,
-    },
-    /// The request needs an upgraded group, and the group leader does not know a member's version. It had no effect.
-    #[error(
-        "this needs version {VERSION} of the protocol on all members, and node {node} has not told its version: \
-         upgrade and start it, or replace it"
-    )]
-    VersionUnknown {
-        /// The member.
-        node: NodeId,
-    },
 }
 
 /// A member's answer to a request, before it is put into messages.

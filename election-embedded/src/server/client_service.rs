@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use election_core::backend::MAX_REQUEST_BYTES;
 use election_core::{CandidateId, ElectionName};
-use futures::future::{self, BoxFuture};
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::runtime::Handle;
 use tokio::sync::{AcquireError, Mutex, Semaphore};
@@ -18,11 +18,8 @@ use super::session_auth;
 use crate::engine::Engine;
 use crate::metrics;
 use crate::network::limits::{MAX_PENDING_WRITES, QUOTA_WRITES};
-use crate::network::protocol::VERSION;
 use crate::network::{Answer, Failure, Item, Request, Response, SessionKey};
-use crate::state_machine::{
-    Command, MemberState, Outcome, QueueEntry, Refusal, Replica, SessionEvent, SessionId, State,
-};
+use crate::state_machine::{Command, MemberState, Outcome, QueueEntry, Refusal, Replica, SessionId, State};
 
 /// Elections per page.
 const ELECTIONS_PAGE: usize = 1000;
@@ -55,19 +52,12 @@ impl ClientService {
     pub async fn serve(&self, caller: &ConnectionInfo, request: Request) -> Result<Answer, Failure> {
         let response = match request {
             Request::Open { key, ttl_ms } => {
-                // Upgrade before it is needed: by then a member may be down, and its version unknown.
-                if !self.replica.is_upgraded() && self.check_versions().is_ok() {
-                    self.write(caller, Command::Upgrade).await?;
-                }
                 let nonce = session_auth::nonce(key, &caller.principal);
                 self.write(caller, Command::OpenSession { nonce, ttl_ms }).await?
             }
             Request::Write { key, command } => {
                 let (session, if_missing) = match &command {
-                    Command::Campaign { candidacy, .. }
-                    | Command::CampaignWithAttributes { candidacy, .. } => {
-                        (candidacy.session, Outcome::NoSession)
-                    }
+                    Command::Campaign { candidacy, .. } => (candidacy.session, Outcome::NoSession),
                     Command::Withdraw { candidacy, .. }
                     | Command::SetValue { candidacy, .. }
                     | Command::SaveCheckpoint { candidacy, .. } => (candidacy.session, Outcome::Absent),
@@ -77,7 +67,6 @@ impl ClientService {
                     | Command::Remove { .. }
                     | Command::Enroll { .. }
                     | Command::RaiseEpoch { .. }
-                    | Command::Upgrade
                     | Command::RemoveCheckpoint { .. } => {
                         return forbidden(
                             "a client may only campaign, set a value, save a checkpoint, withdraw, or close its own session",
@@ -111,10 +100,6 @@ impl ClientService {
             Request::Read { election } => {
                 self.confirm_read(&election).await?;
                 Response::View(self.replica.view(&election))
-            }
-            Request::Candidates { election, after } => {
-                self.confirm_read(&election).await?;
-                Response::Candidates(self.run_expensive(|| self.replica.candidates(&election, after)).await)
             }
             Request::Elections { after } => {
                 self.reads.confirm().await?;
@@ -152,16 +137,12 @@ impl ClientService {
                 let queue = self.replica.watch_queue(&election).ok_or_else(|| self.not_leader())?;
                 return Ok(Answer::Stream(changes(queue).map(|()| Item::QueueChanged).boxed()));
             }
-            Request::WatchSession { session, key } | Request::WatchSessionAndMailbox { session, key } => {
-                let has_mailbox = matches!(request, Request::WatchSessionAndMailbox { .. });
-                let is_understood = move |event: &SessionEvent| {
-                    future::ready(has_mailbox || !matches!(event, SessionEvent::Request { .. }))
-                };
+            Request::WatchSession { session, key } => {
                 // `authorize` runs a quorum round before an unknown session is reported as gone. A deposed group leader
                 // does not know the sessions that its successor opened, and a false report would end their leaderships.
                 self.authorize(caller, session, key).await?;
                 let events = self.replica.watch_session(session).ok_or_else(|| self.not_leader())?;
-                return Ok(Answer::Stream(events.filter(is_understood).map(Item::Session).boxed()));
+                return Ok(Answer::Stream(events.map(Item::Session).boxed()));
             }
             Request::Observe { election } => {
                 self.confirm_read(&election).await?;
@@ -181,24 +162,10 @@ impl ClientService {
 
     async fn checkpoint(&self, election: &str) -> Result<Response, Failure> {
         self.confirm_read(election).await?;
-        // A leader should learn before its work that it could not save.
-        self.check_versions()?;
         let (saved, has_new_epoch) =
             self.replica.with_state(|state| (state.checkpoint(election), state.has_new_epoch(election)));
         let may_be_stale = has_new_epoch || (saved.is_none() && !self.engine.is_durable());
         Ok(Response::Checkpoint { saved, may_be_stale })
-    }
-
-    /// Fails unless the group is upgraded, or can be.
-    fn check_versions(&self) -> Result<(), Failure> {
-        if self.replica.is_upgraded() {
-            return Ok(());
-        }
-        self.engine.versions().into_iter().try_for_each(|(node, version)| match version {
-            Some(VERSION..) => Ok(()),
-            Some(_) => Err(Failure::Outdated { node }),
-            None => Err(Failure::VersionUnknown { node }),
-        })
     }
 
     /// Whether this replica knows the session. Fails if it belongs to another client.
@@ -255,10 +222,6 @@ impl ClientService {
         if let Err(refusal) = command.check().and_then(|()| check_names(&command)) {
             return Ok(Response::Written { position: 0, outcome: Outcome::Refused(refusal) });
         }
-        let command = match command.needs_upgrade().then(|| self.check_versions()) {
-            Some(Err(failure)) => command.downgrade().ok_or(failure)?,
-            Some(Ok(())) | None => command,
-        };
         // Take the caller's own permit before the node-wide one. A busy client's excess writes then wait in its own
         // queue, not in the one that all clients share.
         let acquire = async {
@@ -341,11 +304,10 @@ fn changes<T: Clone + Send + Sync + 'static>(
 }
 
 /// Rejects a campaign whose election name or candidate id has invalid characters, and a checkpoint of one of the
-/// library's own elections, which could be neither listed nor removed. This is checked only before the proposal, not when
-/// the entry is applied, because an earlier version may have logged such names.
+/// library's own elections, which could be neither listed nor removed.
 fn check_names(command: &Command) -> Result<(), Refusal> {
     match command {
-        Command::Campaign { election, id, .. } | Command::CampaignWithAttributes { election, id, .. }
+        Command::Campaign { election, id, .. }
             if check_election(election).is_err() || CandidateId::new(id).is_err() =>
         {
             Err(Refusal::Name)
@@ -382,11 +344,11 @@ impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
     use crate::network::{Principal, Sender};
-    use crate::state_machine::{CandidacyId, NodeId};
+    use crate::state_machine::{CandidacyId, NodeId, SessionEvent};
     use crate::testing::messages::campaign_with_attributes;
 
     /// Accepts every write, as a new leader's log does even before the leader's barrier.
@@ -394,8 +356,6 @@ mod tests {
     struct Log {
         replica: Replica,
         index: AtomicU64,
-        /// The version of the other member; 0 if it is unknown.
-        version: AtomicU16,
     }
 
     impl Engine for Log {
@@ -410,10 +370,6 @@ mod tests {
 
         fn leader(&self) -> Option<NodeId> {
             None
-        }
-
-        fn versions(&self) -> Vec<(NodeId, Option<u16>)> {
-            vec![(2, Some(self.version.load(Ordering::Relaxed)).filter(|version| *version > 0))]
         }
 
         fn is_durable(&self) -> bool {
@@ -432,41 +388,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_log_gets_no_new_command_until_all_members_can_read_it() {
-        let log = Arc::<Log>::default();
-        let service = service(&log);
-        log.replica.start_leading();
-        let call = async |request| service.serve(&caller(), request).await.map(drop);
-        let key = SessionKey::of(1);
-        let open = || call(Request::Open { key, ttl_ms: 1000 });
-        let candidacy = CandidacyId { session: 1, number: 1 };
-        let election = || String::from("billing");
-        let save =
-            Command::SaveCheckpoint { candidacy, sequence: 1, election: election(), value: "x".into() };
-        let save = || call(Request::Write { key, command: save.clone() });
-        for (version, failure) in
-            [(0, Failure::VersionUnknown { node: 2 }), (1, Failure::Outdated { node: 2 })]
-        {
-            log.version.store(version, Ordering::Relaxed);
-            open().await.unwrap();
-            call(Request::Write { key, command: campaign_with_attributes(candidacy) }).await.unwrap();
-            assert_eq!(save().await, Err(failure.clone()));
-            assert_eq!(call(Request::Checkpoint { election: election() }).await, Err(failure.clone()));
-            let remove = Command::RemoveCheckpoint { election: election(), token: None };
-            assert_eq!(call(Request::Administer(remove)).await, Err(failure));
-            assert!(!log.replica.is_upgraded() && log.replica.view("billing").leader.is_some());
-        }
-        log.version.store(VERSION, Ordering::Relaxed);
-        open().await.unwrap();
-        // A later group leader need not know the versions.
-        log.version.store(0, Ordering::Relaxed);
-        let before = log.index.load(Ordering::Relaxed);
-        save().await.unwrap();
-        assert_eq!(log.index.load(Ordering::Relaxed), before + 1, "a save is one entry");
-    }
-
-    #[tokio::test]
-    async fn a_request_to_yield_is_not_logged_and_reaches_no_client_of_version_1() {
+    async fn a_request_to_yield_is_delivered_and_not_logged() {
         let log = Arc::<Log>::default();
         let service = service(&log);
         log.replica.start_leading();
@@ -476,10 +398,7 @@ mod tests {
         let to = CandidacyId { session, number: 1 };
         call(Request::Open { key, ttl_ms: 1000 }).await;
         call(Request::Write { key, command: campaign_with_attributes(to) }).await;
-        let Answer::Stream(old) = call(Request::WatchSession { session, key }).await else { panic!() };
-        let Answer::Stream(new) = call(Request::WatchSessionAndMailbox { session, key }).await else {
-            panic!()
-        };
+        let Answer::Stream(events) = call(Request::WatchSession { session, key }).await else { panic!() };
         for election in ["other", "billing"] {
             call(Request::Send { election: election.into(), to, request: election.into() }).await;
         }
@@ -487,8 +406,7 @@ mod tests {
         call(Request::Write { key, command: Command::CloseSession { session } }).await;
         let gone = Item::Session(SessionEvent::Gone);
         let request = Item::Session(SessionEvent::Request { number: 1, request: "billing".into() });
-        assert_eq!(new.skip(1).collect::<Vec<_>>().await, [request, gone.clone()]);
-        assert_eq!(old.skip(1).collect::<Vec<_>>().await, [gone]);
+        assert_eq!(events.skip(1).collect::<Vec<_>>().await, [request, gone]);
     }
 
     #[test]

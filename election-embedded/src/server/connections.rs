@@ -171,7 +171,7 @@ pub(super) async fn serve_connection(
     context: &ServerContext,
 ) -> io::Result<()> {
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out");
-    let (Transport { mut reader, writer, certificates, .. }, caller, _permit) =
+    let (Transport { mut reader, writer, certificates }, caller, _permit) =
         timeout(limits::HANDSHAKE_TIMEOUT, admit(socket, from, context)).await.map_err(timed_out)??;
     drop(handshake_permit);
     reader.set_max_length(match caller.sender {
@@ -305,7 +305,6 @@ fn charge(
         request,
         Request::Renew { .. }
             | Request::WatchSession { .. }
-            | Request::WatchSessionAndMailbox { .. }
             | Request::Write { command: Command::Withdraw { .. } | Command::CloseSession { .. }, .. }
     );
     if request.is_stream() && !essential && open_streams >= limits::MAX_STREAMS {
@@ -339,13 +338,11 @@ async fn respond(
     // These requests produce a list that may be large: as the response, or as the first item of a session's watch.
     // The permit is held until that list is in the send queue.
     let list_permit = match request {
-        Request::Candidates { .. }
-        | Request::Elections { .. }
+        Request::Elections { .. }
         | Request::Queue { .. }
         | Request::Leaders { .. }
         | Request::Checkpoints { .. }
         | Request::WatchSession { .. }
-        | Request::WatchSessionAndMailbox { .. }
         | Request::Status => caller.quota.lists.acquire().await.ok(),
         // A follower passes this one on, over the connection that also carries its votes.
         Request::Confirm if caller.sender == Sender::Client => caller.quota.lists.acquire().await.ok(),

@@ -59,7 +59,7 @@ impl Handler for Fake {
 
     async fn handle(&self, _caller: Arc<ConnectionInfo>, request: Request) -> Answer {
         let size = match request {
-            Request::Read { election } | Request::Candidates { election, .. } => election.len(),
+            Request::Read { election } | Request::Queue { election, .. } => election.len(),
             Request::Renew { .. } => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 return Answer::Once(Ok(Response::Renewed(true)));
@@ -120,9 +120,9 @@ impl Server {
 }
 
 async fn open(socket: Socket, hello: &Hello) -> Result<Arc<Connection>, CallError> {
-    let (Transport { reader, writer, version, .. }, _) =
+    let (Transport { reader, writer, .. }, _) =
         handshake::connect(socket, hello, &Security::Plaintext).await?;
-    Ok(Connection::start(reader, writer, hello.sender, version)?)
+    Ok(Connection::start(reader, writer, hello.sender)?)
 }
 
 async fn write(pipe: &mut DuplexStream, message: &impl serde::Serialize) -> io::Result<()> {

@@ -186,17 +186,4 @@ mod tests {
         assert_eq!(save(3, CHECKPOINTS.0, 1), Err(Refusal::Checkpoints));
         assert_eq!(save(3, 0, 2), Ok(()));
     }
-
-    /// `State`'s own `Deserialize` is the decoder of version 1.
-    #[test]
-    fn version_1_reads_a_snapshot_only_before_the_upgrade() {
-        let mut machine = Machine::default();
-        join(&mut machine);
-        let before = machine.state.encode().unwrap();
-        assert!(!State::needs_upgrade(&before) && postcard::from_bytes::<State>(&before).is_ok());
-        machine.apply(Command::Upgrade);
-        let after = machine.state.encode().unwrap();
-        assert!(State::needs_upgrade(&after) && postcard::from_bytes::<State>(&after).is_err());
-        assert!(State::decode(&after).unwrap().is_upgraded());
-    }
 }

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use bytes::Bytes;
-use election_core::backend::log_due;
 use election_core::{MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
 
@@ -29,11 +28,6 @@ pub struct CandidacyId {
     pub number: u64,
 }
 
-/// Clients that receive requests to yield number their candidacies from here, and those of protocol version 1 from 0.
-/// Members of any version store this mark, so a candidacy that was queued during an upgrade has it afterwards.
-/// From here on, a candidacy has an odd number if its candidate has attributes.
-pub(crate) const FIRST_NUMBER: u64 = 1 << 48;
-
 /// The maximum length of a candidate's attributes, in bytes.
 const MAX_ATTRIBUTES_BYTES: usize = 64;
 
@@ -42,12 +36,6 @@ impl CandidacyId {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (session, number) = text.split_once('/')?;
         Some(Self { session: session.parse().ok()?, number: number.parse().ok()? })
-    }
-
-    /// Whether it takes part in yielding, given the `attributes` that the group has of it. One whose attributes were
-    /// dropped does not: it would pass for a candidate that yields to any priority.
-    pub(crate) fn receives_requests(self, attributes: &str) -> bool {
-        self.number >= FIRST_NUMBER && (self.number.is_multiple_of(2) || !attributes.is_empty())
     }
 }
 
@@ -90,6 +78,8 @@ pub enum Command {
         id: String,
         /// The candidate's value.
         value: Bytes,
+        /// The candidate's attributes, such as its priority. Opaque to the group.
+        attributes: String,
     },
     /// Removes a waiting or leading candidacy. It names the candidacy rather than the current leader, so a late
     /// duplicate cannot remove a successor.
@@ -132,23 +122,6 @@ pub enum Command {
         /// The new value.
         value: Bytes,
     },
-    /// Records that all members have protocol version 2. So does each of the commands below.
-    Upgrade,
-    /// A [`Campaign`](Self::Campaign) of a candidate that has attributes, such as a priority.
-    CampaignWithAttributes {
-        /// The candidacy.
-        candidacy: CandidacyId,
-        /// As in [`Command::Campaign`].
-        floor: u64,
-        /// The election.
-        election: String,
-        /// The candidate's id.
-        id: String,
-        /// The candidate's value.
-        value: Bytes,
-        /// Opaque to the group.
-        attributes: String,
-    },
     /// Saves the election's checkpoint, if the candidacy leads.
     SaveCheckpoint {
         /// The candidacy.
@@ -173,37 +146,10 @@ pub enum Command {
 pub(crate) const TTL_BOUNDS_MS: std::ops::RangeInclusive<u64> = 20..=3_600_000;
 
 impl Command {
-    /// Whether a member of protocol version 1 cannot read it.
-    pub fn needs_upgrade(&self) -> bool {
-        matches!(
-            self,
-            Self::Upgrade
-                | Self::CampaignWithAttributes { .. }
-                | Self::SaveCheckpoint { .. }
-                | Self::RemoveCheckpoint { .. }
-        )
-    }
-
-    /// The command for a group that is not upgraded, if there is one: a campaign goes on without its attributes.
-    pub(crate) fn downgrade(self) -> Option<Self> {
-        let Self::CampaignWithAttributes { candidacy, floor, election, id, value, attributes } = self else {
-            return Some(self).filter(|command| !command.needs_upgrade());
-        };
-        if log_due("attributes dropped") {
-            tracing::warn!(
-                election,
-                attributes,
-                "a candidate joins without its priority: upgrade all members of the group, and restart the candidate"
-            );
-        }
-        Some(Self::Campaign { candidacy, floor, election, id, value })
-    }
-
     /// The value that it carries, if any.
     pub(crate) fn value(&self) -> Option<&Bytes> {
         match self {
             Self::Campaign { value, .. }
-            | Self::CampaignWithAttributes { value, .. }
             | Self::SetValue { value, .. }
             | Self::SaveCheckpoint { value, .. } => Some(value),
             _ => None,
@@ -211,14 +157,14 @@ impl Command {
     }
 
     /// Validates the command's arguments. Called before it is proposed, to keep garbage out of the log, and again when
-    /// it is applied, because an earlier version may have written the log.
+    /// it is applied, because another version may have written the log.
     pub fn check(&self) -> Result<(), Refusal> {
         let names: &[&str] = match self {
             Self::OpenSession { ttl_ms, .. } if !TTL_BOUNDS_MS.contains(ttl_ms) => return Err(Refusal::Ttl),
             Self::SaveCheckpoint { value, .. } if value.len() > MAX_CHECKPOINT_BYTES => {
                 return Err(Refusal::Checkpoint);
             }
-            Self::CampaignWithAttributes { attributes, .. } if attributes.len() > MAX_ATTRIBUTES_BYTES => {
+            Self::Campaign { attributes, .. } if attributes.len() > MAX_ATTRIBUTES_BYTES => {
                 return Err(Refusal::Attributes);
             }
             _ if self.value().is_some_and(|value| value.len() > MAX_VALUE_BYTES) => {
@@ -228,11 +174,8 @@ impl Command {
             | Self::CloseSession { .. }
             | Self::ExpireSessions { .. }
             | Self::Enroll { .. }
-            | Self::RaiseEpoch { .. }
-            | Self::Upgrade => &[],
-            Self::Campaign { election, id, .. } | Self::CampaignWithAttributes { election, id, .. } => {
-                &[election, id]
-            }
+            | Self::RaiseEpoch { .. } => &[],
+            Self::Campaign { election, id, .. } => &[election, id],
             Self::Withdraw { election, .. }
             | Self::Remove { election, .. }
             | Self::SetValue { election, .. }
@@ -246,8 +189,7 @@ impl Command {
     /// The approximate encoded size, in bytes.
     pub fn size(&self) -> usize {
         32 + match self {
-            Self::Campaign { election, id, value, .. } => election.len() + id.len() + value.len(),
-            Self::CampaignWithAttributes { election, id, value, attributes, .. } => {
+            Self::Campaign { election, id, value, attributes, .. } => {
                 election.len() + id.len() + value.len() + attributes.len()
             }
             Self::SetValue { election, value, .. } | Self::SaveCheckpoint { election, value, .. } => {
@@ -260,8 +202,7 @@ impl Command {
             Self::OpenSession { .. }
             | Self::CloseSession { .. }
             | Self::Enroll { .. }
-            | Self::RaiseEpoch { .. }
-            | Self::Upgrade => 0,
+            | Self::RaiseEpoch { .. } => 0,
         }
     }
 }
@@ -272,8 +213,7 @@ impl fmt::Display for Command {
             Self::OpenSession { ttl_ms, .. } => write!(f, "open session of {ttl_ms} ms"),
             Self::CloseSession { session } => write!(f, "close session {session}"),
             Self::ExpireSessions { sessions } => write!(f, "expire {} sessions", sessions.len()),
-            Self::Campaign { candidacy, election, .. }
-            | Self::CampaignWithAttributes { candidacy, election, .. } => {
+            Self::Campaign { candidacy, election, .. } => {
                 write!(f, "campaign {candidacy} in {election}")
             }
             Self::Withdraw { candidacy, election, .. } => write!(f, "withdraw {candidacy} from {election}"),
@@ -281,7 +221,6 @@ impl fmt::Display for Command {
             Self::Enroll { node, .. } => write!(f, "enroll node {node}"),
             Self::RaiseEpoch { epoch } => write!(f, "raise the epoch to {epoch}"),
             Self::SetValue { candidacy, election, .. } => write!(f, "set value of {candidacy} in {election}"),
-            Self::Upgrade => f.write_str("upgrade the group"),
             Self::SaveCheckpoint { candidacy, election, .. } => {
                 write!(f, "save checkpoint of {candidacy} in {election}")
             }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::command::{CandidacyId, Command};
 use super::replica::Replica;
 use super::state::State;
-use crate::testing::messages::upgraded_state as state;
+use crate::testing::messages::state_with_checkpoint as state;
 
 fn finish(work: impl Future) {
     let mut work = Box::pin(work);
@@ -27,7 +27,7 @@ fn live_with(state: State) {
     }
     for election in ["e0", "e1"] {
         replica.view(election);
-        replica.candidates(election, 0);
+        replica.with_state(|state| state.candidates(election, 0));
         replica.watch_election(election);
     }
     let mut index = 100;
@@ -46,7 +46,14 @@ fn live_with(state: State) {
             election: election.clone(),
             value: value.clone(),
         });
-        apply(Command::Campaign { candidacy, floor: 1, election: election.clone(), id: "c".into(), value });
+        apply(Command::Campaign {
+            candidacy,
+            floor: 1,
+            election: election.clone(),
+            id: "c".into(),
+            value,
+            attributes: String::new(),
+        });
         apply(Command::Remove { candidacy, election: election.clone() });
         apply(Command::Withdraw { candidacy, floor: 2, election });
     }

@@ -99,7 +99,7 @@ impl State {
 
     /// A candidacy's attributes; empty if it has none.
     pub(crate) fn attributes(&self, candidacy: CandidacyId) -> &str {
-        self.upgraded.as_ref().and_then(|upgraded| upgraded.attributes.get(&candidacy)).map_or("", |it| it)
+        self.attributes.get(&candidacy).map_or("", |it| it)
     }
 
     /// One page of the leaders of the elections whose names begin with `prefix` and sort after `after`, and whether there
@@ -121,7 +121,7 @@ impl State {
     }
 
     fn last_save(&self, election: &str) -> Option<&Save> {
-        self.upgraded.as_ref()?.checkpoints.get(election)
+        self.checkpoints.get(election)
     }
 
     /// The token and the value of an election's checkpoint.
@@ -136,8 +136,7 @@ impl State {
 
     /// Up to `limit` elections that have a checkpoint, and whose names sort after `after`.
     pub(crate) fn checkpoints(&self, after: &str, limit: usize) -> Vec<String> {
-        let elections = self.upgraded.iter().flat_map(|upgraded| upgraded.checkpoints.elections(after));
-        elections.take(limit).map(str::to_owned).collect()
+        self.checkpoints.elections(after).take(limit).map(str::to_owned).collect()
     }
 
     /// Up to `limit` elections whose names sort after `after`.

@@ -12,7 +12,7 @@ use super::deadlines::Deadlines;
 use super::event_log::EventLog;
 use super::members::MemberState;
 use super::queries::{ElectionSummary, Member, Totals};
-use super::state::{QueueEntry, State};
+use super::state::State;
 use super::watchers::{SessionEvent, View, Watchers};
 
 /// The deadlines share the state's lock, because marking a session as expiring, renewing it, and applying its end must
@@ -252,11 +252,6 @@ impl Replica {
         }
     }
 
-    /// See [`State::is_upgraded`].
-    pub fn is_upgraded(&self) -> bool {
-        self.lock().state.is_upgraded()
-    }
-
     /// The numbers of sessions, elections and candidacies.
     pub fn totals(&self) -> Totals {
         self.lock().state.totals()
@@ -322,11 +317,6 @@ impl Replica {
     /// A session's nonce, if this replica knows the session.
     pub(crate) fn nonce(&self, session: SessionId) -> Option<u128> {
         self.lock().state.nonce(session)
-    }
-
-    /// One page of an election's queue: the entries that were queued after log position `after`.
-    pub fn candidates(&self, election: &str, after: u64) -> Vec<QueueEntry> {
-        self.lock().state.candidates(election, after)
     }
 }
 

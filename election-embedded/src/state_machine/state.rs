@@ -33,10 +33,6 @@ pub const MAX_EPOCH: u64 = (1 << (63 - INDEX_BITS)) - 1;
 /// The low bits of a session's nonce hold the digest of its key. The high bits identify its client.
 pub(crate) const KEY_BITS: u32 = 80;
 
-/// Begins the snapshot of an upgraded group. Version 1 expects a varint here, and this is none, so it cannot misread the
-/// rest.
-const UPGRADED: [u8; 10] = [0xff; 10];
-
 /// Sessions and elections.
 ///
 /// Sessions and queues are copy-on-write. A snapshot clones the state while renewals wait for the lock, so cloning must
@@ -53,28 +49,12 @@ pub struct State {
     /// Elections with at least one candidate.
     pub(super) elections: BTreeMap<Arc<str>, Arc<Queue>>,
     members: MemberIds,
-    /// Derived from the rest, so it is not in snapshots.
-    #[serde(skip)]
-    quotas: Quotas,
-    /// `None` until the group is upgraded. See [`Snapshot`] for its encoding.
-    #[serde(skip)]
-    pub(super) upgraded: Option<Upgraded>,
-}
-
-/// What protocol version 2 has added to the state.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Upgraded {
     /// Of the queued candidacies that have any.
     pub(super) attributes: BTreeMap<CandidacyId, Arc<str>>,
     pub(super) checkpoints: Checkpoints,
-}
-
-/// The encoding of a state. Until the group is upgraded, members of version 1 can read it.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Snapshot<'a> {
-    Version1(&'a State),
-    Version2([u8; UPGRADED.len()], &'a Upgraded, &'a State),
+    /// Derived from the rest, so it is not in snapshots.
+    #[serde(skip)]
+    quotas: Quotas,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,38 +159,16 @@ impl Queue {
 impl State {
     /// Encodes a snapshot.
     pub fn encode(&self) -> postcard::Result<Vec<u8>> {
-        postcard::to_stdvec(&self.snapshot())
-    }
-
-    /// What [`encode`](Self::encode) encodes.
-    pub fn snapshot(&self) -> impl Serialize {
-        match &self.upgraded {
-            None => Snapshot::Version1(self),
-            Some(upgraded) => Snapshot::Version2(UPGRADED, upgraded, self),
-        }
-    }
-
-    /// Whether a member of protocol version 1 cannot read this snapshot.
-    pub fn needs_upgrade(snapshot: &[u8]) -> bool {
-        snapshot.starts_with(&UPGRADED)
-    }
-
-    /// Whether the log has had an entry that members of protocol version 1 cannot read.
-    pub fn is_upgraded(&self) -> bool {
-        self.upgraded.is_some()
+        postcard::to_stdvec(self)
     }
 
     /// Decodes a snapshot.
     pub fn decode(snapshot: &[u8]) -> postcard::Result<Self> {
-        let (upgraded, rest) = match snapshot.strip_prefix(&UPGRADED) {
-            Some(rest) => postcard::take_from_bytes::<Upgraded>(rest).map(|(it, rest)| (Some(it), rest))?,
-            None => (None, snapshot),
-        };
-        let (mut state, rest) = postcard::take_from_bytes::<Self>(rest)?;
+        let (mut state, rest) = postcard::take_from_bytes::<Self>(snapshot)?;
         if !rest.is_empty() {
             return Err(postcard::Error::DeserializeBadEncoding);
         }
-        state.upgraded = upgraded.inspect(|upgraded| upgraded.checkpoints.charge(&mut state.quotas));
+        state.checkpoints.charge(&mut state.quotas);
         for session in state.sessions.values() {
             state.quotas.add_session(session.client());
             state.quotas.add_tombstones(session.client(), session.tombstones.len());
@@ -241,9 +199,6 @@ impl State {
 
     /// Applies the log entry at `index`, which must grow from call to call. Appends the changes to `effects`.
     pub fn apply(&mut self, index: u64, command: &Command, effects: &mut Vec<Effect>) -> Outcome {
-        if command.needs_upgrade() {
-            self.upgraded.get_or_insert_default();
-        }
         if let Err(refusal) = command.check() {
             return Outcome::Refused(refusal);
         }
@@ -264,8 +219,15 @@ impl State {
                 self.clean_up(position, effects);
                 Outcome::Nothing
             }
-            Command::Campaign { candidacy, floor, election, id, value } => {
-                self.campaign(position, *candidacy, *floor, election, id, value, effects)
+            Command::Campaign { candidacy, floor, election, id, value, attributes } => {
+                let outcome = self.campaign(position, *candidacy, *floor, election, id, value, effects);
+                // A retry changes nothing.
+                let is_new =
+                    matches!(outcome, Outcome::Queued { position: queued, .. } if queued == position);
+                if is_new && !attributes.is_empty() {
+                    self.attributes.insert(*candidacy, attributes.as_str().into());
+                }
+                outcome
             }
             Command::Withdraw { candidacy, floor, election } => {
                 self.withdraw(position, *candidacy, *floor, election, effects)
@@ -288,18 +250,6 @@ impl State {
                 self.epoch = self.epoch.max(*epoch);
                 Outcome::Nothing
             }
-            Command::Upgrade => Outcome::Nothing,
-            Command::CampaignWithAttributes { candidacy, floor, election, id, value, attributes } => {
-                let outcome = self.campaign(position, *candidacy, *floor, election, id, value, effects);
-                // A retry changes nothing.
-                if matches!(outcome, Outcome::Queued { position: queued, .. } if queued == position) {
-                    self.upgraded
-                        .get_or_insert_default()
-                        .attributes
-                        .insert(*candidacy, attributes.as_str().into());
-                }
-                outcome
-            }
             Command::SaveCheckpoint { candidacy, sequence, election, value } => {
                 self.save_checkpoint(*candidacy, *sequence, election, value)
             }
@@ -320,17 +270,17 @@ impl State {
         let (Some(session), Some(token)) = (session, token) else { return Outcome::Absent };
         let save =
             Save { token, sequence, epoch: self.epoch, client: session.client(), value: value.clone() };
-        let checkpoints = &mut self.upgraded.get_or_insert_default().checkpoints;
-        checkpoints.save(election, save, &mut self.quotas).map_or_else(Outcome::Refused, |()| Outcome::Saved)
+        self.checkpoints
+            .save(election, save, &mut self.quotas)
+            .map_or_else(Outcome::Refused, |()| Outcome::Saved)
     }
 
     fn remove_checkpoint(&mut self, election: &str, token: Option<u64>) -> Outcome {
-        let checkpoints = &mut self.upgraded.get_or_insert_default().checkpoints;
-        let is_another = checkpoints.get(election).is_some_and(|save| Some(save.token) != token);
+        let is_another = self.checkpoints.get(election).is_some_and(|save| Some(save.token) != token);
         if is_another || self.elections.contains_key(election) {
             return Outcome::InUse;
         }
-        checkpoints.remove(election, &mut self.quotas);
+        self.checkpoints.remove(election, &mut self.quotas);
         Outcome::Removed
     }
 
@@ -519,9 +469,7 @@ impl State {
         let ended = self.ended.get(&candidacy.session).map(|session| session.client());
         let client = session.map(|session| session.client()).or(ended);
         self.quotas.drop_record(client.unwrap_or(0), &entry.id, &entry.value);
-        if let Some(upgraded) = &mut self.upgraded {
-            upgraded.attributes.remove(&candidacy);
-        }
+        self.attributes.remove(&candidacy);
         if was_first {
             self.grant(position, election, effects);
         } else {

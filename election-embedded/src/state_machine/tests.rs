@@ -57,6 +57,7 @@ pub(super) fn campaign(session: u64, number: u64, floor: u64, election: &str) ->
         election: election.into(),
         id: format!("c{number}"),
         value: Bytes::from_static(b"v"),
+        attributes: String::new(),
     }
 }
 
@@ -222,7 +223,7 @@ fn attributes_last_as_long_as_their_candidacy() {
     let mut machine = Machine::default();
     let session = machine.open();
     let candidacy = CandidacyId { session, number: 0 };
-    let with = |attributes: &str| Command::CampaignWithAttributes {
+    let with = |attributes: &str| Command::Campaign {
         candidacy,
         floor: 0,
         election: "e".into(),
@@ -404,7 +405,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => (1..6u64).prop_map(|session| Command::CloseSession { session }),
         1 => prop::collection::vec(1..6u64, 0..3).prop_map(|sessions| Command::ExpireSessions { sessions }),
         8 => (candidacy(), 0..4u64, election()).prop_map(|(candidacy, floor, election)| Command::Campaign {
-            candidacy, floor, election, id: "c".into(), value: Bytes::new(),
+            candidacy, floor, election, id: "c".into(), value: Bytes::new(), attributes: String::new(),
         }),
         4 => (candidacy(), 0..4u64, election())
             .prop_map(|(candidacy, floor, election)| Command::Withdraw { candidacy, floor, election }),
@@ -413,7 +414,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         2 => (candidacy(), 0..4u64, election(), 0..3usize).prop_map(|(candidacy, change, election, size)| {
             Command::SetValue { candidacy, change, election, value: vec![0; size].into() }
         }),
-        2 => (candidacy(), election()).prop_map(|(candidacy, election)| Command::CampaignWithAttributes {
+        2 => (candidacy(), election()).prop_map(|(candidacy, election)| Command::Campaign {
             candidacy, floor: 0, election, id: "c".into(), value: Bytes::new(), attributes: "p=1".into(),
         }),
         2 => (candidacy(), 1..4u64, election()).prop_map(|(candidacy, sequence, election)| {
@@ -437,6 +438,7 @@ fn a_withdrawal_from_the_wrong_election_keeps_snapshots_consistent() {
         election: "e".into(),
         id: "c".into(),
         value: Bytes::new(),
+        attributes: String::new(),
     });
     machine.apply(Command::Withdraw { candidacy: at(0), floor: 0, election: "e".into() });
     machine.apply(Command::Withdraw { candidacy: at(3), floor: 1, election: "ee".into() });
@@ -502,12 +504,4 @@ proptest! {
             }
         }
     }
-}
-
-#[test]
-fn a_candidacy_that_lost_its_attributes_receives_no_requests() {
-    let receives = |number, attributes| CandidacyId { session: 1, number }.receives_requests(attributes);
-    let (plain, with_attributes) = (super::FIRST_NUMBER, super::FIRST_NUMBER + 1);
-    assert!(receives(plain, "") && receives(with_attributes, "p=1"));
-    assert!(!receives(with_attributes, "") && !receives(0, ""));
 }

@@ -49,7 +49,7 @@ pub enum SessionEvent {
     },
     /// The session is gone. The last item.
     Gone,
-    /// A request to yield. It is not in the log, and only `Request::WatchSessionAndMailbox` yields it.
+    /// A request to yield. It is not in the log.
     Request {
         /// The number of the candidacy within the session.
         number: u64,

@@ -89,8 +89,8 @@ impl Format {
         self.0.iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect()
     }
 
-    /// Compares with the golden file of this `version` of `what`, in the crate at `folder`, and checks that the samples of
-    /// the previous version have kept their bytes. `constant` says where the version is defined.
+    /// Compares with the golden file of this `version` of `what`, in the crate at `folder`. `constant` says where the
+    /// version is defined.
     pub fn compare(&self, folder: &str, what: &str, version: u32, constant: &str) {
         let file = Path::new(folder).join(format!("tests/fixtures/formats/{what}-{version}.txt"));
         let again = format!(
@@ -103,10 +103,6 @@ impl Format {
         let golden = std::fs::read_to_string(&file)
             .unwrap_or_else(|error| panic!("{what} version {version} has no bytes yet ({error}): {again}"));
         let ours = self.lines();
-        let previous = file.with_file_name(format!("{what}-{}.txt", version - 1));
-        for line in std::fs::read_to_string(previous).unwrap_or_default().lines() {
-            assert!(ours.iter().any(|ours| ours == line), "the previous version of {what} had {line}");
-        }
         let golden = golden.lines().map(str::to_owned).collect::<Vec<_>>();
         let all = ours.len().max(golden.len());
         let differs = (0..all).map(|at| (ours.get(at), golden.get(at))).find(|(ours, golden)| ours != golden);

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::boot;
@@ -75,30 +74,4 @@ pub async fn refusing(refused: HandshakeError) -> String {
 pub async fn refusing_at(address: &str, refused: HandshakeError) -> String {
     let answers = |_| unreachable!("every handshake is rejected");
     listening(address, Member { refuses: Some(refused), answers }).await
-}
-
-/// Starts a proxy behind which the plaintext member at `address` appends no version to its `Welcome`, like one of
-/// protocol version 1. Returns the proxy's address.
-pub async fn as_version_1(address: String) -> String {
-    let listener = TcpListener::bind(ANYWHERE).await.unwrap();
-    let proxy = listener.local_addr().unwrap().to_string();
-    let forward = async |client: TcpStream, address: String| {
-        let (mut requests, mut to_client) = client.into_split();
-        let (mut responses, mut to_member) = TcpStream::connect(address).await?.into_split();
-        let respond = async {
-            let mut welcome = vec![0; responses.read_u32().await? as usize];
-            responses.read_exact(&mut welcome).await?;
-            welcome.pop();
-            to_client.write_u32(u32::try_from(welcome.len()).unwrap()).await?;
-            to_client.write_all(&welcome).await?;
-            tokio::io::copy(&mut responses, &mut to_client).await
-        };
-        tokio::try_join!(tokio::io::copy(&mut requests, &mut to_member), respond)
-    };
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(forward(client, address.clone()));
-        }
-    });
-    proxy
 }

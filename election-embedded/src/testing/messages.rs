@@ -38,7 +38,14 @@ pub fn state() -> State {
         let candidacy = CandidacyId { session, number };
         let election = format!("e{}", number % 2);
         let value = Bytes::from_static(b"value");
-        apply(&Command::Campaign { candidacy, floor: 0, election: election.clone(), id: "c".into(), value });
+        apply(&Command::Campaign {
+            candidacy,
+            floor: 0,
+            election: election.clone(),
+            id: "c".into(),
+            value,
+            attributes: String::new(),
+        });
         if number == 2 {
             apply(&Command::Withdraw { candidacy, floor: 0, election });
         }
@@ -59,7 +66,7 @@ pub fn state_with_members() -> State {
 }
 
 /// The same, with a checkpoint and attributes.
-pub fn upgraded_state() -> State {
+pub fn state_with_checkpoint() -> State {
     let mut state = state();
     let candidacy = CandidacyId { session: 1, number: 0 };
     let value = Bytes::from_static(b"saved");
@@ -73,7 +80,7 @@ pub fn upgraded_state() -> State {
 }
 
 pub fn campaign_with_attributes(candidacy: CandidacyId) -> Command {
-    Command::CampaignWithAttributes {
+    Command::Campaign {
         candidacy,
         floor: 1,
         election: text("billing"),
@@ -90,13 +97,7 @@ pub fn commands() -> Vec<Command> {
         Command::OpenSession { nonce: u128::MAX / 3, ttl_ms: 350 },
         Command::CloseSession { session: 300 },
         Command::ExpireSessions { sessions: vec![1, 300, u64::MAX] },
-        Command::Campaign {
-            candidacy,
-            floor: 1,
-            election: election.clone(),
-            id: text("worker-1"),
-            value: Bytes::from_static(b"10.0.0.1:80"),
-        },
+        campaign_with_attributes(candidacy),
         Command::Withdraw { candidacy, floor: 1, election: election.clone() },
         Command::Remove { candidacy, election: election.clone() },
         Command::Enroll { node: 4, incarnation: u128::MAX / 9 },
@@ -107,8 +108,6 @@ pub fn commands() -> Vec<Command> {
             election: election.clone(),
             value: Bytes::from_static(b"10.0.0.2:80"),
         },
-        Command::Upgrade,
-        campaign_with_attributes(candidacy),
         Command::SaveCheckpoint {
             candidacy,
             sequence: 3,
@@ -141,8 +140,6 @@ pub fn requests() -> Vec<Request> {
         Request::Confirm,
         Request::WatchMembers,
         Request::Elections { after: election.clone() },
-        Request::Candidates { election: election.clone(), after: 300 },
-        Request::WatchSessionAndMailbox { session, key },
         Request::Queue { election: election.clone(), after: 300 },
         Request::WatchQueue { election: election.clone() },
         Request::Leaders { prefix: text("b"), after: election.clone() },
@@ -282,7 +279,6 @@ pub fn responses() -> Vec<Response> {
         Response::Confirmed(301),
         Response::Members(vec![member()]),
         Response::Elections(vec![election]),
-        Response::Candidates(vec![entry.clone()]),
         Response::Queue(vec![(entry, text("p=7"))]),
         Response::Leaders {
             page: Vec::from_iter(view().leader.map(|leader| (text("billing"), leader))),
@@ -308,8 +304,6 @@ pub fn failures() -> Vec<Failure> {
         Failure::ChangeNotPossibleNow { why: text("because") },
         Failure::InvalidChange { why: text("because") },
         Failure::Removed(HandshakeError::Removed { id: 2, free: 5 }),
-        Failure::Outdated { node: 2 },
-        Failure::VersionUnknown { node: 2 },
     ]
 }
 

@@ -32,9 +32,8 @@ async fn internal_commands_are_refused_from_clients() {
     let remove = Command::Remove { candidacy, election: "e".into() };
     assert!(matches!(write(&node, 1, remove.clone()).await, Err(Failure::Forbidden { .. })));
     assert_eq!(administer(remove).await.unwrap(), Outcome::Absent);
-    for command in [Command::Upgrade, Command::RemoveCheckpoint { election: "e".into(), token: None }] {
-        assert!(matches!(write(&node, 1, command).await, Err(Failure::Forbidden { .. })));
-    }
+    let command = Command::RemoveCheckpoint { election: "e".into(), token: None };
+    assert!(matches!(write(&node, 1, command).await, Err(Failure::Forbidden { .. })));
     let save = Command::SaveCheckpoint { candidacy, sequence: 1, election: "e".into(), value: "x".into() };
     assert!(matches!(administer(save).await, Err(Failure::Forbidden { .. })));
     let name = Request::Observe { election: "x".repeat(1000) };
@@ -64,8 +63,6 @@ async fn a_session_accepts_only_its_own_key() {
     let watch = |key| node.service.clone().call(Request::WatchSession { session, key });
     assert!(matches!(watch(other).await, Answer::Once(Err(Failure::Forbidden { .. }))));
     assert!(matches!(watch(own).await, Answer::Stream(_)));
-    let mailbox = node.service.clone().call(Request::WatchSessionAndMailbox { session, key: other }).await;
-    assert!(matches!(mailbox, Answer::Once(Err(Failure::Forbidden { .. }))));
     // A request for an unknown session writes nothing to the log, whatever its key.
     for (command, expected) in [
         (campaign(session + 100, 0), Outcome::NoSession),
@@ -112,6 +109,7 @@ async fn a_candidacy_with_an_invalid_name_is_refused() {
         election: election.into(),
         id: id.into(),
         value: Default::default(),
+        attributes: String::new(),
     };
     for (election, id) in [("a b", "c"), ("..e", "c"), ("e", "\u{1b}[2J")] {
         let refused = write(&node, 1, named(election, id)).await.unwrap();

@@ -145,15 +145,15 @@ async fn a_node_is_restarted_after_a_full_disk() {
     assert_eq!(heard.unwrap(), Some(1));
     let queue = async {
         loop {
-            match call(&member, Request::Candidates { election: "e".into(), after: 0 }).await {
-                Ok(Response::Candidates(places)) => break places,
+            match call(&member, Request::Queue { election: "e".into(), after: 0 }).await {
+                Ok(Response::Queue(places)) => break places,
                 Ok(other) => panic!("{other:?}"),
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
     };
     let places = tokio::time::timeout(TIMEOUT, queue).await.unwrap();
-    assert_eq!(places[0].candidacy, CandidacyId { session, number: 0 });
+    assert_eq!(places[0].0.candidacy, CandidacyId { session, number: 0 });
     assert!(supervisor.failure().borrow().is_none());
     supervisor.shutdown().await;
     assert!(!member.is_serving());

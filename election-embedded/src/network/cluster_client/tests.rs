@@ -86,6 +86,7 @@ async fn a_renewal_waits_behind_a_bounded_number_of_requests() {
         election: "e".into(),
         id: "c".into(),
         value: vec![0; 64 * 1024].into(),
+        attributes: String::new(),
     };
     let renewal = Request::Renew { session: 1, key };
     // Some may have been retried.

@@ -70,8 +70,11 @@ async fn a_rejected_client_learns_the_reason() {
         rejected(Hello { cluster: "wrong".into(), ..hello() }).await,
         "the node belongs to cluster \"right\", not \"wrong\": correct the address or the cluster name"
     );
-    let error = rejected(Hello { version: crate::network::protocol::VERSION + 1, ..hello() }).await;
-    assert!(error.contains("version"), "{error}");
+    let ours = hello().version;
+    for version in [ours - 1, ours + 1] {
+        let error = rejected(Hello { version, ..hello() }).await;
+        assert!(error.contains(&format!("speaks version {ours}")) && error.contains("upgrade"), "{error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

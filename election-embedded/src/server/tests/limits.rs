@@ -61,7 +61,7 @@ async fn list_queries_are_limited_per_principal_and_delay_no_other_request() {
     let server = Server::new();
     let own = connections(&server, 3).await;
     let other = server.connect(2).await;
-    let list = Request::Candidates { election: "e".into(), after: 0 };
+    let list = Request::Queue { election: "e".into(), after: 0 };
     let calls = flood(&own, 100, &list).await;
     assert_eq!(server.handler.active.load(Ordering::SeqCst), QUOTA_LISTS);
     tokio::try_join!(own[0].send(read(1)), other.send(list)).unwrap();
