@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use clap::Args;
 use election::{Candidate, Coordinator, Leadership, clock::Instant};
 use election_core::Backoff;
@@ -48,9 +48,6 @@ pub(crate) struct Run {
     /// It cannot delay a successor that takes over after the TTL: the URL's margin does that.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
-    // Removed. It is parsed only to name its replacement.
-    #[arg(long, hide = true)]
-    hold: Option<String>,
     /// Gives up, with exit code 76, if another candidate leads after this long [default: never]
     ///
     /// Choose at least 1.5 times the TTL, so that a leader that has just crashed is replaced. On PostgreSQL and
@@ -68,12 +65,6 @@ enum Turn {
 
 impl Run {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        ensure!(
-            self.hold.is_none(),
-            "--hold is gone, because it could run a job twice: use `elect cron --once SCHEDULE {} -- COMMAND`, with the \
-             crontab's schedule, as in '0 3 * * *', and its --time-zone",
-            self.supervision.election
-        );
         // First of all: process 1 of a container ignores signals that it does not catch.
         let mut signals = Signals::catch()?;
         let linger = self.linger.unwrap_or_default();
