@@ -34,8 +34,8 @@ impl MailboxName {
         format!(",m={self}{comma}{attributes}")
     }
 
-    /// The inverse of [`fields`](Self::fields). `None` for the records of Go's candidates, of earlier versions, and of a
-    /// process that may not read its mailbox.
+    /// The inverse of [`fields`](Self::fields). `None` for the records of Go's candidates, and of a process that may
+    /// not read its mailbox.
     pub(crate) fn from_fields(fields: &str) -> Option<(Self, &str)> {
         let fields = fields.strip_prefix(",m=")?;
         let (name, attributes) = fields.split_once(',').unwrap_or((fields, ""));

@@ -6,9 +6,8 @@
 //! knowing the outcome of earlier requests. When all outcomes are known, the key is reused (see
 //! [`Key`](crate::session::Key)).
 //!
-//! The fields name the session's mailbox and hold the candidate's attributes; earlier versions write none, and ignore
-//! them (see [`record_id`]). The part before the id must never change: an older version would not recognise the key as
-//! a candidate's, and there would be two leaders.
+//! The fields name the session's mailbox and hold the candidate's attributes (see [`record_id`]). The part before the id
+//! must never change: another version would not recognise the key as a candidate's, and there would be two leaders.
 
 use std::fmt::Display;
 use std::sync::OnceLock;

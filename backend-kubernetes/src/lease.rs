@@ -43,9 +43,8 @@ pub(crate) struct Record {
     /// Set by the write that grants the leadership. A holder without it has only been named, and has never led.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<FencingToken>,
-    /// Present, even if empty, if the candidate receives requests to yield.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) attributes: Option<String>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) attributes: String,
     /// The latest request to yield.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) request: Option<Request>,
@@ -289,8 +288,6 @@ impl ElectionLease {
     }
 
     /// Returns the election's name, unless it is hidden, or the Lease has one that no election can have.
-    ///
-    /// An earlier version does not store the name. The Lease's own is another name for the same election.
     pub(crate) fn election(&self) -> Option<ElectionName> {
         let own = self.object.metadata.name.as_ref()?;
         let stored = self.object.annotations().get(NAME).filter(|stored| lease_name(stored) == *own);

@@ -76,10 +76,8 @@ pub(crate) async fn list(backend: &Kubernetes, name: &ElectionName) -> Result<Ve
 
 fn with_key(status: CandidateStatus, record: Option<&Record>) -> CandidateStatus {
     match record {
-        Some(record @ Record { attributes: Some(attributes), .. }) => {
-            status.with_key(record.key(), attributes)
-        }
-        _ => status,
+        Some(record) => status.with_key(record.key(), &record.attributes),
+        None => status,
     }
 }
 

@@ -67,7 +67,7 @@ impl Session {
             ttl_ms: self.state.timing().ttl.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u32::MAX),
             value: (value.len() <= MAX_QUEUED_VALUE_BYTES).then(|| ByteString(value.to_vec())),
             token: None,
-            attributes: Some(candidate.attributes()),
+            attributes: candidate.attributes(),
             request: None,
             unknown: serde_json::Map::new(),
         }

@@ -214,10 +214,14 @@ fn decode(path: &str, data: &[u8]) -> Result<Checkpoint> {
         Some(Checkpoint::new(data[end + 1..].to_vec(), token))
     };
     parse().ok_or_else(|| {
-        Error::new(Kind::Unexpected, Operation::Checkpoint).with_message(format!(
-            "{path} does not begin with the line `{FORMAT} TOKEN`, as a checkpoint of format {FORMAT} does: upgrade this \
-             process if a later version saved it, and otherwise correct or delete the znode"
-        ))
+        let text = String::from_utf8_lossy(data);
+        let why = match text.split_once(' ') {
+            Some((found, _)) if found != FORMAT && found.parse::<u16>().is_ok() => format!(
+                "the checkpoint {path} has format {found}, and this version reads format {FORMAT}: upgrade this process"
+            ),
+            _ => format!("{path} does not begin with the line `{FORMAT} TOKEN`: correct or delete the znode"),
+        };
+        Error::new(Kind::Unexpected, Operation::Checkpoint).with_message(why)
     })
 }
 
@@ -272,5 +276,7 @@ mod tests {
         for data in ["2 7\na", "1\na", "1 7", "by hand"] {
             assert_eq!(decode("/c", data.as_bytes()).unwrap_err().kind(), Kind::Unexpected, "{data}");
         }
+        let error = decode("/c", b"2 7\na").unwrap_err().to_string();
+        assert!(error.contains("has format 2, and this version reads format 1: upgrade"), "{error}");
     }
 }

@@ -9,7 +9,7 @@
 //! such a recipe holds its lock.
 //!
 //! The id is followed by the field `,y`, which says that the owner receives requests to yield, and by the candidate's
-//! attributes. Earlier versions write no fields, and ignore them: see [`record_id`].
+//! attributes. Unknown fields are ignored: see [`record_id`].
 
 use std::cmp::Ordering;
 use std::fmt;

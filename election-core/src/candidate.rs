@@ -226,7 +226,7 @@ impl Candidate {
     ///
     /// A candidate that has waited for one TTL asks those before it with a lower priority to go to the back. So the
     /// queue is sorted while a leader leads, and a takeover waits for no preferred candidate. Candidates of other clients
-    /// and of earlier versions keep their places.
+    /// keep their places.
     #[must_use]
     pub fn with_priority(mut self, priority: u64) -> Self {
         self.preferences_mut().priority = priority;

@@ -315,7 +315,7 @@ impl CandidateStatus {
     }
 
     /// Returns whether the candidate takes part in transfers and priorities. Those of other clients (`etcdctl elect`,
-    /// Curator, client-go) and of earlier versions do not.
+    /// Curator, client-go) do not.
     #[must_use]
     pub fn yields(&self) -> bool {
         self.key.is_some()

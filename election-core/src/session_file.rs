@@ -26,8 +26,9 @@ use crate::query;
 use crate::timing::Timing;
 pub use owner::{Owner, ProcessId};
 
-/// The first line of a file. Later versions may add lines, which are ignored.
-const HEADER: &str = "election session file, format 1";
+/// The first line of a file, up to its format. Later versions may add lines, which are ignored.
+const HEADER: &str = "election session file, format ";
+const FORMAT: &str = "1";
 
 /// The most that is read of a file, in bytes.
 const MAX_BYTES: u64 = 64 * 1024;
@@ -193,8 +194,16 @@ impl Contents {
     pub fn read_from(file: impl Read) -> io::Result<Self> {
         let mut text = String::new();
         file.take(MAX_BYTES).read_to_string(&mut text)?;
-        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "not a session file of format 1");
-        Self::decode(&text).ok_or_else(malformed)
+        Self::decode(&text).ok_or_else(|| {
+            let why = match text.strip_prefix(HEADER).and_then(|rest| rest.split_once('\n')) {
+                Some((found, _)) if found != FORMAT => format!(
+                    "the session file has format {found}, and this version reads format {FORMAT}: use the version \
+                     that wrote it"
+                ),
+                _ => "not a session file".to_owned(),
+            };
+            io::Error::new(io::ErrorKind::InvalidData, why)
+        })
     }
 
     /// Returns the text of the file: the header, then a name and a value on each line.
@@ -202,7 +211,7 @@ impl Contents {
     pub fn encode(&self) -> String {
         let Owner { boot, pid_namespace, process, ancestors, cgroup_namespace, cgroup } = &self.owner;
         let ancestors = ancestors.iter().map(ProcessId::to_string).collect::<Vec<_>>().join(" ");
-        let mut text = format!("{HEADER}\n");
+        let mut text = format!("{HEADER}{FORMAT}\n");
         for (name, value) in [
             ("url", self.url.as_str()),
             ("directory", &self.directory.to_string_lossy()),
@@ -222,7 +231,8 @@ impl Contents {
 
     fn decode(text: &str) -> Option<Self> {
         // Without the last newline the file is truncated.
-        let lines = text.strip_prefix(HEADER)?.strip_prefix('\n')?.strip_suffix('\n')?;
+        let lines =
+            text.strip_prefix(HEADER)?.strip_prefix(FORMAT)?.strip_prefix('\n')?.strip_suffix('\n')?;
         let field = |name: &str| {
             let value = lines.split('\n').find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
             query::decode(name, value).ok()

@@ -57,18 +57,18 @@ async fn requests_arrive_after_an_outage_and_a_compaction() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_of_an_earlier_version_keeps_its_place_and_is_not_asked() -> Result<()> {
+async fn a_record_without_a_mailbox_keeps_its_place_and_is_not_asked() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
-    etcd.admin().await?.put("/election/billing/694d8e0d-0123456789abcdef-earlier", b"").await?;
+    etcd.admin().await?.put("/election/billing/694d8e0d-0123456789abcdef-deaf", b"").await?;
     let _last = spawn_campaign(&coordinator.elector("billing")?, "last");
     records(&etcd, "/election/billing/", 3).await?;
     let queue = coordinator.candidates("billing").await?;
     let queue: Vec<_> = queue.iter().map(|candidate| (candidate.id.as_str(), candidate.yields())).collect();
-    assert_eq!(queue, [("w-1", true), ("earlier", false), ("last", true)]);
+    assert_eq!(queue, [("w-1", true), ("deaf", false), ("last", true)]);
     let error = coordinator.transfer("billing", Some("last"), TIMEOUT).await.unwrap_err();
-    assert!(error.kind() == Kind::Refused && error.to_string().contains("earlier"), "{error}");
+    assert!(error.kind() == Kind::Refused && error.to_string().contains("deaf"), "{error}");
     leadership.check()?;
     Ok(())
 }

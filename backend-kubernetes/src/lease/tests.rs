@@ -50,6 +50,21 @@ fn a_record_beside_another_holder_does_not_count() {
 }
 
 #[test]
+fn the_format_of_the_annotations_is_fixed() {
+    assert_eq!([HOLDER, QUEUE, CHECKPOINT], ["election/holder", "election/queue", "election/checkpoint"]);
+    let stored = json!({
+        "id": "a", "session": "s", "serial": 1, "ttlMs": 1500, "value": "eA==", "token": 7,
+        "attributes": "p=1", "request": { "text": "yield", "replaces": 8 },
+    });
+    let record: Record = serde_json::from_value(stored.clone()).unwrap();
+    assert!(record.unknown.is_empty());
+    assert_eq!(json!(record), stored);
+    let stored = json!({ "token": 7, "sequence": 2, "value": "eA==" });
+    let save: Save = serde_json::from_value(stored.clone()).unwrap();
+    assert_eq!(json!(save), stored);
+}
+
+#[test]
 fn a_write_keeps_what_it_does_not_know() {
     let mut later = record(1);
     later["zone"] = json!("eu");

@@ -8,13 +8,12 @@ use election_kubernetes::KubernetesCoordinator;
 use futures::StreamExt;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use serde_json::json;
 use testkit::kubernetes::Access;
 use testkit::until;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Campaign, ELECTION, HANG, LEASES, LONG, connect, lead, leases, link, namespace, patch, renewed, ttl,
+    Campaign, ELECTION, HANG, LEASES, LONG, connect, lead, leases, link, namespace, renewed, ttl,
 };
 use crate::tap::Tap;
 
@@ -117,20 +116,6 @@ async fn elections_are_listed_by_their_own_names() -> Result<()> {
     assert_eq!(leaders.keys().map(ElectionName::as_str).collect::<Vec<_>>(), ["Billing_EU"]);
     let elections = coordinator.elections().await?;
     assert_eq!(elections.iter().map(ElectionName::as_str).collect::<Vec<_>>(), ["Billing_EU", "Billing_US"]);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_record_of_an_earlier_version_is_listed_and_is_not_asked_to_yield() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
-    let coordinator = connect(&admin, LONG).await?;
-    let _leader = lead(&coordinator).await?;
-    let old = json!([{ "id": "old", "session": "s", "serial": 1, "ttlMs": 1_800_000, "value": "" }]);
-    patch(&admin, json!({ "metadata": { "annotations": { "election/queue": old.to_string() } } })).await?;
-    let _last = Campaign::queued(&coordinator, 3).await?;
-    let listed = coordinator.candidates(ELECTION).await?;
-    let listed: Vec<_> = listed.iter().map(|one| (one.id.as_str(), one.yields())).collect();
-    assert_eq!(listed, [("candidate", true), ("old", false), ("candidate", true)]);
     Ok(())
 }
 

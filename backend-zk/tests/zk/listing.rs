@@ -1,4 +1,4 @@
-//! Listing and watching queues and leaders, among the znodes of other versions, clients and users.
+//! Listing and watching queues and leaders, among the znodes of other clients and users.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ async fn until_length(lists: &mut CandidateLists, length: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_of_curator_and_of_earlier_versions_do_not_yield() {
+async fn records_of_curator_do_not_yield() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -37,16 +37,14 @@ async fn records_of_curator_and_of_earlier_versions_do_not_yield() {
     let elector = elector(&coordinator, "mixed");
     let leader = campaign(&elector, "leader").await;
     let mode = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
-    for id in ["earlier-", ""] {
-        admin.client().create(&format!("{ROOT}/mixed/_c_{GUID}-{id}latch-"), b"", &mode).await.unwrap();
-    }
+    admin.client().create(&format!("{ROOT}/mixed/_c_{GUID}-latch-"), b"", &mode).await.unwrap();
     let _last = tokio::spawn(async move { elector.campaign(Candidate::new("last")?.with_priority(7)).await });
-    records(&admin, "mixed", 4).await;
+    records(&admin, "mixed", 3).await;
     let queue = coordinator.candidates("mixed").await.unwrap();
     let shown: Vec<_> =
         queue.iter().map(|entry| (entry.id.as_str(), entry.yields(), entry.priority)).collect();
-    let curator = format!("_c_{GUID}-latch-0000000002");
-    assert_eq!(shown, [("leader", true, 0), ("earlier", false, 0), (&curator, false, 0), ("last", true, 7)]);
+    let curator = format!("_c_{GUID}-latch-0000000001");
+    assert_eq!(shown, [("leader", true, 0), (&curator, false, 0), ("last", true, 7)]);
 
     let refused = coordinator.transfer("mixed", Some("last"), TIMEOUT).await.unwrap_err();
     assert_eq!(refused.kind(), Kind::Refused, "{refused}");

@@ -161,8 +161,8 @@ fn check_yielding(queue: &[CandidateStatus], place: usize, is_asked: bool) -> Re
     let needed = if is_asked { &queue[..=place] } else { &queue[..1] };
     if let Some(CandidateStatus { id, .. }) = needed.iter().find(|candidate| !candidate.yields()) {
         return Err(refused(format!(
-            "candidate {id:?} takes no part in transfers, because it is of another client or an earlier version, or lacks \
-             a right that its log names: upgrade or stop it"
+            "candidate {id:?} takes no part in transfers, because it is of another client, or lacks a right that \
+             its log names: grant that, or stop it"
         )));
     }
     let target = &queue[place];

@@ -83,18 +83,26 @@ impl State {
     /// Reads a checkpoint. Returns `None` if it is empty.
     ///
     /// # Errors
-    /// [`Refused`](Kind::Refused) if it is not a schedule's.
+    /// [`Refused`](Kind::Refused) if it is not a schedule's, or has a newer format.
     pub fn read(checkpoint: &Checkpoint) -> Result<Option<Self>> {
         if checkpoint.value.is_empty() {
             return Ok(None);
         }
         // The value is not quoted: it is another program's, and may be secret.
         Self::decode(&checkpoint.value).map(Some).ok_or_else(|| {
-            Error::new(Kind::Refused, Operation::Checkpoint).with_message(format!(
-                "the checkpoint ({} bytes) is not a schedule's, or is in a later version's format, and is left \
-                 unchanged: give the job an election of its own, or stop all candidates and remove the checkpoint",
-                checkpoint.value.len()
-            ))
+            let text = String::from_utf8_lossy(&checkpoint.value);
+            let format = text.strip_prefix("schedule/").and_then(|rest| rest.split_once(' ')?.0.parse::<u16>().ok());
+            let why = match format {
+                Some(found @ 2..) => format!(
+                    "the schedule's checkpoint has format {found}, and this version reads format 1: upgrade this process"
+                ),
+                _ => format!(
+                    "the checkpoint ({} bytes) is not a schedule's, and is left unchanged: give the job an election \
+                     of its own, or stop all candidates and remove the checkpoint",
+                    checkpoint.value.len()
+                ),
+            };
+            Error::new(Kind::Refused, Operation::Checkpoint).with_message(why)
         })
     }
 

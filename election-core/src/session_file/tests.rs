@@ -25,6 +25,15 @@ async fn only_its_user_can_read_the_file_and_debug_shows_no_secret() {
 }
 
 #[test]
+fn the_format_is_fixed_and_a_newer_one_is_refused() {
+    let text = "election session file, format 1\nurl etcd://h\ndirectory /\nsession 7%0A\nboot b\npid_namespace p\n\
+                process 9@300\nancestors 8@200 1@100\ncgroup_namespace c\ncgroup /app\n";
+    assert_eq!(Contents::read_from(text.as_bytes()).unwrap().encode(), text);
+    let error = Contents::read_from(text.replace("format 1", "format 2").as_bytes()).unwrap_err();
+    assert!(error.to_string().contains("has format 2, and this version reads format 1: use"), "{error}");
+}
+
+#[test]
 fn a_truncated_file_is_rejected() {
     let owner = Owner::current().unwrap();
     let text = Contents { url: URL.into(), directory: "/".into(), session: "7".into(), owner }.encode();

@@ -174,3 +174,15 @@ fn quotas(shards: u32, members: &[Entry]) -> Vec<(String, u32)> {
     }
     quotas
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Announcement;
+
+    #[test]
+    fn the_format_of_an_announcement_is_fixed_and_unknown_fields_are_skipped() {
+        let stored = "shards=64&limit=1000&rank=7&leaving=true&last_founder=a";
+        let announcement = Announcement::decode(format!("{stored}&zone=eu").as_bytes()).unwrap();
+        assert_eq!(announcement.encode(), stored);
+    }
+}

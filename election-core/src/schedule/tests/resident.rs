@@ -385,7 +385,11 @@ async fn a_tick_in_the_future_is_reported_and_can_be_rewound_while_the_hosts_run
 
 #[tokio::test(start_paused = true)]
 async fn a_checkpoint_that_is_not_a_schedules_is_an_error_and_is_kept() {
-    for value in ["invoice 7", "schedule/1 {}\n", "schedule/2 {}\n"] {
+    for (value, why) in [
+        ("invoice 7", "of its own"),
+        ("schedule/1 {}\n", "of its own"),
+        ("schedule/2 {}\n", "has format 2, and this version reads format 1: upgrade"),
+    ] {
         let world = World::new();
         let other = world.service.connect();
         let save = async |leadership: crate::LeadershipHandle| leadership.save_checkpoint(value).await;
@@ -395,7 +399,7 @@ async fn a_checkpoint_that_is_not_a_schedules_is_an_error_and_is_kept() {
             world.start_once(world.job(MINUTELY), succeed).exit().await.unwrap_err(),
             rewind(&*other, ELECTION, candidate(), &world.clock()).await.unwrap_err(),
         ] {
-            assert!(error.kind() == Kind::Refused && error.to_string().contains("of its own"), "{error}");
+            assert!(error.kind() == Kind::Refused && error.to_string().contains(why), "{error}");
         }
         assert_eq!(other.checkpoint(ELECTION).await.unwrap().value, value);
         assert!(world.ticks().is_empty());
