@@ -1,4 +1,5 @@
-//! Builds the `driver` of an earlier commit.
+//! Builds the `driver` of the revision that `UPGRADE_FROM` names, as `cargo xtask test upgrades --from REVISION` sets it.
+//! Before a release, that is the last one. The default is `HEAD`, which keeps the test itself working.
 
 use std::env;
 use std::io::{Write, stderr};
@@ -7,47 +8,40 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
-use testkit::need;
 
-/// The build that this one must be compatible with: the last release, or a commit with the same formats. Update it with
-/// each release. If the test fails, a real upgrade would fail too: fix the code, not this constant.
-const EARLIER: &str = "9a74d97da83d619f06b89a17358d7d278bb311e8";
-
-/// The program; `None` in a clone that does not have the commit.
+/// The program; `None` outside a git repository.
 pub(crate) fn driver() -> Option<&'static Path> {
     static DRIVER: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let driver =
-        DRIVER.get_or_init(|| is_available().then(|| build().expect("the driver of the earlier commit")));
+    let driver = DRIVER
+        .get_or_init(|| commit().map(|commit| build(&commit).expect("the driver of the earlier revision")));
     if driver.is_none() {
         // Bypasses libtest's capture, in the format that `cargo xtask test` counts.
-        let _ = stderr().write_all(
-            format!("skipped: no commit {EARLIER} in this clone (git fetch --unshallow)\n").as_bytes(),
-        );
+        let _ = stderr().write_all(b"skipped: no git repository\n");
     }
     driver.as_deref()
 }
 
-/// Whether this clone has the commit. Panics under CI if a full clone lacks it.
-fn is_available() -> bool {
-    let git = |args: &[&str]| Command::new("git").args(args).current_dir(env!("CARGO_MANIFEST_DIR")).output();
-    if git(&["cat-file", "-e", EARLIER]).is_ok_and(|found| found.status.success()) {
-        return true;
-    }
-    let shallow = git(&["rev-parse", "--is-shallow-repository"]);
-    let complete = shallow.is_ok_and(|answer| answer.stdout.starts_with(b"false"));
-    assert!(!(complete && need::is_ci()), "the history has no commit {EARLIER}: correct EARLIER");
-    false
+/// Resolves the revision here, because the earlier build's worktree has another `HEAD`. Panics if a revision was given,
+/// and is unknown.
+fn commit() -> Option<String> {
+    let given = env::var("UPGRADE_FROM").ok();
+    let revision = given.as_deref().unwrap_or("HEAD");
+    let mut git = Command::new("git");
+    git.args(["rev-parse", "--verify"]).arg(format!("{revision}^{{commit}}"));
+    let found = git.current_dir(env!("CARGO_MANIFEST_DIR")).output().ok().filter(|it| it.status.success());
+    assert!(found.is_some() || given.is_none(), "this clone has no revision {revision}: fetch it");
+    Some(String::from_utf8_lossy(&found?.stdout).trim().to_owned())
 }
 
 /// Builds it, reusing the compiled dependencies of a whole-workspace build.
-fn build() -> Result<PathBuf> {
+fn build(commit: &str) -> Result<PathBuf> {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().context("no target directory")?;
     let folder = target.join("earlier");
     let mut checkout = Command::new("git");
     if folder.exists() {
-        checkout.args(["checkout", "--quiet", "--force", "--detach", EARLIER]).current_dir(&folder);
+        checkout.args(["checkout", "--quiet", "--force", "--detach", commit]).current_dir(&folder);
     } else {
-        checkout.args(["worktree", "add", "--quiet", "--force", "--detach"]).arg(&folder).arg(EARLIER);
+        checkout.args(["worktree", "add", "--quiet", "--force", "--detach"]).arg(&folder).arg(commit);
         checkout.current_dir(env!("CARGO_MANIFEST_DIR"));
     }
     run(checkout)?;
@@ -61,7 +55,7 @@ fn build() -> Result<PathBuf> {
         "driver",
     ]);
     // Including a test gives the dependencies the same features as in the test build.
-    cargo.args(["--test", "axum"]);
+    cargo.args(["--test", "upgrades"]);
     cargo.env("CARGO_TARGET_DIR", folder.join("target")).env("CARGO_BUILD_BUILD_DIR", target);
     // The wrapper changes the crates' hashes, so that the two workspaces' identically named crates do not collide.
     cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");

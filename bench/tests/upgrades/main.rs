@@ -1,4 +1,4 @@
-//! Two builds of this library in one election: the present one, and that of an earlier commit.
+//! Two builds of this library in one election: the present one, and that of an earlier revision.
 
 mod earlier_build;
 
@@ -136,17 +136,18 @@ async fn contend(environment: &Environment, [earlier, present]: [&Path; 2]) -> R
     .map(drop)
 }
 
-/// Saves a checkpoint with the present build, and returns the error if that fails for good.
-async fn save(client: &dyn Coordinator) -> Result<Option<String>> {
+/// Saves a checkpoint with the present build.
+async fn save(client: &dyn Coordinator) -> Result<()> {
     let attempt = async || {
         let leadership = client.elector(SAVING)?.campaign(Candidate::new("c")?.with_priority(1)).await?;
         leadership.save_checkpoint(SAVED).await
     };
-    until("a save or its refusal", TTL * 10, || async {
-        Ok(match attempt().await {
-            Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => None,
-            saved => Some(saved.err().map(|error| error.to_string())),
-        })
+    until("a save", TTL * 10, || async {
+        match attempt().await {
+            Ok(()) => Ok(Some(())),
+            Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => Ok(None),
+            Err(error) => Err(anyhow::Error::from(error)),
+        }
     })
     .await
 }
@@ -155,7 +156,7 @@ async fn save(client: &dyn Coordinator) -> Result<Option<String>> {
 /// was killed.
 async fn keep_a_checkpoint(environment: &Environment, earlier: &Path) -> Result<()> {
     let client = environment.remote().await?;
-    until("the upgrade", TTL * 10, || async { Ok(save(&*client).await?.is_none().then_some(())) }).await?;
+    save(&*client).await?;
     for is_killed in [false, true] {
         let mut between = Build::start(environment, earlier, SAVING, "between").await?;
         between.campaign().await?;
@@ -175,7 +176,7 @@ async fn keep_a_checkpoint(environment: &Environment, earlier: &Path) -> Result<
     Ok(())
 }
 
-/// Both builds share elections and a checkpoint, on a service that the present build can use fully.
+/// Both builds share elections and a checkpoint.
 async fn work_together(environment: &Environment, [earlier, present]: [&Path; 2]) -> Result<()> {
     tokio::try_join!(contend(environment, [earlier, present]), keep_a_checkpoint(environment, earlier))
         .map(drop)
@@ -187,12 +188,6 @@ async fn upgrade_the_clients_of(backend: Backend) -> Result<()> {
     let mut leader = Build::start(&environment, earlier, "e", "earlier").await?;
     leader.campaign().await?;
     let mut last = number(&leader.candidate.event("leader").await?, "token");
-    if backend == Backend::Postgres {
-        // Without `create=yes`, this client does not migrate the tables. The drivers do.
-        let url = environment.url()?.replace("&create=yes", "");
-        let refusal = save(&*election::connect(&url).await?).await?.context("nothing is left to migrate")?;
-        ensure!(refusal.contains("migrat"), "{refusal}");
-    }
     let mut next = Build::start(&environment, present, "e", "present").await?;
     next.campaign().await?;
     // After a TTL, the leader has a deadline only if it has renewed its session beside the present build.
@@ -200,8 +195,8 @@ async fn upgrade_the_clients_of(backend: Backend) -> Result<()> {
     leader.resign_to(&mut next, &mut last).await
 }
 
-/// Upgrades member by member, while clients of both builds pass the leadership back and forth. Checkpoints work only
-/// after the last member.
+/// Upgrades member by member, while clients of both builds pass the leadership back and forth. A checkpoint
+/// outlasts that.
 async fn upgrade_a_group_of(backend: Backend) -> Result<()> {
     let Some((environment, [earlier, present])) = start(backend, 3).await? else { return Ok(()) };
     let member = |driver: &Path, i| {
@@ -220,10 +215,8 @@ async fn upgrade_a_group_of(backend: Backend) -> Result<()> {
     leader.campaign().await?;
     leader.leads(&mut next, 0, &mut last).await?;
     let client = environment.remote().await?;
+    save(&*client).await?;
     for i in 0..members.len() {
-        let refusal =
-            save(&*client).await?.context("an earlier member has got an entry that it cannot read")?;
-        ensure!(refusal.contains("upgrade all members"), "{refusal}");
         next.campaign().await?;
         members.remove(i).end().await?;
         members.insert(i, member(present, i)?);
@@ -233,6 +226,8 @@ async fn upgrade_a_group_of(backend: Backend) -> Result<()> {
         leader.resign_to(&mut next, &mut last).await?;
         std::mem::swap(&mut leader, &mut next);
     }
+    let kept = until("a read", TTL * 10, || async { Ok(client.checkpoint(SAVING).await.ok()) }).await?;
+    ensure!(kept.value == SAVED, "lost: {kept:?}");
     work_together(&environment, [earlier, present]).await
 }
 
@@ -252,7 +247,7 @@ async fn two_builds_contend_on_kubernetes() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgres_is_migrated_while_an_earlier_build_leads() -> Result<()> {
+async fn two_builds_contend_on_postgres() -> Result<()> {
     upgrade_the_clients_of(Backend::Postgres).await
 }
 
