@@ -58,6 +58,7 @@ pub mod resign;
 pub mod session;
 pub mod session_file;
 pub mod shards;
+mod stalls;
 mod suite;
 pub mod takeover;
 #[cfg(test)]
@@ -68,4 +69,5 @@ pub mod yielding;
 
 pub use crate::conformance_tests;
 pub use fixture::{Fixture, Needs, Process};
+pub use stalls::{Stalls, assert_not_expired};
 pub use suite::run;

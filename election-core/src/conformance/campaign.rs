@@ -45,7 +45,7 @@ pub async fn a_second_candidate_waits_until_the_first_resigns(fixture: &dyn Fixt
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let mut waiting = Campaign::queued(fixture, &*second, &election, 2).await;
-    waiting.keeps_waiting().await;
+    waiting.keeps_waiting(&leader).await;
     leader.check().expect("it leads");
     let (handle, token) = (leader.handle(), leader.token());
     leader.resign().await.expect("confirmed");

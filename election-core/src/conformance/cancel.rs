@@ -4,8 +4,8 @@ use tokio::task::yield_now;
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, QUIET, candidate, cycle, drop_at_poll, elector, lead,
-    records, setup,
+    Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, QUIET, candidate, cycle, drop_at_poll, elector,
+    ended_early, lead, records, setup,
 };
 
 /// Drops an uncontested campaign at every await point, on an open session.
@@ -94,10 +94,7 @@ pub async fn a_waiting_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fi
         records(fixture, &election, 1, fixture.prompt()).await;
         leader.check().expect("it leads");
         match outcome {
-            PollOutcome::Done(result) => {
-                let won = result.expect("a campaign behind a leader keeps waiting");
-                panic!("SAFETY BROKEN: elected while another leads: {won:?}")
-            }
+            PollOutcome::Done(result) => ended_early(result, &leader),
             PollOutcome::Dropped => idle = 0,
             PollOutcome::Waiting => idle += 1,
         }
@@ -119,15 +116,13 @@ pub async fn a_campaign_dropped_while_it_wins_leaves_nothing(fixture: &dyn Fixtu
         let leader = lead(&*first, &election).await;
         let mut waiting = elector.campaign(candidate("dropped"));
         tokio::select! {
-            result = &mut waiting => {
-                let won = result.expect("a campaign behind a leader keeps waiting");
-                leader.check().expect("the leader is still valid");
-                panic!("SAFETY BROKEN: elected while another leads: {won:?}")
-            }
+            result = &mut waiting => ended_early(result, &leader),
             () = records(fixture, &election, 2, HANG_TIMEOUT) => {}
         }
         // Poll until it is idle, so that the polls counted below belong to the handover.
-        assert!(tokio::time::timeout(QUIET, &mut waiting).await.is_err());
+        if let Ok(result) = tokio::time::timeout(QUIET, &mut waiting).await {
+            ended_early(result, &leader);
+        }
         leader.resign().await.expect("confirmed");
         let outcome = drop_at_poll(waiting, polls, HANG_TIMEOUT).await;
         let done = matches!(outcome, PollOutcome::Done(Ok(_)));
@@ -152,11 +147,11 @@ pub async fn a_waiter_that_leaves_does_not_disturb_the_queue(fixture: &dyn Fixtu
     let mut last = Campaign::queued(fixture, &*fourth, &election, 4).await;
     drop(leaving);
     records(fixture, &election, 3, fixture.prompt()).await;
-    next.keeps_waiting().await;
+    next.keeps_waiting(&leader).await;
     leader.check().expect("it leads");
     leader.resign().await.expect("confirmed");
     let next = next.wins(fixture.prompt()).await;
-    last.keeps_waiting().await;
+    last.keeps_waiting(&next).await;
     drop(next);
     last.wins(fixture.prompt()).await.check().expect("it leads");
 }

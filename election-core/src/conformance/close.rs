@@ -1,7 +1,9 @@
 //! Closing a coordinator ends its leaderships, campaigns and session.
 
 use super::fixture::Fixture;
-use super::helpers::{Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, lead, records, setup, within};
+use super::helpers::{
+    Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, ended_early, lead, records, setup, within,
+};
 use crate::clock::Instant;
 use crate::{Kind, Loss};
 
@@ -69,7 +71,7 @@ pub async fn an_unpolled_campaign_ends_with_its_coordinator(fixture: &dyn Fixtur
     let elector = elector(&*first, &election);
     let mut held = elector.campaign(candidate("held"));
     tokio::select! {
-        won = &mut held => panic!("elected behind a leader: {won:?}"),
+        result = &mut held => ended_early(result, &leader),
         () = records(fixture, &election, 2, HANG_TIMEOUT) => {}
     }
     within(HANG_TIMEOUT, "close", first.coordinator().close()).await.expect("confirmed");

@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::fixture::{Fixture, Process};
+use super::stalls::assert_not_expired;
 use crate::backend::Retry;
 use crate::{
     Candidate, ElectionName, Elector, Error, Leadership, LeadershipHandle, Loss, Result, clock::Instant,
@@ -218,12 +219,9 @@ impl Campaign {
     }
 
     /// Panics if the campaign completes within [`QUIET`].
-    pub(super) async fn keeps_waiting(&mut self) {
+    pub(super) async fn keeps_waiting(&mut self, leader: &LeadershipHandle) {
         if let Ok(result) = timeout(QUIET, &mut self.0).await {
-            panic!(
-                "a campaign that should wait ended with {:?}",
-                result.map(|won| won.map(|won| won.token()))
-            );
+            ended_early(result.expect("a campaign does not panic"), leader);
         }
     }
 }
@@ -232,6 +230,14 @@ impl Drop for Campaign {
     fn drop(&mut self) {
         self.0.abort();
     }
+}
+
+/// Reports the end of a campaign that had to wait behind `leader`.
+#[track_caller]
+pub(super) fn ended_early(result: Result<Leadership>, leader: &LeadershipHandle) -> ! {
+    let won = result.expect("a campaign behind a leader keeps waiting");
+    assert_not_expired(leader);
+    panic!("SAFETY BROKEN: {won:?} was elected beside {leader:?}")
 }
 
 /// Runs a future on a temporary runtime that is dropped afterwards, as synchronous code would.

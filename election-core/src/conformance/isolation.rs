@@ -21,7 +21,7 @@ pub async fn elections_never_interfere(fixture: &dyn Fixture) {
     for other in led.split_off(1) {
         other.resign().await.expect("confirmed");
     }
-    waiting.keeps_waiting().await;
+    waiting.keeps_waiting(&led[0]).await;
     led[0].check().expect("it leads");
     led.pop().expect("the leader of a").resign().await.expect("confirmed");
     waiting.wins(fixture.prompt()).await.check().expect("it leads");

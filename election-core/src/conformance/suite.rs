@@ -1,9 +1,10 @@
 //! The list of all laws, and the macro that generates their tests.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 
 use super::fixture::Fixture;
+use super::stalls::Stalls;
 
 /// A law as a function pointer.
 type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
@@ -194,14 +195,21 @@ macro_rules! conformance_tests {
 /// Runs one law on a new runtime. Called by the tests that [`conformance_tests!`](crate::conformance_tests) generates.
 ///
 /// # Panics
-/// If the law is violated.
+/// If the law is violated. Also, with a message that begins with `TIMING`, if the machine stalls for half a TTL.
 pub fn run<F: Fixture>(fixture: impl Future<Output = Option<F>>, law: Law) {
     // Two threads, so that the backend's tasks run in parallel with the law, as in production.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     runtime.block_on(async {
         if let Some(fixture) = fixture.await {
-            law(&fixture).await;
+            let stalls = Stalls::watch();
+            let mut running = law(&fixture);
+            poll_fn(|context| {
+                // A stall ends sessions that the law counts on, so it must not go on to judge what follows.
+                stalls.assert_below(fixture.ttl() / 2);
+                running.as_mut().poll(context)
+            })
+            .await;
         }
     });
     // A backend's blocking call must not hold up the next test.

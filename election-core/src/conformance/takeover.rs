@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, LastClaim, assert_no_overlap, candidate, elector, first_claim, lead,
+    Campaign, HANG_TIMEOUT, LastClaim, assert_no_overlap, candidate, elector, ended_early, first_claim, lead,
     lead_retrying, records, renewed, setup, unwatched_expiry, within,
 };
 use crate::Loss;
@@ -62,7 +62,7 @@ pub async fn a_leadership_survives_a_short_partition(fixture: &dyn Fixture) {
     second.heal().await;
     // Renewals come through again.
     renewed(&leader).await;
-    waiting.keeps_waiting().await;
+    waiting.keeps_waiting(&leader).await;
     leader.resign().await.expect("confirmed");
     waiting.wins(fixture.prompt()).await.check().expect("it leads");
 }
@@ -108,7 +108,9 @@ pub async fn a_single_attempt_replaces_a_leader_that_died_unwatched(fixture: &dy
     };
     let leader = lead(&*first, &election).await;
     let early = fixture.process().await;
-    assert!(attempt(&*early).await.is_none(), "SAFETY BROKEN: elected beside {leader:?}");
+    if let Some(won) = attempt(&*early).await {
+        ended_early(Ok(won), &leader);
+    }
     early.coordinator().close().await.expect("confirmed");
     let claim = LastClaim::watch(leader.handle());
     first.crash();

@@ -104,7 +104,7 @@ pub async fn a_changed_value_is_seen_under_the_same_token(fixture: &dyn Fixture)
         assert_eq!((seen.id.as_str(), &*seen.value), ("c", value.as_bytes()));
         assert_value(&*watching, &election, &leader, value.as_bytes()).await;
     }
-    waiting.keeps_waiting().await;
+    waiting.keeps_waiting(&leader).await;
     renewed(&leader).await;
     process.sever();
     tokio::time::sleep(fixture.prompt() / 8).await;
