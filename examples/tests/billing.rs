@@ -16,13 +16,16 @@ async fn run(billing: &mut Command) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(text).unwrap())
 }
 
+/// For the first line of a failure, which decides whether `cargo xtask test` repeats the test.
+fn error_in(output: &str) -> &str {
+    output.lines().find(|line| line.starts_with("error: ")).unwrap_or("no error")
+}
+
 /// Six leaders are killed or paused with a charge in flight, and all six late charges must be rejected.
 async fn every_invoice_is_charged_once(billing: &mut Command) -> String {
     let (code, output) = run(billing).await;
     assert!(!output.contains("is charged twice"), "SAFETY BROKEN: {output}");
-    // In the first line, which decides whether `cargo xtask test` repeats the test.
-    let error = output.lines().find(|line| line.starts_with("error: ")).unwrap_or("no error");
-    assert!(code == Some(0), "{error}\nexit code {code:?} after:\n{output}");
+    assert!(code == Some(0), "{}\nexit code {code:?} after:\n{output}", error_in(&output));
     assert!(output.contains("Every invoice was charged exactly once"), "{output}");
     assert_eq!(
         (output.matches(" arrives late").count(), output.matches("is refused").count()),
@@ -55,7 +58,7 @@ async fn the_fence_keeps_late_charges_out() {
     successors_go_on_from_the_checkpoint(&every_invoice_is_charged_once(&mut billing(&[])).await);
     let (code, output) = run(&mut billing(&["--no-fence"])).await;
     assert_eq!(code, Some(1), "{output}");
-    assert_eq!(output.matches("is charged twice").count(), 6, "{output}");
+    assert!(output.matches("is charged twice").count() == 6, "{}\n{output}", error_in(&output));
 }
 
 #[cfg(feature = "paxos")]

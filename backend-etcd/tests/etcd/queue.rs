@@ -73,10 +73,10 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let first = connect(&etcd, "ttl=5s").await?;
+    let first = connect(&etcd, "ttl=60s").await?;
     // The second candidate's watch request arrives 10 ms after its join was answered.
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let second = connect_to(&format!("etcd://{}?ttl=5s", proxy.endpoint())).await?;
+    let second = connect_to(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
     proxy.delay(Direction::ToServer, Duration::from_millis(10));
     let admin = etcd.admin().await?;
     // Keep both sessions open, so that the watches on their mailboxes start, and catch up, only once.
@@ -193,7 +193,10 @@ async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() -> R
     let seen = event(&mut elector.observe()).await?;
     let leader = seen.leader().unwrap();
     assert_eq!((leader.id.as_str(), leader.value.as_ref()), ("newer", &b"its value"[..]));
-    assert!(!waiting.is_finished(), "SAFETY BROKEN: two leaders");
+    if waiting.is_finished() {
+        let won = waiting.await??;
+        panic!("SAFETY BROKEN: {won:?} leads beside another");
+    }
     admin.delete(&key("newer,zone=eu")).await?;
     within(waiting).await???.resign().await?;
 

@@ -163,7 +163,7 @@ async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
         }
     });
     let confirmed = futures::future::try_join_all(cycles).await?;
-    assert!(confirmed.iter().sum::<usize>() > 0);
+    assert!(confirmed.iter().sum::<usize>() > 0, "not exercised: no resignation was confirmed");
     drop(keep);
     records(&etcd, "/election/", 0).await?;
     Ok(())

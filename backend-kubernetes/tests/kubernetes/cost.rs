@@ -35,7 +35,7 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
             "TIMING: {sent:?} in {ttls} TTLs"
         );
     }
-    next.check_waiting().and(last.check_waiting())
+    next.waits_behind(&leader).and(last.waits_behind(&leader))
 }
 
 #[tokio::test(flavor = "multi_thread")]

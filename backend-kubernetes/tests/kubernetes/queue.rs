@@ -86,7 +86,7 @@ async fn an_old_timer_does_not_count_against_a_holder_that_has_renewed_since() -
     let next = Campaign::start(&second.coordinator);
     second.sends(1, |exchange| exchange.is_election_write && exchange.status == 200).await?;
     renewed(&leader, 1).await?;
-    next.check_waiting()
+    next.waits_behind(&leader)
 }
 
 #[tokio::test(flavor = "multi_thread")]

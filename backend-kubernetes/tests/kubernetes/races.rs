@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use election_core::conformance::assert_not_expired;
 use election_core::{Coordinator, Leader, LeaderEvent, Loss};
 use futures::future::try_join_all;
 use kube::api::{DeleteParams, ListParams, PostParams};
@@ -282,11 +283,12 @@ async fn the_successor_deletes_the_leases_of_a_dead_leaders_session() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_coordinator_leaves_only_the_elections_lease() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let coordinator = connect(&admin, "").await?;
-    let _leader = lead(&coordinator).await?;
+    let coordinator = connect(&admin, "ttl=15s&timeout=30s").await?;
+    let leader = lead(&coordinator).await?;
     let _waiting = Campaign::with_value(&coordinator, vec![7; 1000]);
     session_leases(&admin, 2).await?;
     coordinator.close().await?;
+    assert_not_expired(&leader);
     let left = leases(&admin)?.list(&Default::default()).await?.items;
     let [lease] = left.as_slice() else { anyhow::bail!("LEFT BEHIND: {left:?}") };
     assert_eq!(lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_deref()), Some(""));

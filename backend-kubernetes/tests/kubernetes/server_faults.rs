@@ -72,7 +72,7 @@ async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resourc
 
     sees(&mut events, is_disconnected).await?;
     leader.set_value("c").await?;
-    next.check_waiting()?;
+    next.waits_behind(&leader)?;
     drop(leader);
     let successor = next.wins().await?;
     link.heal().await?;
@@ -100,7 +100,7 @@ async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Resul
     kubernetes.upgrade(0).await?;
     kubernetes.kill(1)?;
     renewed(&leader, 2).await?;
-    next.check_waiting()?;
+    next.waits_behind(&leader)?;
     let token = leader.token();
     leader.resign().await?;
     assert!(next.wins().await?.token() > token);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use election_core::conformance::assert_not_expired;
 use election_core::{Candidate, Coordinator, LeaderEvent, LeaderEvents, Leadership};
 use election_kubernetes::{Config, KubernetesCoordinator};
 use futures::TryStreamExt;
@@ -165,6 +166,11 @@ impl Campaign {
         Ok(successor)
     }
 
+    pub(crate) fn waits_behind(&self, leader: &Leadership) -> Result<()> {
+        self.check_waiting().inspect_err(|_| assert_not_expired(leader))
+    }
+
+    /// For a campaign that is held up by something that outlasts a stall, such as a write that is held back.
     pub(crate) fn check_waiting(&self) -> Result<()> {
         ensure!(!self.0.is_finished(), "SAFETY BROKEN: a campaign that must wait has ended");
         Ok(())

@@ -149,7 +149,10 @@ async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()>
     transaction.batch_execute("SET LOCAL idle_in_transaction_session_timeout = 0").await?;
     let mut save = std::pin::pin!(leader.save_checkpoint("second"));
     tokio::select! {
-        saved = &mut save => anyhow::bail!("the save did not wait: {saved:?}"),
+        saved = &mut save => {
+            saved?;
+            anyhow::bail!("the save did not wait");
+        }
         renewed = renewed(&leader) => renewed?,
     }
     transaction.commit().await?;

@@ -81,7 +81,7 @@ async fn a_commit_whose_wait_for_the_standby_was_cancelled_proves_nothing() -> R
         failed = cancel => failed,
         outcome = takeover => outcome,
     }?;
-    ensure!(cancelled > 0, "no renewal was cancelled");
+    ensure!(cancelled > 0, "not exercised: no renewal was cancelled");
     Ok(())
 }
 
@@ -108,7 +108,7 @@ async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Res
     postgres.restart(1).await?;
     postgres.promote(1).await?;
     let rows = postgres.sql(1, "SELECT token FROM election.candidates").await?;
-    ensure!(rows == past.token().to_string(), "no commit was lost: {rows}");
+    ensure!(rows == past.token().to_string(), "not exercised: no commit was lost: {rows}");
     ensure!(postgres.sql(1, fence.sql()).await.is_err(), "SAFETY BROKEN: a past leader passed the fence");
     Campaign::start(&connect(&servers, "").await?, "e").succeeds(&last).await.map(drop)
 }
@@ -135,7 +135,7 @@ async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() 
     let first = first_process(&old.endpoints()).await?;
     let leader = lead(&first, "e").await?;
     old.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
-    ensure!(testkit::within("the loss", HANG, leader.lost()).await? == Loss::SessionExpired);
+    assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::SessionExpired);
     let raised = Campaign::start(&first, "e").succeeds(&leader).await?;
     ensure!((epoch(leader.token()), epoch(raised.token())) == (1, 101));
 

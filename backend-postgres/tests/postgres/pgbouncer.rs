@@ -64,7 +64,7 @@ async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()
     let mut waiting = Campaign::queued(&second, "e").await?;
     postgres.restart(0).await?;
     renewed(&leader).await?;
-    waiting.keeps_waiting(ttl() / 3).await?;
+    waiting.waits_behind(&leader, ttl() / 3).await?;
     let token = leader.check()?;
     leader.resign().await?;
     ensure!(waiting.wins().await?.token() > token);

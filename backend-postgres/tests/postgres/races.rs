@@ -75,7 +75,7 @@ async fn a_join_that_arrives_after_its_withdrawal_leaves_no_orphan() -> Result<(
     let other = connect(&postgres.endpoints(), LONG).await?;
     let (coordinator, held) = delaying(&postgres.url(), "join_queue").await?;
     ensure!(coordinator.elector("e")?.campaign(Candidate::new("late")?).await.is_err());
-    let withdrawn = until("a tombstone", ttl() * 2, || async {
+    let withdrawn = until("a tombstone", HANG / 4, || async {
         Ok((postgres.sql(0, "SELECT count(*) FROM election.candidates WHERE ended").await? == "1")
             .then_some(()))
     });

@@ -28,7 +28,7 @@ async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
     postgres.restart(0).await?;
     let rows = postgres.sql(0, "SELECT count(*) FROM election.candidates").await?;
     ensure!(rows == "2", "SAFETY BROKEN: acknowledged joins were lost");
-    waiting.keeps_waiting(ttl() / 3).await?;
+    waiting.waits_behind(&leader, ttl() / 3).await?;
     let token = leader.check()?;
     leader.resign().await?;
     ensure!(waiting.wins().await?.token() > token);
@@ -44,7 +44,8 @@ async fn a_paused_server_ends_the_leadership_at_its_deadline() -> Result<()> {
     let waiting = Campaign::queued(&second, "e").await?;
     postgres.pause(0)?;
     sleep(ttl()).await;
-    ensure!(leader.check() == Err(Loss::Unproven), "SAFETY BROKEN: {leader:?}");
+    ensure!(leader.check().is_err(), "SAFETY BROKEN: {leader:?}");
+    assert_eq!(leader.check(), Err(Loss::Unproven));
     sleep(ttl()).await;
     postgres.resume(0)?;
     let _successor = waiting.succeeds(&leader).await?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 use election_core::clock::Instant;
-use election_core::{Candidate, Coordinator, Leadership};
+use election_core::{Candidate, Coordinator, Leadership, Loss};
 use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
 use tokio::time::timeout;
@@ -55,7 +55,11 @@ async fn short_campaigns_never_outlast_a_leader_that_renews() -> Result<()> {
         .sql(0, &format!("CREATE OR REPLACE FUNCTION election.is_overdue(_renewed timestamptz, _ttl_ms bigint) {always}"))
         .await?;
     let ended = timeout(leader.timing().ttl * 3 / 2, relay(&postgres.endpoints()[0], &leader, false)).await;
-    ensure!(ended.is_err() && leader.check().is_ok(), "SAFETY BROKEN: {ended:?}, {leader:?}");
+    let is_replaced = ended.ok().transpose()?.is_some();
+    let claim = leader.check();
+    // Any other loss means that its session was ended before its deadline.
+    ensure!(claim != Err(Loss::Unproven), "TIMING: the leader did not renew in time");
+    ensure!(!is_replaced && claim.is_ok(), "SAFETY BROKEN: {leader:?} was outlasted");
     shows(&postgres, "SELECT count(*) > 0 FROM election.sessions WHERE left_ms < ttl_ms", "t").await
 }
 

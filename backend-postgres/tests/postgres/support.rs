@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use election_core::conformance::assert_not_expired;
 use election_core::{Candidate, Coordinator, Leadership};
 use election_postgres::PostgresCoordinator;
 use testkit::need::{self, Tool};
@@ -88,10 +89,15 @@ impl Campaign {
         Ok(successor)
     }
 
+    /// For a campaign that is held up by something that outlasts a stall, such as a lock.
     pub(crate) async fn keeps_waiting(&mut self, time: Duration) -> Result<()> {
-        let result = timeout(time, &mut self.0).await;
-        ensure!(result.is_err(), "SAFETY BROKEN: a campaign that must wait ended with {result:?}");
-        Ok(())
+        let Ok(result) = timeout(time, &mut self.0).await else { return Ok(()) };
+        let won = result??;
+        bail!("SAFETY BROKEN: a campaign that must wait has won {won:?}")
+    }
+
+    pub(crate) async fn waits_behind(&mut self, leader: &Leadership, time: Duration) -> Result<()> {
+        self.keeps_waiting(time).await.inspect_err(|_| assert_not_expired(leader))
     }
 }
 

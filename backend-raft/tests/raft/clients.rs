@@ -283,8 +283,8 @@ fn a_member_whose_application_is_blocked_stays_raft_leader() {
         let elector = client.elector("e").unwrap();
         let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
         leadership.resign().await.unwrap();
-        assert_eq!(admin(&cluster).await.status().await.leader, Some(1));
+        assert_eq!(admin(&cluster).await.status().await.leader, Some(1), "TIMING");
     });
-    assert_eq!(raft_leader_terms(&cluster), before, "another member became the Raft leader");
+    assert_eq!(raft_leader_terms(&cluster), before, "TIMING: another member became the Raft leader");
     application.block_on(member.shutdown());
 }

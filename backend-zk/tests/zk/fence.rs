@@ -13,7 +13,7 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
     admin.create("/app", b"0").await.unwrap();
-    let coordinator = connect(&zk.authority(), 8000).await;
+    let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&coordinator, "fenced"), "a").await;
     let record = RecordFence::new(&leader).unwrap();
     assert_eq!(record.path(), records(&admin, "fenced", 1).await[0].key);

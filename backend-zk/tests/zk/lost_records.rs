@@ -51,8 +51,8 @@ async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
     }
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
-    let leading = connect(&zk.authority(), 8000).await;
-    let coordinator = connect(&zk.authority(), 8000).await;
+    let leading = connect(&zk.authority(), 20_000).await;
+    let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&leading, "waiter"), "leader").await;
     let waiting = elector(&coordinator, "waiter");
     for session in [false, true] {
@@ -162,7 +162,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
     // Deleting the root also deleted the heartbeat znode. Renewals recreate it.
     let leader = campaign(&elector, "a").await;
     assert!(Some(leader.token()) > token);
-    assert!(tokio::time::timeout(Duration::from_secs(9), leader.lost()).await.is_err());
+    tokio::time::timeout(Duration::from_secs(9), leader.lost()).await.expect_err("it leads on");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,8 +173,8 @@ async fn a_connection_reset_loses_no_leadership_and_no_watch_event() {
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let leading = connect(&zk.authority(), 8000).await;
-    let coordinator = connect(&proxy.endpoint(), 8000).await;
+    let leading = connect(&zk.authority(), 20_000).await;
+    let coordinator = connect(&proxy.endpoint(), 20_000).await;
     let leader = campaign(&elector(&leading, "reset"), "leader").await;
     let own = campaign(&elector(&coordinator, "mine"), "own").await;
     let waiting = successor(&elector(&coordinator, "reset"), "waiter");

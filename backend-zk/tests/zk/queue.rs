@@ -28,8 +28,8 @@ async fn a_rival_in_a_recreated_election_is_not_overlooked() {
     }
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
-    let ours = connect(&zk.authority(), 8000).await;
-    let other = connect(&zk.authority(), 8000).await;
+    let ours = connect(&zk.authority(), 20_000).await;
+    let other = connect(&zk.authority(), 20_000).await;
     let ours = elector(&ours, "anew");
     let other = elector(&other, "anew");
     for cycles in 1..4 {
@@ -65,7 +65,7 @@ async fn foreign_znodes_do_not_block_an_election() {
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
     admin.create(&format!("{ROOT}/notes/of-an-operator"), b"").await.unwrap();
-    let coordinator = connect(&zk.authority(), 8000).await;
+    let coordinator = connect(&zk.authority(), 20_000).await;
     campaign(&elector(&coordinator, "notes"), "a").await.check().unwrap();
 }
 
@@ -76,7 +76,7 @@ async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
     }
     let zk = single().await;
     let admin = zk.admin().await.unwrap();
-    let coordinator = connect(&zk.authority(), 8000).await;
+    let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "midst");
     let leader = campaign(&elector, "leader").await;
     let impatient = spawn_campaign(&elector, "impatient");

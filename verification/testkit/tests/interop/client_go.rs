@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use election_core::{Coordinator, Elector, ElectorExt};
+use election_core::{Coordinator, Elector, ElectorExt, conformance::assert_not_expired};
 use history::Stamp;
 use testkit::{
     kubernetes::{Access, CANDIDATE_RIGHTS, ClientGo, Kubernetes},
@@ -80,7 +80,7 @@ async fn we_take_turns() -> Result<()> {
     let first = won(campaign(&mixed.elector, "ours", "our value")).await?;
     won_by(&mut events, "our value").await?;
     let mut theirs = mixed.theirs().await?;
-    theirs.sees("ours").await?;
+    theirs.sees("ours").await.inspect_err(|_| assert_not_expired(&first))?;
     sleep(ttl() * 2).await;
     let has_led = theirs.has_led();
     first.check()?;
@@ -135,7 +135,7 @@ async fn they_lead_only_after_our_leader_that_is_cut_off_has_stopped() -> Result
     let Some(mixed) = Mixed::start().await? else { return Ok(()) };
     let ours = won(campaign(&mixed.elector, "ours", "")).await?;
     let mut theirs = mixed.theirs().await?;
-    theirs.sees("ours").await?;
+    theirs.sees("ours").await.inspect_err(|_| assert_not_expired(&ours))?;
     let mut last_act = Stamp::now();
     ours.check()?;
     mixed.link.sever();
