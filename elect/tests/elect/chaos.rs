@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use testkit::proxy::Proxy;
 
 use crate::{
-    supervised::{child_of, claiming, ensure_dead, send, service, ticker, ticking},
+    supervised::{child_of, claiming, ensure_dead_in_time, send, service, ticker, ticking},
     support::{ELECT, Running, Site, finish, on_backends},
 };
 
@@ -76,7 +76,7 @@ async fn commands_never_overlap(site: Site) -> Result<()> {
             }
         }
         let next = ticking(&site, leader.token).await.with_context(|| format!("after {faults:?}"))?;
-        ensure_dead(&leader.pids).with_context(|| format!("SAFETY BROKEN: two leaders after {faults:?}"))?;
+        ensure_dead_in_time(&site, &leader.pids).with_context(|| format!("two leaders after {faults:?}"))?;
         machine.link.heal().await?;
         let _ = machine.supervisor.resume();
         machine.supervisor.ended().await?;

@@ -19,7 +19,7 @@ use testkit::until;
 
 use crate::{
     run::{UNTIL_GO, wrapped},
-    supervised::{child_of, ensure_dead, lines},
+    supervised::{child_of, ensure_dead_in_time, lines},
     support::{ELECT, PATIENCE, Running, Site, finish, on_backends},
 };
 
@@ -29,6 +29,7 @@ pub(crate) const RARELY: &str = "0 0 29 2 *";
 pub(crate) fn cron(site: &Site, options: &[&str], schedule: &str, script: &str) -> Command {
     let mut command = site.elect(&["cron"]);
     command.args(options).args([schedule, &site.election("e"), "--", "sh", "-c", script]).env("ELECT", ELECT);
+    command.env("ELECT_URL", site.lasting_url());
     command
 }
 
@@ -178,7 +179,7 @@ async fn when_cut_off_the_job_is_dead_before_its_tick_is_repeated_and_cron_stays
     site.candidates(&site.election("e"), 2).await?;
     link.sever();
     assert_eq!(second.prints("attempt").await?, "attempt 2");
-    ensure_dead(&[job]).context("SAFETY BROKEN")?;
+    ensure_dead_in_time(&site, &[job])?;
     link.heal().await?;
     site.candidates(&site.election("e"), 2).await?;
     Ok(())

@@ -50,6 +50,7 @@ async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
     link.sever();
     second.prints("second charges an invoice").await?;
     let before = first.stdout();
+    site.assert_no_stall();
     assert_eq!(first.ended().await?.stdout, before, "the old leader worked after the new one had started");
     assert!(tokens(&before)[0] < tokens(&second.stdout())[0]);
 

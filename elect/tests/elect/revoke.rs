@@ -141,7 +141,7 @@ async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> 
 #[tokio::test]
 async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> Result<()> {
     let site = Site::any().await?;
-    let _leader = service(&site, &site.url(), &site.election("e"), "a", &[])?;
+    let _leader = service(&site, &site.lasting_url(), &site.election("e"), "a", &[])?;
     claiming(&site, 0).await?;
     let looks_dead = |owner: &mut Owner| (owner.process.started, owner.cgroup) = (1, "/gone.service".into());
     type Change = fn(&mut Owner);
@@ -258,7 +258,7 @@ async fn as_process_1_it_passes_on_sigterm_and_ends_the_session_after_a_crash() 
     let wrapper =
         ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", ELECT, "revoke", "a.session", "--"];
     for crashes in [true, false] {
-        let container = service(&site, &site.url(), &election, "a", &wrapper)?;
+        let container = service(&site, &site.lasting_url(), &election, "a", &wrapper)?;
         token = claiming(&site, token).await?.token;
         let first = child_of(container.id())?;
         if crashes {
@@ -280,7 +280,7 @@ async fn a_service_that_was_started_before_it_is_neither_killed_nor_taken_for_de
         r#"timeout 60 "$@" &
         exec {ELECT} revoke a.session -- sh -c 'until [ -e go ] || [ ! -d "$PWD" ]; do sleep 0.02; done'"#
     );
-    let revoke = service(&site, &site.url(), &site.election("e"), "a", &["sh", "-c", &script, "sh"])?;
+    let revoke = service(&site, &site.lasting_url(), &site.election("e"), "a", &["sh", "-c", &script, "sh"])?;
     let leader = claiming(&site, 0).await?;
     fs::write(site.folder.path().join("go"), "")?;
     let ended = revoke.ended().await?;

@@ -15,7 +15,9 @@ use testkit::{
 
 use crate::{
     machine::Cgroup,
-    supervised::{Leader, child_of, death_of, ensure_dead, lines, send, ticker, ticking},
+    supervised::{
+        Leader, child_of, death_of, ensure_dead, ensure_dead_in_time, lines, send, ticker, ticking,
+    },
     support::{ELECT, PATIENCE, Running, Site, elect, finish, on_backends},
 };
 
@@ -26,7 +28,7 @@ pub(crate) const UNTIL_GO: &str = r#"echo started; until [ -e go ] || [ ! -d "$P
 async fn two_tickers(site: &Site, url: &str, election: &str) -> Result<(Running, Leader, Running)> {
     let first = ticker(site, url, election, "a")?;
     let leader = ticking(site, 0).await?;
-    let second = ticker(site, &site.url(), election, "b")?;
+    let second = ticker(site, &site.lasting_url(), election, "b")?;
     site.candidates(election, 2).await?;
     Ok((first, leader, second))
 }
@@ -34,6 +36,7 @@ async fn two_tickers(site: &Site, url: &str, election: &str) -> Result<(Running,
 pub(crate) fn shell(site: &Site, options: &[&str], script: &str) -> Command {
     let mut command = site.elect(&["run"]);
     command.args(options).args([&site.election("e"), "--", "sh", "-c", script]).env("ELECT", ELECT);
+    command.env("ELECT_URL", site.lasting_url());
     command
 }
 
@@ -49,7 +52,7 @@ pub(crate) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
 on_backends!(a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead);
 async fn a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead(site: Site) -> Result<()> {
     let election = site.election("e");
-    let (first, leader, _second) = two_tickers(&site, &site.url(), &election).await?;
+    let (first, leader, _second) = two_tickers(&site, &site.lasting_url(), &election).await?;
     send(child_of(child_of(first.id())?)?, Signal::KILL)?;
     let ended = first.ended().await?;
     assert_eq!(ended.code, Some(137), "{ended:?}");
@@ -106,7 +109,7 @@ async fn a_command_that_runs_out_of_memory_is_replaced_without_the_ttl() -> Resu
 on_backends!(when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session);
 async fn when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session(site: Site) -> Result<()> {
     let election = site.election("e");
-    let (first, leader, _second) = two_tickers(&site, &site.url(), &election).await?;
+    let (first, leader, _second) = two_tickers(&site, &site.lasting_url(), &election).await?;
     let watchdog = child_of(first.id())?;
     first.kill()?;
     death_of(&[watchdog]).await?;
@@ -123,7 +126,9 @@ async fn when_cut_off_all_processes_get_sigterm_and_are_dead_before_the_successo
     let (first, leader, _second) = two_tickers(&site, &url, &site.election("e")).await?;
     link.sever();
     ticking(&site, leader.token).await?;
-    ensure_dead(&leader.pids)?;
+    ensure_dead_in_time(&site, &leader.pids)?;
+    // A stall can use up the grace time.
+    site.assert_no_stall();
     assert_eq!(lines(&site, "terminated"), vec![leader.token.to_string(); 2]);
     link.heal().await?;
     let ended = first.ended().await?;
@@ -137,7 +142,7 @@ async fn when_elect_is_paused_its_watchdog_stops_the_command_before_the_successo
     let (first, leader, _second) = two_tickers(&site, &site.url(), &site.election("e")).await?;
     first.pause()?;
     ticking(&site, leader.token).await?;
-    ensure_dead(&leader.pids)?;
+    ensure_dead_in_time(&site, &leader.pids)?;
     first.resume()?;
     assert_eq!(first.ended().await?.code, Some(75));
     Ok(())
@@ -148,7 +153,7 @@ async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors
     let site = Site::any().await?;
     let script = r#"while "$ELECT" check; do cat "$ELECT_DEADLINE_FILE" >> seen; sleep 0.2; done
         "$ELECT" check; echo "no: $?"; sleep 60"#;
-    let run = Running::start(&shell(&site, &[], script))?;
+    let run = Running::start(&shell(&site, &["--url", &site.url()], script))?;
     until("renewals for more than a TTL", PATIENCE, || async {
         let seen: Vec<u64> = lines(&site, "seen").iter().flat_map(|line| line.parse()).collect();
         let extended = seen.last().zip(seen.first()).map(|(last, first)| Duration::from_nanos(last - first));
@@ -183,7 +188,7 @@ async fn the_kernel_kills_the_command_when_both_supervisors_are_killed() -> Resu
 async fn a_deposed_command_gets_no_grace_time() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
-    let run = ticker(&site, &site.url(), &election, "a")?;
+    let run = ticker(&site, &site.lasting_url(), &election, "a")?;
     let leader = ticking(&site, 0).await?;
     site.service.delete(&election.parse()?, &site.candidates(&election, 1).await?[0]).await?;
     let ended = run.ended().await?;
@@ -310,7 +315,7 @@ async fn the_command_can_read_the_terminal_and_gets_ctrl_c_once() -> Result<()> 
     let run = format!("exec {ELECT} run {} -- sh command", site.election("e"));
     let mut terminal = Command::new("env");
     terminal.args(["--default-signal", "sh", "-c", &format!("({keys}) | script -qec '{run}' /dev/null")]);
-    let ended = finish(terminal.env("ELECT_URL", site.url()).current_dir(site.folder.path())).await?;
+    let ended = finish(terminal.env("ELECT_URL", site.lasting_url()).current_dir(site.folder.path())).await?;
     assert_eq!(ended.code, Some(7), "{ended:?}");
     assert_eq!((lines(&site, "read"), lines(&site, "interrupts").len()), (vec!["hello".to_owned()], 1));
     Ok(())

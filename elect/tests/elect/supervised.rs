@@ -50,8 +50,11 @@ pub(crate) async fn ticking(site: &Site, after: u64) -> Result<Leader> {
         let (mut token, mut id) = (0, String::new());
         for line in lines(site, "ticks") {
             let (next, who) = line.split_once(' ').context("a torn line")?;
-            let next = next.parse()?;
-            assert!(next >= token, "SAFETY BROKEN: {who} with {next} has acted after {id} with {token}");
+            let next: u64 = next.parse()?;
+            if next < token {
+                site.assert_no_stall();
+                panic!("SAFETY BROKEN: {who} with {next} has acted after {id} with {token}");
+            }
             (token, id) = (next, who.to_owned());
         }
         let pids: Vec<u32> =
@@ -118,6 +121,11 @@ pub(crate) fn is_alive(pid: u32) -> bool {
 pub(crate) fn ensure_dead(pids: &[u32]) -> Result<()> {
     ensure!(!pids.iter().copied().any(is_alive), "one of {pids:?} is alive");
     Ok(())
+}
+
+/// For processes that had to be killed by their deadline, once their successor has started.
+pub(crate) fn ensure_dead_in_time(site: &Site, pids: &[u32]) -> Result<()> {
+    ensure_dead(pids).inspect_err(|_| site.assert_no_stall()).context("SAFETY BROKEN")
 }
 
 pub(crate) async fn death_of(pids: &[u32]) -> Result<()> {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use election_core::conformance::Stalls;
 use testkit::{
     Backend, Record, WorkDir,
     etcd::Etcd,
@@ -56,6 +57,7 @@ pub(crate) struct Site {
     root: String,
     /// A folder for the test's files.
     pub(crate) folder: WorkDir,
+    stalls: Stalls,
 }
 
 impl Site {
@@ -73,7 +75,7 @@ impl Site {
         };
         running.insert(backend, Arc::downgrade(&service));
         let root = format!("test-{}", NEXT.fetch_add(1, Ordering::Relaxed));
-        Ok(Some(Self { service, root, folder: WorkDir::new("elect-")? }))
+        Ok(Some(Self { service, root, folder: WorkDir::new("elect-")?, stalls: Stalls::watch() }))
     }
 
     /// For a test that does not depend on the backend.
@@ -83,6 +85,17 @@ impl Site {
 
     pub(crate) fn url(&self) -> String {
         self.service.url(&self.service.endpoints().join(","), &self.root)
+    }
+
+    /// For a process whose expiry is not awaited. On Raft its session outlasts a stall; some other services limit the TTL.
+    pub(crate) fn lasting_url(&self) -> String {
+        let url = self.url();
+        if url.starts_with("raft") { url + "&ttl=15s&timeout=10s" } else { url }
+    }
+
+    /// Fails as a matter of time if the machine has stalled: a watchdog that stands still cannot keep a deadline.
+    pub(crate) fn assert_no_stall(&self) {
+        self.stalls.assert_below(Duration::from_millis(500));
     }
 
     /// A link that can be severed, and the URL that uses it.

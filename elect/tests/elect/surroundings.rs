@@ -20,7 +20,7 @@ use testkit::{
 
 use crate::{
     run::{UNTIL_GO, shell, wrapped},
-    supervised::{ensure_dead, is_alive, lines, send, ticker, ticking},
+    supervised::{ensure_dead_in_time, is_alive, lines, send, ticker, ticking},
     support::{PATIENCE, Running, Site, finish},
 };
 
@@ -92,7 +92,9 @@ async fn processes_that_proc_hides_are_stopped_before_the_successor_starts() -> 
     let _second = ticker(&site, &site.url(), &site.election("e"), "b")?;
     link.sever();
     ticking(&site, 0).await?;
-    ensure_dead(&pids).context("SAFETY BROKEN")?;
+    ensure_dead_in_time(&site, &pids)?;
+    // A stall can use up the grace time.
+    site.assert_no_stall();
     assert!(first.stdout().contains("terminated"), "{}", first.stdout());
     Ok(())
 }
@@ -171,7 +173,7 @@ async fn any_limit_of_descriptors_or_threads_is_enough_or_is_named() -> Result<(
         return Ok(());
     }
     let site = Site::any().await?;
-    let mut run = shell(&site, &[], "exit 3");
+    let mut run = shell(&site, &["--url", &site.url()], "exit 3");
     run.env("TMPDIR", "/dev/shm").current_dir("/");
     let user = unused_user(1);
     let files = [5, 8, 12, 16, 20, 24, 32].map(|limit| (format!("--nofile={limit}"), "ulimit -n"));

@@ -11,7 +11,7 @@ use testkit::{
 
 use crate::{
     run::{UNTIL_GO, shell, wrapped},
-    supervised::{ensure_dead, lines, send, ticker, ticking},
+    supervised::{ensure_dead_in_time, lines, send, ticker, ticking},
     support::{ELECT, PATIENCE, Running, Site, finish},
 };
 
@@ -55,7 +55,7 @@ const SCRIPTS: &[(&str, &[&[&str]])] = &[
 async fn output_of(site: &Site, script: &str, arguments: &[&str]) -> Result<String> {
     let mut bash = Command::new("env");
     bash.args(["--default-signal", "bash", "-c", script, "bash"]).args(arguments);
-    Ok(finish(bash.env("ELECT_URL", site.url()).current_dir(site.folder.path())).await?.stdout)
+    Ok(finish(bash.env("ELECT_URL", site.lasting_url()).current_dir(site.folder.path())).await?.stdout)
 }
 
 #[tokio::test]
@@ -135,7 +135,7 @@ async fn what_is_left_behind_is_killed_before_the_deadline_even_if_elect_is_paus
         (ttl * 3 / 10).as_millis()
     );
     let grace = format!("{}ms", (ttl / 5).as_millis());
-    let first = Running::start(&shell(&site, &["--grace", &grace], &script))?;
+    let first = Running::start(&shell(&site, &["--url", &site.url(), "--grace", &grace], &script))?;
     let left = until("the process that is left", PATIENCE, || async {
         Ok(first.stdout().lines().find_map(|line| line.parse().ok()))
     })
@@ -144,7 +144,7 @@ async fn what_is_left_behind_is_killed_before_the_deadline_even_if_elect_is_paus
     first.pause()?;
     fs::write(site.folder.path().join("go"), "")?;
     ticking(&site, 0).await?;
-    ensure_dead(&[left]).context("SAFETY BROKEN")?;
+    ensure_dead_in_time(&site, &[left])?;
     first.logs("sent SIGKILL").await.map(drop)
 }
 

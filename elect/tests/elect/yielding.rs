@@ -57,9 +57,12 @@ async fn a_transfer_stops_the_command_which_saves_and_its_machine_waits_again(si
 async fn a_command_that_does_not_step_down_is_killed_before_the_successor_starts() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
-    let first = ticker_with(&site, &["--id", "a", "--stop-timeout", "100ms", &election])?;
+    let first = ticker_with(
+        &site,
+        &["--url", &site.lasting_url(), "--id", "a", "--stop-timeout", "100ms", &election],
+    )?;
     let leader = ticking(&site, 0).await?;
-    let _second = ticker_with(&site, &["--id", "b", &election])?;
+    let _second = ticker_with(&site, &["--url", &site.lasting_url(), "--id", "b", &election])?;
     site.candidates(&election, 2).await?;
     let transfer = Running::start(&site.elect(&["transfer", "--json", &election]))?;
     ticking(&site, leader.token).await?;
