@@ -13,6 +13,19 @@ use crate::support::{
     win, within,
 };
 
+/// A grant needs a quorum. A keep-alive does not: a deposed server answers it too.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewal_moves_the_record_to_a_new_lease() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let coordinator = connect(&etcd, "ttl=6s").await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    let before = records(&etcd, "/election/billing/", 1).await?[0].session;
+    renewed(&leadership).await?;
+    let after = records(&etcd, "/election/billing/", 1).await?[0].session;
+    assert_ne!(after, before, "the deadline has moved without a new lease");
+    Ok(())
+}
+
 /// Holds several leaderships for longer than the TTL, while another is won and resigned repeatedly.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_outlives_its_ttl() -> Result<()> {

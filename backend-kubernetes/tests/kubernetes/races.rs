@@ -204,6 +204,19 @@ async fn candidates_that_come_and_go_do_not_keep_a_dead_leader_in_place() -> Res
     }
 }
 
+/// A session that only leads renews no Lease of its own, so it looks like that of a dead waiter.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_is_not_taken_for_a_dead_waiter() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let first = connect(&admin, "").await?;
+    let second = connect(&admin, "").await?;
+    let leader = lead(&first).await?;
+    let next = Campaign::queued(&second, 2).await?;
+    // Three TTLs. A dead waiter is removed within two.
+    renewed(&leader, 9).await?;
+    next.waits_behind(&leader)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };

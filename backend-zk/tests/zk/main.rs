@@ -16,6 +16,7 @@ mod lost_records;
 mod observer_errors;
 mod observers;
 mod queue;
+mod renewal;
 mod resurrected_records;
 mod server_faults;
 mod tls;
