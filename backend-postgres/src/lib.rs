@@ -52,7 +52,7 @@
 //! The last one matters where `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one is a procedure.
 //! A role to which row-level security applies in these tables is refused.
 //!
-//! The schema has format 3. A process and the SQL both refuse a schema of another format, and leave it unchanged.
+//! The schema has format 4. A process and the SQL both refuse a schema of another format, and leave it unchanged.
 //!
 //! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. To raise that limit to
 //! 50 s, at any time: `UPDATE election.cluster SET max_ttl_ms = 50000`. Let the change reach the standbys before you use it.

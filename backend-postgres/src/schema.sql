@@ -1,10 +1,10 @@
--- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 3.
--- Run this in one transaction. It creates the schema. If it is run again, it restores the routines and keeps the data.
+-- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 4.
+-- Run this in one transaction. It creates the schema. If its owner runs it again, it restores the routines and keeps the data.
 -- The database's clock never decides who leads.
 
 DO $$
 DECLARE
-    _format int;
+    _format text;
 BEGIN
     -- CREATE SCHEMA IF NOT EXISTS would need the right to create schemas even if this one exists.
     IF to_regnamespace('@schema@') IS NULL THEN CREATE SCHEMA @schema@; END IF;
@@ -12,9 +12,9 @@ BEGIN
         IF NOT (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass('@schema@.cluster')) THEN
             RAISE 'only the owner of the tables of the schema @schema@ can repair it' USING ERRCODE = 'EL007';
         END IF;
-        SELECT c.format INTO _format FROM @schema@.cluster c;
-        IF _format <> 3 THEN
-            RAISE 'the schema has format %, and this script needs format 3', _format
+        SELECT coalesce(to_jsonb(c) ->> 'format', 'unknown') INTO _format FROM @schema@.cluster c;
+        IF _format <> '4' THEN
+            RAISE 'the schema has format %, and this script needs format 4', _format
             USING ERRCODE = 'EL004', HINT = 'Use the version of the library that created the schema.';
         END IF;
         RETURN;
@@ -27,7 +27,7 @@ BEGIN
     -- One row. The epoch is epoch_offset + timeline. After restoring a backup, raise epoch_offset.
     CREATE TABLE @schema@.cluster (
         singleton    boolean PRIMARY KEY DEFAULT true CHECK (singleton),
-        format       int NOT NULL DEFAULT 3,
+        format       int NOT NULL DEFAULT 4,
         system_id    bigint NOT NULL,  -- system_id and timeline: as of the last session that was opened
         timeline     bigint NOT NULL,
         epoch_offset bigint NOT NULL,
@@ -442,9 +442,13 @@ END $$;
 -- with the n-th token is present, and its predecessor; if that token is NULL, the first row of the queue. Rows
 -- with n = 0 are the sessions that follow the caller's in id order, so that every session is watched by some other.
 -- ttl_ms is what is left of a session's TTL, as far as is known.
-CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int)
+-- Further rows with n = 0 name an election: all rows of the _queues, in order; and the latest request
+-- to each of the session's candidates, with its number as the version.
+CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int,
+                              _queues text[])
 RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
-               session bigint, renewals bigint, ttl_ms bigint, ended boolean) LANGUAGE plpgsql AS $$
+               session bigint, renewals bigint, ttl_ms bigint, ended boolean, election text, request text)
+LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     RETURN QUERY
@@ -454,7 +458,7 @@ BEGIN
                AND (SELECT count(*) = 1 FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended),
            (SELECT @schema@.epoch_is_open(_epoch)),
            a.token, a.version, s.id, s.renewals, CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END,
-           a.ended OR s.ended OR s.epoch < _epoch
+           a.ended OR s.ended OR s.epoch < _epoch, NULL::text, NULL::text
     FROM unnest(_elections, _tokens) WITH ORDINALITY w (election, token, n)
     LEFT JOIN LATERAL (
         (SELECT c.token, c.version, c.session, c.ended FROM @schema@.candidates c
@@ -465,22 +469,11 @@ BEGIN
     LEFT JOIN LATERAL (SELECT * FROM @schema@.sessions s WHERE s.id = a.session LIMIT 1) s ON true
     UNION ALL
     (SELECT 0, false, false, NULL, NULL, s.id, s.renewals,
-            CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END, s.ended OR s.epoch < _epoch
+            CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END, s.ended OR s.epoch < _epoch, NULL, NULL
      FROM ((SELECT * FROM @schema@.sessions s WHERE s.id > _session ORDER BY s.id LIMIT _neighbours)
            UNION ALL
            (SELECT * FROM @schema@.sessions s WHERE s.id < _session ORDER BY s.id LIMIT _neighbours)) s
      ORDER BY s.id < _session, s.id LIMIT _neighbours);
-END $$;
-
--- The same, and more rows with n = 0, which name an election: all rows of the _queues, in order; and the latest request
--- to each of the session's candidates, with its number as the version.
-CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int,
-                              _queues text[])
-RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
-               session bigint, renewals bigint, ttl_ms bigint, ended boolean, election text, request text)
-LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN QUERY SELECT p.*, NULL::text, NULL::text FROM @schema@.poll(_session, _epoch, _elections, _tokens, _neighbours) p;
     IF _queues <> '{}' THEN
         RETURN QUERY
         SELECT 0::bigint, false, (SELECT @schema@.epoch_is_open(_epoch)), c.token, c.version, s.id, s.renewals,

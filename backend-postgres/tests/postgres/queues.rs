@@ -26,7 +26,7 @@ async fn sees(lists: &mut CandidateLists, ids: &[&str]) -> Result<Vec<CandidateS
 
 /// Joins with a session that is never renewed.
 async fn join_and_die(postgres: &Postgres, session: u8, election: &str, ttl: Duration) -> Result<()> {
-    let open = format!("election.open_session(3, {session}, 0, {})", ttl.as_millis());
+    let open = format!("election.open_session(4, {session}, 0, {})", ttl.as_millis());
     let join = format!("election.join_queue({session}, 1, 0, '{election}', 'dead', '', '')");
     postgres.sql(0, &format!("SELECT {open}; SELECT {join}")).await.map(drop)
 }

@@ -33,7 +33,7 @@ async fn the_schema_matches_the_fixture_of_its_format() -> Result<()> {
     postgres.sql(0, &Config::default().migration()?).await?;
     let outline: String = client(&postgres.url()).await?.query_one(OUTLINE, &[]).await?.get(0);
     ensure!(
-        outline == include_str!("../fixtures/schema-3.txt"),
+        outline == include_str!("../fixtures/schema-4.txt"),
         "the schema has changed: raise its format if that was released, and make this its fixture:\n{outline}"
     );
     Ok(())
@@ -48,11 +48,11 @@ async fn a_schema_of_another_format_is_refused_and_left_unchanged() -> Result<()
     // A routine that is replaced gets a new xmin.
     let state = "SELECT concat(c, (SELECT count(*) FROM election.sessions), p.xmin) \
                  FROM election.cluster c, pg_proc p WHERE p.proname = 'open_session'";
-    for format in [2, 4] {
+    for format in [3, 5] {
         postgres.sql(0, &format!("UPDATE election.cluster SET format = {format}")).await?;
         let before = postgres.sql(0, state).await?;
         let names_both =
-            |why: &str| why.contains(&format!("has format {format},")) && why.contains("needs format 3");
+            |why: &str| why.contains(&format!("has format {format},")) && why.contains("needs format 4");
         let error = connect_to(&url).await.unwrap_err();
         let why = error.to_string();
         ensure!(
@@ -63,6 +63,9 @@ async fn a_schema_of_another_format_is_refused_and_left_unchanged() -> Result<()
         ensure!(error.as_db_error().is_some_and(|error| names_both(error.message())), "{error:?}");
         ensure!(postgres.sql(0, state).await? == before);
     }
+    postgres.sql(0, "ALTER TABLE election.cluster DROP format").await?;
+    let error = client(&postgres.url()).await?.batch_execute(&migration).await.unwrap_err();
+    ensure!(format!("{error:?}").contains("has format unknown"), "{error:?}");
     lead(&connect_to(&format!("{url}&schema=fresh")).await?, "e").await.map(drop)
 }
 
@@ -132,17 +135,23 @@ async fn the_documented_grants_suffice_where_public_may_execute_nothing() -> Res
         .sql(0, "CREATE ROLE app LOGIN; ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC")
         .await?;
     first_process(&postgres.endpoints()).await?.close().await?;
-    grant_as_documented(&postgres).await?;
     let url = format!("postgres://app@{}/postgres?ttl={}ms", postgres.endpoints()[0], ttl().as_millis() * 2);
+    let error = connect_to(&url).await.unwrap_err();
+    ensure!(
+        error.kind() == Kind::PermissionDenied && error.to_string().contains("EXECUTE ON ALL ROUTINES"),
+        "{error}"
+    );
+    grant_as_documented(&postgres).await?;
     let first = connect_to(&url).await?;
     let leader = lead(&first, "e").await?;
     leader.save_checkpoint("1").await?;
     renewed(&leader).await?;
     let waiting = Campaign::queued(&connect_to(&url).await?, "e").await?;
-    client(&url[..url.find('?').unwrap()])
-        .await?
-        .batch_execute("CALL election.save_timers(1, NULL, NULL, NULL, NULL)")
-        .await?;
+    let app = client(&url[..url.find('?').unwrap()]).await?;
+    app.batch_execute("CALL election.save_timers(1, NULL, NULL, NULL, NULL)").await?;
+    let fenced = app.batch_execute(RecordFence::new(&leader)?.sql()).await;
+    leader.check()?;
+    fenced?;
     first.close().await?;
     waiting.succeeds(&leader).await.map(drop)
 }

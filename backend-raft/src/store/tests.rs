@@ -244,14 +244,14 @@ async fn a_directory_of_another_cluster_node_or_process_is_refused_by_name() {
 #[test]
 fn a_directory_of_another_format_is_refused_and_left_unchanged() {
     // Only the magic and the format number are stable across versions.
-    for (format, bytes) in [(1, b"ELRL\0\0\0\x01and so on"), (3, b"ELRL\0\0\0\x03and so on")] {
+    for (format, bytes) in [(2, b"ELRL\0\0\0\x02and so on"), (4, b"ELRL\0\0\0\x04and so on")] {
         let dir = tempfile::tempdir().unwrap();
         let files = ["log", "log.new", "acknowledged", "snapshot"].map(|name| dir.path().join(name));
         for file in &files {
             std::fs::write(file, bytes).unwrap();
         }
         let error = Store::open(dir.path(), "test", 1).map(|_| ()).unwrap_err().to_string();
-        assert!(error.contains(&format!("has format {format}, this version reads format 2: run")), "{error}");
+        assert!(error.contains(&format!("has format {format}, this version reads format 3: run")), "{error}");
         for file in &files {
             assert_eq!(std::fs::read(file).unwrap(), bytes);
         }

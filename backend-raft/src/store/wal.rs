@@ -38,7 +38,7 @@ pub(super) const MARKER: &str = "acknowledged";
 const MAGIC: &[u8; 4] = b"ELRL";
 /// The format of the data directory; any other is refused. A release that raises it must also read that of the release
 /// before.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 3;
 /// The size of a record's length prefix. A length of zero ends the log.
 const LENGTH: usize = 4;
 /// Approximate bytes of entries per commit in a rewritten log.
