@@ -21,15 +21,15 @@ jobs:
   gate:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    # Debian, for the versions of the servers; privileged, for a time namespace and a file system in memory.
+    # Debian, for the versions of the servers; privileged, for namespaces and cgroups.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init
+      options: --privileged --init --tmpfs /dev/shm:exec,size=4g
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - uses: mamba-org/setup-micromamba@v2 # for cargo-deny
+      - uses: mamba-org/setup-micromamba@v2 # for cargo-deny and kube-apiserver
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: .ci/run

@@ -1,59 +1,85 @@
 //! The programs that hold the tests, as cargo builds them.
 
-use std::{fmt, path::PathBuf};
+use std::{collections::BTreeSet, ffi::OsStr, fmt, path::PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::run::Run;
 
-/// The unit tests of a library.
-const LIB: &str = "lib";
+/// A target of a package that has tests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Target {
+    pub(crate) package: String,
+    /// `lib`, the name of an integration test, or a kind and a name, such as `bench cycle`.
+    pub(crate) name: String,
+}
 
-/// The tests of one target of a package.
+impl Target {
+    pub(crate) fn new(package: &str, name: &str) -> Self {
+        Self { package: package.to_owned(), name: name.to_owned() }
+    }
+
+    /// From cargo's description of a target.
+    pub(crate) fn parse(package: &str, target: &Value) -> Option<Self> {
+        Some(match (target["kind"][0].as_str()?, target["name"].as_str()?) {
+            (name @ "lib", _) | ("test", name) => Self::new(package, name),
+            (kind, name) => Self::new(package, &format!("{kind} {name}")),
+        })
+    }
+
+    /// A bench has criterion's options and output, not libtest's.
+    pub(crate) fn is_bench(&self) -> bool {
+        self.name.starts_with("bench ")
+    }
+
+    /// Cargo's option that selects it, and those of the same name in other packages.
+    fn option(&self) -> String {
+        match self.name.split_once(' ') {
+            Some((kind, name)) => format!("--{kind}={name}"),
+            None if self.name == "lib" => "--lib".to_owned(),
+            None => format!("--test={}", self.name),
+        }
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.package, self.name)
+    }
+}
+
+/// The program with the tests of a target.
 #[derive(Debug, Clone)]
 pub(crate) struct Binary {
-    pub(crate) package: String,
-    /// `lib`, the name of an integration test, or a kind and a name, such as `bin chaos`.
-    target: String,
+    pub(crate) target: Target,
     pub(crate) program: PathBuf,
     /// Where cargo runs it: the folder of its package.
     pub(crate) folder: PathBuf,
 }
 
 impl Binary {
-    pub(crate) fn is_library(&self) -> bool {
-        self.target == LIB
-    }
-
-    /// Cargo's arguments that select it.
-    pub(crate) fn arguments(&self) -> String {
-        let target = match self.target.split_once(' ') {
-            Some((kind, name)) => format!("--{kind} {name}"),
-            None if self.is_library() => "--lib".to_owned(),
-            None => format!("--test {}", self.target),
-        };
-        format!("--package {} {target}", self.package)
-    }
-
-    pub(crate) fn is(&self, package: &str, target: &str) -> bool {
-        self.package == package && self.target == target
+    /// The names of the tests that these arguments select.
+    pub(crate) fn list<S: AsRef<OsStr>>(
+        &self,
+        arguments: impl IntoIterator<Item = S>,
+    ) -> Result<Vec<String>> {
+        let list = Run::new(&self.program).args(["--list"]).args(arguments).output()?;
+        Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
     }
 }
 
-impl fmt::Display for Binary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.package)?;
-        if self.target == LIB { Ok(()) } else { write!(f, " {}", self.target) }
-    }
+/// Makes this `cargo test` build the programs and [announce](announced) them, without running them.
+pub(crate) fn only_build(cargo_test: Run, targets: &[Target]) -> Run {
+    let options: BTreeSet<String> = targets.iter().map(Target::option).collect();
+    cargo_test.args(options).args(["--no-run", "--message-format=json-render-diagnostics"])
 }
 
-/// With these arguments, `cargo test` builds its programs and [announces](announced) them, without running them.
-pub(crate) const ONLY_BUILD: [&str; 2] = ["--no-run", "--message-format=json-render-diagnostics"];
-
-/// Builds the test programs of this `cargo test`.
-pub(crate) fn build(cargo_test: Run) -> Result<Vec<Binary>> {
-    announced(cargo_test.args(ONLY_BUILD).output()?.lines())
+pub(crate) fn find<'a>(binaries: &'a [Binary], target: &Target) -> Result<&'a Binary> {
+    binaries
+        .iter()
+        .find(|binary| binary.target == *target)
+        .with_context(|| format!("there is no test program {target}"))
 }
 
 /// The test programs in cargo's output.
@@ -70,32 +96,14 @@ fn binary(message: &Value) -> Result<Option<Binary>> {
     let text = |value: &Value| value.as_str().map(str::to_owned).context("cargo has changed its messages");
     let manifest = PathBuf::from(text(&message["manifest_path"])?);
     let folder = manifest.parent().context("a manifest in no folder")?.to_owned();
-    let name = text(&message["target"]["name"])?;
-    let target = match text(&message["target"]["kind"][0])?.as_str() {
-        LIB => LIB.to_owned(),
-        "test" => name,
-        other => format!("{other} {name}"),
-    };
-    let package = package(&text(&message["package_id"])?).to_owned();
-    Ok(Some(Binary { package, target, program: program.into(), folder }))
+    let target = Target::parse(package(&text(&message["package_id"])?), &message["target"]);
+    Ok(Some(Binary { target: target.context("a target without a name")?, program: program.into(), folder }))
 }
 
 /// The name in a package id like `path+file:///w/testkit#0.1.0` or, if the folder has another name, `…/w#election@0.1.0`.
 fn package(id: &str) -> &str {
     let (folder, version) = id.split_once('#').unwrap_or((id, ""));
     version.split_once('@').map_or_else(|| folder.rsplit('/').next().unwrap_or(folder), |(name, _)| name)
-}
-
-#[cfg(test)]
-impl Binary {
-    pub(crate) fn named(package: &str, target: &str) -> Self {
-        Self {
-            package: package.to_owned(),
-            target: target.to_owned(),
-            program: PathBuf::new(),
-            folder: PathBuf::new(),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -116,12 +124,13 @@ mod tests {
         assert!(
             told("bin", false)?.is_none() && binary(&serde_json::json!({ "reason": "built" }))?.is_none()
         );
-        for (kind, name) in [("lib", "testkit"), ("test", "testkit chaos"), ("bench", "testkit bench chaos")]
+        for (kind, name) in
+            [("lib", "testkit lib"), ("test", "testkit chaos"), ("bench", "testkit bench chaos")]
         {
             let binary = told(kind, true)?.context(kind.to_owned())?;
-            assert_eq!((binary.to_string(), &binary.folder), (name.to_owned(), &"/w/testkit".into()));
-            let target = if kind == "lib" { "--lib".to_owned() } else { format!("--{kind} chaos") };
-            assert_eq!(binary.arguments(), format!("--package testkit {target}"));
+            assert_eq!((binary.target.to_string(), &binary.folder), (name.to_owned(), &"/w/testkit".into()));
+            let target = if kind == "lib" { "--lib".to_owned() } else { format!("--{kind}=chaos") };
+            assert_eq!(binary.target.option(), target);
         }
         assert_eq!(package("path+file:///w#election@0.1.0"), "election");
         Ok(())

@@ -18,14 +18,6 @@ use crate::{
 /// Runs the checks that compile nothing, then clippy, and with `long` the other lints. Each of these three stages runs only
 /// if the one before has passed.
 pub(crate) fn all(steps: &mut Steps, long: bool) {
-    let mut provided = Provided::default();
-    steps.run("what the build needs", || {
-        provided = machine::provide(machine::BUILD)?;
-        Ok(())
-    });
-    if steps.any_failed() {
-        return;
-    }
     steps.run("format", || Run::cargo().args(["fmt", "--all", "--check"]).succeed());
     steps.run("lock file", lock_file);
     steps.run("sources", sources::check);
@@ -34,10 +26,12 @@ pub(crate) fn all(steps: &mut Steps, long: bool) {
     steps.run("dependencies", dependencies::check);
     steps.run("minimum Rust version", rust_version::check);
     steps.run("the mutants apply", mutants::update_copy);
-    if steps.any_failed() {
-        return;
-    }
-    steps.run("clippy, all features", || lints::clippy(&provided));
+    steps.run("every test has a suite, and every mutant a test in the gate", crate::test::check);
+    let mut provided = Provided::default();
+    steps.then("clippy, all features", || {
+        provided = machine::provide(machine::needs::BUILD)?;
+        lints::clippy(&provided)
+    });
     if long && !steps.any_failed() {
         lints::long(steps, &provided);
     }

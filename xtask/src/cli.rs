@@ -19,17 +19,16 @@ pub(crate) enum Task {
     ///
     /// With apt-get, as root or through sudo; otherwise it prints the one command to run. ZooKeeper 3.9 and client-go
     /// are unpacked from the Debian archive among the machine's sources. Ubuntu has none: set `DEBIAN_MIRROR` to the URL of
-    /// one, or `cargo xtask test` skips the tests that need them.
+    /// one. kube-apiserver comes from conda-forge, which needs `micromamba`.
     Setup,
-    /// Run the unit and doc tests, and the conformance laws and the short tests of the backends on real servers
+    /// Run the tests that every change must pass, on real servers, or a long run
     ///
-    /// First installs what the selected tests need (see `setup`); without root's rights it says what is missing, and skips
-    /// the tests that need it. The servers listen on free loopback ports, keep their data in temporary folders and end with
-    /// the tests. It shows progress, the output of failed tests and a summary; the whole output is in target/test.log.
+    /// First says what the selected tests need, and installs it (see `setup`). What cannot be installed is named, and its
+    /// tests are skipped. The servers listen on free loopback ports, keep their data in temporary folders and end with the
+    /// tests. It shows progress, the output of failed tests and a summary; the whole output is in target/test.log.
     ///
     /// A test whose failure is known to be about time or set-up (a wait that timed out, a session lost in a stall, a server
-    /// that did not start) is run up to twice more, by itself: if it passes then, it is listed as flaky. Any other failure
-    /// is final, and the summary says why. If more than 25 tests fail, none is repeated.
+    /// that did not start) is repeated by itself: if it passes then, it is listed as flaky. Any other failure is final.
     #[command(after_help = TEST_EXAMPLES)]
     Test(TestArguments),
     /// Plant known defects, one at a time, and check that a test catches each
@@ -96,15 +95,16 @@ pub(crate) struct PlatformsArguments {
 
 const TEST_EXAMPLES: &str = "\
 Examples:
-  cargo xtask test                              the short tests, as in CI
-  cargo xtask test --all                        everything: can take over an hour
-  cargo xtask test -p testkit                   one package
-  cargo xtask test -- observe                   tests with `observe` in their name
-  cargo xtask test -p testkit -- --nocapture    one package, with its output
+  cargo xtask test                              what every change must pass
+  cargo xtask test -p election-etcd             the part of it in one package
+  cargo xtask test -- observe                   the part with `observe` in its name
+  cargo xtask test --list                       the long runs
+  cargo xtask test postgres                     one of them
+  cargo xtask test postgres -- tls --nocapture  a part of that, with its output
 Environment:
   TESTKIT_LOGS=all    a failing test shows the servers' logs from the beginning
   TESTKIT_KEEP=1      the servers' folders are kept
-  TESTKIT_DIR=PATH    where the servers' folders are, instead of a temporary folder on disk
+  TESTKIT_DIR=PATH    where the servers' folders are, instead of /dev/shm or a temporary folder
   TESTKIT_SLOW=2      everything may take twice as long, sessions too: for a busy machine
   DEBIAN_MIRROR=URL   where ZooKeeper 3.9 and client-go come from, if the machine is not Debian
   CI=true             a test whose server is missing fails instead of being skipped";
@@ -112,10 +112,18 @@ Environment:
 /// What to test.
 #[derive(Debug, Args)]
 pub(crate) struct TestArguments {
-    /// Also Kubernetes, `elect`, clusters of servers, faults on them, other clients, load, models, benches, simulation, and
-    /// all seeds of the random tests
+    /// Which tests to run
+    #[arg(default_value = "gate", value_parser = crate::test::names())]
+    pub(crate) suite: String,
+    /// List the suites and the other long runs, and exit
     #[arg(long)]
-    pub(crate) all: bool,
+    pub(crate) list: bool,
+    /// Only the examples in the docs
+    #[arg(long, conflicts_with_all = ["suite", "packages"])]
+    pub(crate) doc: bool,
+    /// For `upgrades`: the earlier build, such as the tag of the last release [default: HEAD]
+    #[arg(long, value_name = "REVISION")]
+    pub(crate) from: Option<String>,
     /// Show the whole output, as `-- --nocapture` and `-- --list` do too
     #[arg(short, long)]
     pub(crate) verbose: bool,
@@ -130,7 +138,7 @@ pub(crate) struct TestArguments {
 /// Which mutants to run.
 #[derive(Debug, Args)]
 pub(crate) struct MutantsArguments {
-    /// Only these mutants; all, if none is named
+    /// Only the mutants whose names begin with one of these; all, if none is named
     #[arg(value_name = "MUTANT")]
     pub(crate) names: Vec<String>,
     /// List the mutants and exit

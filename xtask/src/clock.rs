@@ -19,3 +19,12 @@ impl Stopwatch {
         self.0.elapsed()
     }
 }
+
+/// How long all processors of the machine have been busy; zero on other systems than Linux. The time of our children
+/// would lack the servers that end with a test program, because nobody waits for them.
+pub(crate) fn processor_time() -> Duration {
+    // `cpu USER NICE SYSTEM …`, in hundredths of a second: see proc_stat(5).
+    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    let ticks: u64 = stat.split_whitespace().skip(1).take(3).flat_map(str::parse::<u64>).sum();
+    Duration::from_millis(10 * ticks)
+}

@@ -2,20 +2,19 @@
 
 mod apt;
 mod kubernetes;
-mod needs;
+pub(crate) mod needs;
 mod peers;
 mod protoc;
 mod zookeeper;
 
-pub(crate) use needs::{BUILD, EVERYTHING, GO_ETCD, Need, PEERS, WINE, named, with_kubernetes};
 pub(crate) use zookeeper::FOLDER as ZOOKEEPER_FOLDER;
 
-use std::env;
+use std::{collections::BTreeSet, env};
 
 use anyhow::{Result, ensure};
 
 use crate::run::Run;
-use needs::PROTOC;
+use needs::{Need, PROTOC};
 
 /// Variables and their values.
 type Environment = Vec<(&'static str, String)>;
@@ -39,25 +38,23 @@ impl Provided {
 /// Installs what is missing of `needs`.
 pub(crate) fn provide(needs: &[Need]) -> Result<Provided> {
     let mut missing = absent(needs);
-    if !missing.is_empty() {
-        println!("missing: {}", names(&missing));
-    }
+    missing.iter().for_each(|need| println!("to install: {need}"));
+    // One that cannot be had does not cost the others.
+    let mut errors = Vec::new();
     let packages = packages(&missing);
     if !packages.is_empty() {
         let installed = apt::install(&packages);
         missing = absent(needs);
         if missing.iter().any(|need| need.otherwise().is_none()) {
-            installed?;
+            errors.extend(installed.err().map(|error| format!("{error:#}")));
         }
     }
     let mut provided = Provided::default();
-    // One that cannot be had does not cost the others.
-    let mut errors = Vec::new();
     for need in &missing {
         match need.otherwise().map(|get| get()) {
             Some(Ok(environment)) => provided.environment.extend(environment),
             Some(Err(error)) => errors.push(format!("{}: {error:#}", need.name())),
-            None => errors.push(format!("still missing after the installation: {}", need.name())),
+            None => errors.push(format!("still missing: {}", need.name())),
         }
     }
     ensure!(errors.is_empty(), "{}", errors.join("\n"));
@@ -96,7 +93,8 @@ pub(crate) fn is_ci() -> bool {
 }
 
 fn absent(needs: &[Need]) -> Vec<Need> {
-    needs.iter().copied().filter(|need| !need.is_met()).collect()
+    let mut seen = BTreeSet::new();
+    needs.iter().copied().filter(|need| seen.insert(need.name()) && !need.is_met()).collect()
 }
 
 fn names(needs: &[Need]) -> String {

@@ -43,9 +43,9 @@ fn perform(task: Task) -> Result<ExitCode> {
     let mut steps = Steps::default();
     match task {
         Task::Setup => {
-            steps.run("what the tests need", || machine::provide(&machine::with_kubernetes()).map(drop))
+            steps.run("what the tests need", || machine::provide(&machine::needs::everything()).map(drop))
         }
-        Task::Test(arguments) => test::all(&mut steps, &arguments),
+        Task::Test(arguments) => test::all(&mut steps, &arguments)?,
         Task::Mutants(arguments) => mutants::all(&mut steps, &arguments)?,
         Task::Check { all } => check::all(&mut steps, all),
         Task::Chaos(arguments) => return Ok(runner::code(runner::chaos(&arguments))),

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::run::Run;
+use crate::{binaries::Target, run::Run};
 
 /// A package of the workspace.
 #[derive(Debug)]
@@ -13,8 +13,8 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<String>,
     /// Its features.
     pub(crate) features: Vec<String>,
-    /// Its test programs: the folders and files in `tests`.
-    pub(crate) tests: Vec<String>,
+    /// What `cargo test` runs, besides the examples in the docs.
+    pub(crate) tests: Vec<Target>,
     pub(crate) benches: Vec<String>,
 }
 
@@ -22,6 +22,11 @@ pub(crate) struct Package {
 pub(crate) fn packages() -> Result<Vec<Package>> {
     let metadata = Run::cargo().args(["metadata", "--no-deps", "--format-version", "1"]).output()?;
     parse(&metadata).context("cargo metadata is not as expected")
+}
+
+/// The targets of the workspace that have tests.
+pub(crate) fn targets() -> Result<Vec<Target>> {
+    Ok(packages()?.into_iter().flat_map(|package| package.tests).collect())
 }
 
 fn parse(metadata: &str) -> Option<Vec<Package>> {
@@ -34,11 +39,13 @@ fn package(package: &Value) -> Option<Package> {
         let chosen = of.as_array()?.iter().filter(|value| chosen(value));
         chosen.map(|value| value["name"].as_str().map(str::to_owned)).collect()
     };
+    let name = package["name"].as_str()?;
+    let tests = package["targets"].as_array()?.iter().filter(|target| target["test"] == true);
     Some(Package {
-        name: package["name"].as_str()?.to_owned(),
+        name: name.to_owned(),
         dependencies: names(&package["dependencies"], |dependency| dependency["kind"] != "dev")?,
         features: package["features"].as_object()?.keys().cloned().collect(),
-        tests: names(&package["targets"], |target| target["kind"][0] == "test")?,
+        tests: tests.map(|target| Target::parse(name, target)).collect::<Option<_>>()?,
         benches: names(&package["targets"], |target| target["kind"][0] == "bench")?,
     })
 }

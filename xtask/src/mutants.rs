@@ -3,7 +3,7 @@
 //! `verification/mutants/README.md` describes the patches.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt, fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -12,12 +12,12 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::{
-    binaries::{self, Binary},
+    binaries::{self, Binary, Target},
     cli::MutantsArguments,
-    machine::{self, Provided},
+    machine::{self, Provided, needs},
     run::{self, Run},
     steps::Steps,
-    test::SAFETY_BROKEN,
+    test::{self, SAFETY_BROKEN},
 };
 
 const PATCHES: &str = "verification/mutants";
@@ -43,8 +43,10 @@ struct Mutant {
 /// What must catch a mutant.
 #[derive(Debug, PartialEq, Eq)]
 enum Detector {
-    /// `target` is `lib`, or the name of an integration test.
-    Test { package: String, target: String, test: String },
+    Test {
+        target: Target,
+        test: String,
+    },
     /// The simulation reports a violation that contains this text.
     Simulation(String),
 }
@@ -66,13 +68,10 @@ pub(crate) fn all(steps: &mut Steps, arguments: &MutantsArguments) -> Result<()>
     }
     let mut binaries = Vec::new();
     steps.run("build the tests with all mutants", || {
-        binaries = build(&machine::provide(&machine::with_kubernetes())?, &mutants)?;
+        binaries = build(&machine::provide(&[&needs::chaos(), needs::KUBERNETES].concat())?, &mutants)?;
         Ok(())
     });
-    if steps.any_failed() {
-        return Ok(());
-    }
-    steps.run("activate one mutant at a time", || {
+    steps.then("activate one mutant at a time", || {
         let mut missed = BTreeSet::new();
         for mutant in &mutants {
             for detector in &mutant.detectors {
@@ -86,6 +85,18 @@ pub(crate) fn all(steps: &mut Steps, arguments: &MutantsArguments) -> Result<()>
         Ok(())
     });
     Ok(())
+}
+
+/// For each mutant, the tests that catch it.
+pub(crate) fn tests() -> Result<BTreeMap<String, Vec<(Target, String)>>> {
+    let test = |detector| match detector {
+        Detector::Test { target, test } => Some((target, test)),
+        Detector::Simulation(_) => None,
+    };
+    Ok(select(&[])?
+        .into_iter()
+        .map(|it| (it.name, it.detectors.into_iter().filter_map(test).collect()))
+        .collect())
 }
 
 /// Checks that the patches apply, and that the result compiles.
@@ -110,10 +121,11 @@ fn select(names: &[String]) -> Result<Vec<Mutant>> {
         parse(&name, &fs::read_to_string(file)?).with_context(|| file.display().to_string())
     };
     let mut mutants = patches()?.iter().map(read).collect::<Result<Vec<_>>>()?;
-    if let Some(name) = names.iter().find(|name| mutants.iter().all(|mutant| mutant.name != **name)) {
+    if let Some(name) = names.iter().find(|name| mutants.iter().all(|mutant| !mutant.name.starts_with(*name)))
+    {
         bail!("there is no mutant {name:?}: see `cargo xtask mutants --list`");
     }
-    mutants.retain(|mutant| names.is_empty() || names.contains(&mutant.name));
+    mutants.retain(|mutant| names.is_empty() || names.iter().any(|name| mutant.name.starts_with(name)));
     Ok(mutants)
 }
 
@@ -128,7 +140,7 @@ fn parse(name: &str, patch: &str) -> Result<Mutant> {
             let Ok([package, target, test]) = <[String; 3]>::try_from(words) else {
                 bail!("{line:?} is not `Test: PACKAGE TARGET TEST`");
             };
-            detectors.push(Detector::Test { package, target, test });
+            detectors.push(Detector::Test { target: Target { package, name: target }, test });
         } else if let Some(violation) = line.strip_prefix("Simulation: ") {
             detectors.push(Detector::Simulation(violation.to_owned()));
         }
@@ -152,7 +164,7 @@ pub(crate) fn update_copy() -> Result<()> {
         update(&patched.path().join(file), &fs::read(file)?)?;
     }
     for patch in patches()? {
-        let apply = Run::new("git").args(["apply", "-C1"]).args([patch.canonicalize()?]);
+        let apply = Run::new("git").args(["apply", "--quiet", "-C1"]).args([patch.canonicalize()?]);
         let apply =
             apply.env("GIT_CEILING_DIRECTORIES", patched.path().join("..")).current_dir(patched.path());
         apply.output().with_context(|| format!("{} no longer fits the code: update it", patch.display()))?;
@@ -203,22 +215,20 @@ fn update(file: &Path, contents: &[u8]) -> Result<()> {
 
 fn build(provided: &Provided, mutants: &[Mutant]) -> Result<Vec<Binary>> {
     let targets = mutants.iter().flat_map(|mutant| &mutant.detectors).map(|detector| match detector {
-        Detector::Test { target, .. } if target == "lib" => "--lib".to_owned(),
-        Detector::Test { target, .. } => format!("--test={target}"),
+        Detector::Test { target, .. } => target.clone(),
         // Building this integration test of `sim` makes cargo build the simulator's binary too.
-        Detector::Simulation(_) => "--test=runner".to_owned(),
+        Detector::Simulation(_) => Target::new("sim", "runner"),
     });
-    let cargo = cargo_in_copy(provided)?.args(["test", "--workspace", "--all-features"]);
-    binaries::build(cargo.args(targets.collect::<BTreeSet<_>>()))
+    let cargo = binaries::only_build(test::cargo_test(cargo_in_copy(provided)?), &Vec::from_iter(targets));
+    binaries::announced(cargo.output()?.lines())
 }
 
 impl Detector {
     fn catches(&self, mutant: &str, binaries: &[Binary]) -> Result<bool> {
         match self {
             Self::Simulation(violation) => simulation_finds(mutant, violation),
-            Self::Test { package, target, test } => {
-                let binary = binaries.iter().find(|binary| binary.is(package, target));
-                let binary = binary.with_context(|| format!("{package} has no test target {target}"))?;
+            Self::Test { target, test } => {
+                let binary = binaries::find(binaries, target)?;
                 // The test must pass without the mutant, and fail twice with it: a single failure could have another
                 // cause.
                 Ok(run_test(binary, test, None)? == Outcome::Passed
@@ -232,7 +242,7 @@ impl Detector {
 impl fmt::Display for Detector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Test { package, test, .. } => write!(f, "{package} {test}"),
+            Self::Test { target, test } => write!(f, "{} {test}", target.package),
             Self::Simulation(violation) => write!(f, "simulation: {violation}"),
         }
     }
@@ -240,12 +250,10 @@ impl fmt::Display for Detector {
 
 fn run_test(binary: &Binary, test: &str, mutant: Option<&str>) -> Result<Outcome> {
     let mut command = Command::new("timeout");
-    command.args(["--kill-after=5", TIMEOUT]).arg(&binary.program).args([
-        "--exact",
-        "--include-ignored",
-        test,
-    ]);
+    command.args(["--kill-after=5", TIMEOUT]).arg(&binary.program).args(["--exact", test]);
     command.current_dir(&binary.folder).stdin(Stdio::null()).env(ACTIVE, mutant.unwrap_or_default());
+    // What the gate runs must catch the mutant with the gate's seeds.
+    command.envs(test::FIXED_SEEDS.iter().copied());
     command.env("CI", "true").env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "yes");
     if mutant.is_some() {
         // Not every trial of a fault shows the defect.
@@ -253,13 +261,13 @@ fn run_test(binary: &Binary, test: &str, mutant: Option<&str>) -> Result<Outcome
     }
     let output = command.output().context("cannot start `timeout` of coreutils")?;
     let text = String::from_utf8_lossy(&output.stdout);
-    ensure!(!text.contains("running 0 tests"), "{binary} has no test {test}");
+    ensure!(!text.contains("running 0 tests"), "{} has no test {test}", binary.target);
     let outcome = match output.status.code() {
         Some(0) => Outcome::Passed,
         // The exit codes of `timeout`.
         Some(124 | 137) => Outcome::Inconclusive,
         _ if text.contains("NOT EXERCISED") => Outcome::Inconclusive,
-        _ if binary.is("testkit", "hard_cases") && !text.contains(SAFETY_BROKEN) => Outcome::Inconclusive,
+        _ if binary.target.name == "hard_cases" && !text.contains(SAFETY_BROKEN) => Outcome::Inconclusive,
         _ => Outcome::Failed,
     };
     match (mutant, outcome) {

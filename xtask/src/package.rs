@@ -9,7 +9,7 @@ use crate::{
 };
 
 pub(crate) fn all(PackageArguments { profile, all_features }: &PackageArguments) -> Result<()> {
-    let provided = if *all_features { machine::provide(machine::BUILD)? } else { Provided::default() };
+    let provided = if *all_features { machine::provide(machine::needs::BUILD)? } else { Provided::default() };
     let build = Run::cargo().args([
         "rustc",
         "--locked",

@@ -38,7 +38,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &PlatformsArguments) {
         return under_wine(steps);
     }
     steps.run("type-check for macOS and Windows", || {
-        let mut check = machine::provide(machine::BUILD)?.to(cargo("check", &[MACOS, WINDOWS])?);
+        let mut check = machine::provide(machine::needs::BUILD)?.to(cargo("check", &[MACOS, WINDOWS])?);
         // Nothing is linked, so no C needs to be compiled.
         for variable in [MACOS, WINDOWS].iter().flat_map(|it| [format!("CC_{it}"), format!("AR_{it}")]) {
             check = check.env(&variable, "true");
@@ -49,7 +49,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &PlatformsArguments) {
 
 fn under_wine(steps: &mut Steps) {
     steps.run("Wine and a C compiler for Windows", || {
-        machine::provide(machine::WINE)?;
+        machine::provide(machine::needs::WINE)?;
         supply_random_numbers()
     });
     if steps.any_failed() {

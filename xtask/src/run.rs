@@ -16,31 +16,19 @@ pub(crate) struct Run {
 }
 
 impl Run {
+    /// It lacks the variables that cargo has set for this package. Build scripts such as ring's watch them, so a cargo
+    /// that inherited them would rebuild half of the workspace.
     pub(crate) fn new(program: impl AsRef<OsStr>) -> Self {
-        Self { command: Command::new(program) }
-    }
-
-    /// The cargo that runs us, without the variables that it set for this package. Build scripts such as ring's watch
-    /// them, so each change between `cargo test` and `cargo xtask test` would rebuild half of the workspace.
-    pub(crate) fn cargo() -> Self {
-        let mut cargo = Self::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        let mut command = Command::new(program);
         for name in package_variables() {
-            cargo.command.env_remove(name);
+            command.env_remove(name);
         }
-        cargo
+        Self { command }
     }
 
-    /// Wraps the command in another program.
-    pub(crate) fn under<S: AsRef<OsStr>>(self, program: &str, args: impl IntoIterator<Item = S>) -> Self {
-        let mut outer =
-            Self::new(program).args(args).args([self.command.get_program()]).args(self.command.get_args());
-        for (name, value) in self.command.get_envs() {
-            match value {
-                Some(value) => outer.command.env(name, value),
-                None => outer.command.env_remove(name),
-            };
-        }
-        outer
+    /// The cargo that runs us.
+    pub(crate) fn cargo() -> Self {
+        Self::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
     }
 
     pub(crate) fn args<S: AsRef<OsStr>>(mut self, args: impl IntoIterator<Item = S>) -> Self {
@@ -112,7 +100,7 @@ pub(crate) fn line(command: &Command) -> String {
 }
 
 /// The environment variables that cargo sets to describe the `xtask` package to this program.
-pub(crate) fn package_variables() -> impl Iterator<Item = OsString> {
+fn package_variables() -> impl Iterator<Item = OsString> {
     let names = env::vars_os().map(|(name, _)| name);
     names.filter(|name| {
         ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|it| name.to_string_lossy().starts_with(it))

@@ -6,7 +6,10 @@ use anyhow::{Context, Result};
 
 use crate::{
     cli::RunnerArguments,
-    machine::{self, Need, Provided},
+    machine::{
+        self, Provided,
+        needs::{self, Need},
+    },
     run::{self, Run},
     steps,
 };
@@ -16,9 +19,6 @@ const SIMULATION: [&str; 4] = ["--profile", "sim", "--package", "sim"];
 
 /// Relative to the target directory.
 const SIMULATOR: &str = "sim/election-sim";
-
-/// Arguments of `setpriv`: run at idle priority, and die with this process.
-const IDLE_PRIORITY: [&str; 5] = ["--pdeathsig", "KILL", "chrt", "--idle", "0"];
 
 /// The exit code of all these programs for a run that could not be carried out.
 const FAILED: u8 = 4;
@@ -37,7 +37,7 @@ pub(crate) fn chaos(arguments: &RunnerArguments) -> Result<ExitCode> {
 }
 
 pub(crate) fn faults(arguments: &RunnerArguments) -> Result<ExitCode> {
-    let needs = [&machine::with_kubernetes(), machine::PEERS].concat();
+    let needs = [&needs::everything(), needs::PEERS].concat();
     build(&needed(arguments, &needs)?, &["--package", "testkit", "--bins"])?;
     run_built("debug/testkit-faults", arguments)
 }
@@ -55,22 +55,10 @@ pub(crate) fn sim(arguments: &RunnerArguments) -> Result<ExitCode> {
     run_built(SIMULATOR, arguments)
 }
 
-/// The simulation as part of `cargo xtask test --all`: the name and command of each run. They have idle priority, so that
-/// they use the time in which the tests wait, and make none of them miss a deadline.
-///
-/// They are a few seeds on the program that was built with the tests. Optimising it takes ten minutes of a slow core.
-pub(crate) fn simulations() -> [(String, Run); 2] {
-    [("raft", "20"), ("paxos", "10")].map(|(backend, seeds)| {
-        let simulator = Run::new(run::target_dir().join("debug/election-sim"));
-        let simulator = simulator.args(["--backend", backend, "--seeds", seeds]);
-        (format!("simulation of {backend}, {seeds} seeds"), simulator.under("setpriv", IDLE_PRIORITY))
-    })
-}
-
 /// What a run on the backend that the arguments name needs.
 fn servers(arguments: &RunnerArguments) -> Vec<Need> {
     let on_kubernetes = arguments.arguments.iter().any(|argument| argument.ends_with("kubernetes"));
-    if on_kubernetes { machine::with_kubernetes() } else { machine::EVERYTHING.to_vec() }
+    [needs::chaos().as_slice(), if on_kubernetes { needs::KUBERNETES } else { &[] }].concat()
 }
 
 /// Installs what a run needs, unless only help or a list is asked for.

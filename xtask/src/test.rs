@@ -1,248 +1,295 @@
-//! `cargo xtask test`: runs the tests, and prints a summary that also shows skipped and flaky ones.
+//! `cargo xtask test`: installs what a suite needs, builds it, runs it, and repeats what a busy machine has failed.
 
 mod console;
 mod failure;
-mod lanes;
-mod progress;
+mod suites;
 mod tally;
-mod tiers;
 
 use std::{
-    collections::BTreeMap,
-    env,
-    ffi::OsStr,
-    iter,
-    panic::resume_unwind,
-    process::Command,
-    sync::{Mutex, PoisonError, mpsc},
-    thread::{self, ScopedJoinHandle},
+    collections::BTreeMap, env, ffi::OsStr, iter, panic::resume_unwind, sync::Mutex, thread, time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 
 use crate::{
-    binaries::{self, Binary},
+    binaries::{self, Binary, Target},
     cli::TestArguments,
     machine::{self, Provided},
+    metadata, mutants,
     run::{self, Run},
-    runner,
     steps::{Steps, bold},
 };
-use console::{Console, Ended};
+use console::Console;
 pub(crate) use failure::SAFETY_BROKEN;
-use lanes::Lane;
+use suites::Suite;
+pub(crate) use suites::{FIXED_SEEDS, check, names};
 use tally::{Counts, Tally};
-use tiers::Selection;
 
-/// With more failures than this, none is repeated and the run fails. Two slow cores fail up to ten tests of `--all`.
-const FLAKY: usize = 25;
+/// How often a test is repeated, not counting the tries during which the machine stood still.
+const REPEATS: usize = 2;
+/// The same with those tries.
+const MAX_REPEATS: usize = 6;
+
+/// So many failed tests are shown with their output, and so many are named in a list.
+const SHOWN: usize = 3;
+const LISTED: usize = 10;
 
 /// Options of the test programs that ask for their output.
-const SHOW_OUTPUT: [&str; 6] = ["--nocapture", "--no-capture", "--show-output", "--list", "--help", "-h"];
+const SHOW_OUTPUT: [&str; 4] = ["--nocapture", "--no-capture", "--show-output", "--list"];
 
-/// Runs the tests after making sure that they find what they need.
-pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) {
-    let mut suite = None;
-    steps.run("what the tests need", || {
-        let selection = tiers::select(arguments)?;
-        let provided = machine::provide_if_possible(&selection.needs)?;
-        let verbose =
-            arguments.verbose || arguments.filter.iter().any(|it| SHOW_OUTPUT.contains(&it.as_str()));
-        let console = Console::open(run::target_dir().join("test.log"), verbose)?;
-        suite = Some(Suite { arguments, selection, provided, console, done: Mutex::default() });
+/// The first stage that fails ends the run.
+pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) -> Result<()> {
+    if arguments.list {
+        print!("{}", suites::list());
+        return Ok(());
+    }
+    let suite = suites::named(&arguments.suite)?;
+    ensure!(
+        arguments.from.is_none() || suite.name == "upgrades",
+        "--from is for `cargo xtask test upgrades`"
+    );
+    let targets =
+        if arguments.doc { Vec::new() } else { suite.select(&metadata::targets()?, &arguments.packages)? };
+    let verbose = arguments.verbose || arguments.filter.iter().any(|it| SHOW_OUTPUT.contains(&it.as_str()));
+    let console = Console::open(run::target_dir().join("test.log"), verbose)?;
+    let mut runner = Runner { suite, arguments, console, provided: Provided::default(), memory: memory() };
+    let (mut programs, mut docs) = (Vec::new(), Counts::default());
+    steps.then("what the tests need", || {
+        runner.provided = machine::provide_if_possible(&suite.needs(&targets))?;
         Ok(())
     });
-    if let Some(suite) = suite {
-        steps.run("build and run the tests", || {
-            let outcome = suite.run_all();
-            println!("the whole output: {}", suite.console.log_file().display());
-            outcome
+    if !arguments.doc {
+        steps.then("build the tests", || runner.build(&targets).map(|built| programs = built));
+    }
+    if arguments.doc || (suite.is_gate() && arguments.packages.is_empty() && arguments.filter.is_empty()) {
+        steps.then("examples in the docs", || runner.run_docs().map(|counts| docs = counts));
+    }
+    if !arguments.doc {
+        steps.then("run the tests", || {
+            runner.run_all(&mut programs)?;
+            let flaky = runner.repeat_failures(&mut programs)?;
+            runner.report(&programs, docs, &flaky)
         });
     }
+    Ok(())
 }
 
-/// One run of the selected tests.
-struct Suite<'a> {
+/// Makes `cargo test` of this cargo. Whatever is tested, the packages, features and profile are the same, so that no
+/// dependency is compiled twice.
+pub(crate) fn cargo_test(cargo: Run) -> Run {
+    // A faster first build. A panic still names its line.
+    let cargo = by_default(by_default(cargo, "CARGO_INCREMENTAL", "0"), "CARGO_PROFILE_DEV_DEBUG", "false");
+    cargo.args(["test", "--workspace", "--all-features"])
+}
+
+struct Runner<'a> {
+    suite: &'static Suite,
     arguments: &'a TestArguments,
-    selection: Selection,
-    provided: Provided,
     console: Console,
-    done: Mutex<Vec<(Binary, Tally)>>,
+    provided: Provided,
+    memory: Option<&'static str>,
 }
 
-impl Suite<'_> {
-    fn run_all(&self) -> Result<()> {
-        let first = lanes::first().filter(|(package, test)| self.selection.has(package, test));
-        let first: Vec<String> = first.map(|(_, test)| format!("--test={test}")).collect();
-        let first = if first.is_empty() {
-            Vec::new()
-        } else {
-            self.build("build the first tests", self.cargo_test().args(first))?
-        };
-        let (built, wait_for_build) = mpsc::channel();
-        let (docs, simulated) = thread::scope(|scope| {
-            let background = scope.spawn(move || {
-                let cargo = low_priority(self.cargo_test().args(&self.selection.programs));
-                let programs = self.build("build the other tests", cargo)?;
-                built.send(programs.clone())?;
-                self.run_lane(Lane::Background, Lane::Background.select(&programs))?;
-                self.simulate()
-            });
-            self.run_lane(Lane::First, Lane::First.select(&first))?;
-            // If the build has failed, the background has the error.
-            let programs = wait_for_build.recv().unwrap_or_default();
-            let docs = self.run_side_by_side(&programs)?;
-            self.run_lane(Lane::Alone, Lane::Alone.select(&programs))?;
-            anyhow::Ok((docs, join(background)?))
-        })?;
-        let mut done = self.done.lock().unwrap_or_else(PoisonError::into_inner);
-        self.repeat_failures(&mut done)?;
-        self.report(&done, docs.as_ref(), simulated)
-    }
+/// A test program, the arguments that select its tests, and their results.
+struct Program {
+    binary: Binary,
+    arguments: Vec<String>,
+    tally: Tally,
+}
 
-    /// Runs the usual and the waiting programs, and the examples in the docs, whose result it returns.
-    fn run_side_by_side(&self, programs: &[Binary]) -> Result<Option<Tally>> {
-        let [usual, waiting] =
-            [Lane::Usual, Lane::Waiting].map(|lane| Mutex::new(lane.select(programs).into_iter()));
-        let [usual, waiting] =
-            [&usual, &waiting].map(|queue| move || iter::from_fn(move || queue.lock().ok()?.next()));
-        thread::scope(|scope| {
-            let others = [
-                scope.spawn(|| self.run_lane(Lane::Waiting, waiting())),
-                scope.spawn(|| self.run_lane(Lane::Usual, usual().chain(waiting()))),
-            ];
-            let docs = programs.iter().any(Binary::is_library).then(|| self.run_docs()).transpose()?;
-            self.run_lane(Lane::Usual, usual().chain(waiting()))?;
-            others.into_iter().try_for_each(join)?;
-            Ok(docs)
-        })
-    }
-
-    /// Runs the programs one after the other.
-    fn run_lane(&self, lane: Lane, programs: impl IntoIterator<Item = Binary>) -> Result<()> {
-        for program in programs {
-            let run = Run::new(&program.program).args(self.selection.arguments(&program));
-            let tally =
-                self.run_program(&program, if lane == Lane::Background { low_priority(run) } else { run })?;
-            self.done.lock().unwrap_or_else(PoisonError::into_inner).push((program, tally));
+impl Runner<'_> {
+    /// Returns the programs that have a selected test.
+    fn build(&self, targets: &[Target]) -> Result<Vec<Program>> {
+        let cargo = binaries::only_build(cargo_test(self.provided.to(Run::cargo())), targets);
+        let built = self.console.run("build", cargo, Duration::MAX)?;
+        if !built.is_success() {
+            self.console.show(&built.remarks());
+            bail!("the tests do not compile");
         }
-        Ok(())
-    }
-
-    fn run_program(&self, program: &Binary, run: Run) -> Result<Tally> {
-        let threads = 2 * thread::available_parallelism().map_or(1, usize::from);
-        let run = by_default(run, "RUST_TEST_THREADS", threads.to_string()).current_dir(&program.folder);
-        Ok(tally(&self.console.run(&program.to_string(), self.command(run))?))
-    }
-
-    fn run_docs(&self) -> Result<Tally> {
-        let cargo = self.cargo_test().args(["--doc", "--no-fail-fast", "--"]).args(&self.arguments.filter);
-        Ok(tally(&self.console.run("examples in the docs", self.command(cargo))?))
-    }
-
-    /// Runs the simulation if everything is to be tested. Returns `false` if it has failed.
-    fn simulate(&self) -> Result<bool> {
-        let TestArguments { all, packages, filter, .. } = self.arguments;
-        let mut passed = true;
-        if *all && packages.is_empty() && filter.is_empty() {
-            for (name, run) in runner::simulations() {
-                passed &= self.console.run(&name, self.command(run))?.success;
-            }
+        let binaries = binaries::announced(built.lines())?;
+        let mut programs = Vec::new();
+        for target in targets {
+            let binary = binaries::find(&binaries, target)?.clone();
+            let arguments = self.select_tests(&binary)?;
+            programs.extend(arguments.map(|arguments| Program {
+                binary,
+                arguments,
+                tally: Tally::default(),
+            }));
         }
-        Ok(passed)
+        ensure!(
+            !programs.is_empty(),
+            "no test of the suite `{}` matches {:?}; `cargo xtask test --list` shows the other suites",
+            self.suite.name,
+            self.arguments.filter.join(" ")
+        );
+        Ok(programs)
     }
 
-    fn cargo_test(&self) -> Run {
-        let packages = self.selection.packages.iter().map(|package| format!("--package={package}"));
-        Run::cargo().args(["test"]).args(packages).args(&self.selection.features)
-    }
-
-    fn build(&self, name: &str, cargo_test: Run) -> Result<Vec<Binary>> {
-        let ended = self.console.run(name, self.command(cargo_test.args(binaries::ONLY_BUILD)))?;
-        ensure!(ended.success, "the tests do not compile");
-        binaries::announced(ended.lines.iter().map(String::as_str))
-    }
-
-    /// The command with the environment of this run.
-    fn command(&self, run: Run) -> Command {
-        let defaults = self.selection.environment.iter();
-        let run = defaults.fold(self.provided.to(run), |run, (name, value)| by_default(run, name, value));
-        let mut command = run.into_quiet_command();
-        // Remove xtask's own package variables: the upgrade test runs cargo, and they would make it rebuild dependencies.
-        for name in run::package_variables() {
-            command.env_remove(name);
+    /// The arguments that select the tests that both the suite and the user ask for; `None` if there are none.
+    fn select_tests(&self, binary: &Binary) -> Result<Option<Vec<String>>> {
+        let (target, filter) = (&binary.target, &self.arguments.filter);
+        if target.is_bench() {
+            return Ok(Some(filter.clone()));
         }
-        command
-    }
-
-    /// Repeats the tests that a busy machine may have failed: up to twice, one at a time and with doubled timeouts.
-    fn repeat_failures(&self, done: &mut [(Binary, Tally)]) -> Result<()> {
-        if too_many_failed(done) {
-            return Ok(());
-        }
-        for _ in 0..2 {
-            for (program, tally) in done.iter_mut().filter(|(_, tally)| !tally.repeatable().is_empty()) {
-                let tests = tally.repeatable();
-                self.console.say(&format!(
-                    "{} {program}: {}",
-                    bold("once more, by itself:"),
-                    tests.join(", ")
-                ));
-                let run = Run::new(&program.program).args(["--test-threads=1", "--exact"]).args(tests);
-                let again = self.run_program(program, by_default(run, "TESTKIT_SLOW", "2"))?;
-                tally.merge_repetition(&again);
-            }
-        }
-        Ok(())
-    }
-
-    fn report(&self, done: &[(Binary, Tally)], docs: Option<&Tally>, simulated: bool) -> Result<()> {
-        let say = |text: &str| self.console.say(text);
-        say("");
-        for (program, tally) in done {
-            for test in tally.flaky() {
-                say(&format!(
-                    "{} {program}: {test} passed by itself, after: {}",
-                    bold("FLAKY"),
-                    tally.reason(test)
-                ));
-            }
-            for test in tally.failures() {
-                say(&format!("{} {program}: {test}: {}", bold("FAILED"), tally.reason(test)));
-                match tally.why_final(test) {
-                    Some(why) => say(&format!("       not repeated: {why}")),
-                    None if too_many_failed(done) => {
-                        say(&format!("       not repeated: more than {FLAKY} tests failed"))
-                    }
-                    None => say("       repeated twice, and did not pass"),
+        let all = binary.list::<&str>([])?;
+        self.suite.check_patterns(target, &all)?;
+        if self.suite.is_gate() {
+            let ignored = binary.list(["--ignored"])?;
+            for (mutant, tests) in mutants::tests()? {
+                for (_, test) in
+                    tests.iter().filter(|(it, test)| it == target && self.suite.has(target, test))
+                {
+                    let runs = all.contains(test) && !ignored.contains(test);
+                    ensure!(runs, "the mutant {mutant} names {test}, which {target} lacks or ignores");
                 }
             }
         }
-        let tallies = || done.iter().map(|(_, tally)| tally).chain(docs);
+        let without = |option| filter.iter().filter(move |it| *it != option);
+        let mut tests = binary.list(without("--list"))?;
+        tests.retain(|test| self.suite.has(target, test));
+        let options = without("--exact").cloned().chain(["--exact".to_owned()]);
+        Ok((!tests.is_empty()).then(|| options.chain(tests).collect()))
+    }
+
+    fn run_docs(&self) -> Result<Counts> {
+        let cargo =
+            cargo_test(self.provided.to(Run::cargo())).args(["--doc", "--"]).args(&self.arguments.filter);
+        let tally = self.console.run("examples in the docs", cargo, self.suite.patience)?;
+        if !tally.is_success() {
+            self.console.show(&tally.remarks());
+            bail!("to run them again: cargo xtask test --doc");
+        }
+        Ok(tally.counts())
+    }
+
+    fn run_all(&self, programs: &mut [Program]) -> Result<()> {
+        let count = programs.len();
+        let queue = Mutex::new((1..).zip(programs));
+        let work = || {
+            iter::from_fn(|| queue.lock().ok()?.next()).try_for_each(|(number, program)| {
+                let name = format!("[{number}/{count}] {}", program.binary.target);
+                let run = self.command(&program.binary).args(&program.arguments);
+                self.console.run(&name, run, self.suite.patience).map(|tally| program.tally = tally)
+            })
+        };
+        thread::scope(|scope| {
+            let workers: Vec<_> = (0..self.suite.at_a_time).map(|_| scope.spawn(work)).collect();
+            workers
+                .into_iter()
+                .try_for_each(|worker| worker.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        })
+    }
+
+    fn command(&self, binary: &Binary) -> Run {
+        // Most tests wait for a session to expire.
+        let threads = (2 * thread::available_parallelism().map_or(1, usize::from)).to_string();
+        let mut defaults = [self.suite.environment, &[("RUST_TEST_THREADS", &threads)]].concat();
+        if let Some(memory) = self.memory.filter(|_| self.suite.in_memory) {
+            defaults.extend([("TESTKIT_DIR", memory), ("TMPDIR", memory)]);
+        }
+        let mut run = self.provided.to(Run::new(&binary.program)).current_dir(&binary.folder);
+        if let Some(revision) = &self.arguments.from {
+            run = run.env("UPGRADE_FROM", revision);
+        }
+        let run = defaults.into_iter().fold(run, |run, (name, value)| by_default(run, name, value));
+        run.args(self.suite.options)
+    }
+
+    /// Repeats the tests that a busy machine may have failed, each by itself and with doubled timeouts, until one has
+    /// failed for good. Returns those that have passed.
+    fn repeat_failures(&self, programs: &mut [Program]) -> Result<Vec<String>> {
+        let mut flaky = Vec::new();
+        if programs.iter().any(|program| program.tally.is_final()) {
+            return Ok(flaky);
+        }
+        for Program { binary, tally, .. } in programs {
+            for test in tally.failures().to_vec() {
+                let name = format!("{} {test}", binary.target);
+                self.console.say(&format!("{} {name}: {}", bold("repeating"), tally.reason(&test)));
+                repeat(tally, &test, || {
+                    let run = by_default(self.command(binary), "TESTKIT_SLOW", "2").args(["--exact", &test]);
+                    let ignored = self.arguments.filter.iter().filter(|it| it.ends_with("-ignored"));
+                    self.console.run("by itself", run.args(ignored), self.suite.patience)
+                })?;
+                if tally.failures().contains(&test) {
+                    return Ok(flaky);
+                }
+                flaky.push(name);
+            }
+        }
+        Ok(flaky)
+    }
+
+    fn report(&self, programs: &[Program], docs: Counts, flaky: &[String]) -> Result<()> {
+        let mut failed = Vec::new();
         let mut missing = BTreeMap::<&str, u64>::new();
-        for (what, tests) in tallies().flat_map(Tally::missing) {
-            *missing.entry(what).or_default() += tests;
+        for Program { binary, tally, .. } in programs {
+            failed.extend(tally.problems().into_iter().map(|problem| (&binary.target, problem)));
+            tally.missing().iter().for_each(|(what, tests)| *missing.entry(what).or_default() += tests);
         }
-        for (what, tests) in missing {
-            say(&format!("{} without {what}: {tests} tests", bold("SKIPPED")));
+        failed.sort_by_key(|(_, problem)| !problem.is_final);
+        for (target, problem) in failed.iter().filter(|(_, problem)| problem.is_final).take(SHOWN) {
+            println!("\n{}", bold(&format!("---- {target} {} ----", problem.tests)));
+            self.console.show(&problem.output);
         }
-        let sum: Counts = tallies().map(Tally::counts).sum();
-        say(&bold(&sum.to_string()));
-        let failed = done.iter().filter(|(_, tally)| !tally.is_success());
-        let mut failed: Vec<String> = failed.map(|(program, tally)| again(program, tally)).collect();
-        if docs.is_some_and(|docs| !docs.is_success()) {
-            failed.push("cargo test --all-features --workspace --doc".to_owned());
+        self.console.say("");
+        self.list("SKIPPED", missing.iter().map(|(what, tests)| format!("{tests} without {what}")));
+        self.list("FLAKY", flaky.iter().cloned());
+        self.list(
+            "FAILED",
+            failed.iter().map(|(target, it)| format!("{target} {}: {}", it.tests, it.reason)),
+        );
+        let sum: Counts = programs.iter().map(|program| program.tally.counts()).chain([docs]).sum();
+        self.console.say(&format!(
+            "{}. The whole output: {}",
+            bold(&sum.to_string()),
+            self.console.log_file().display()
+        ));
+        if let Some((Target { package, .. }, problem)) = failed.first() {
+            let from = self.arguments.from.as_ref().map(|it| format!(" --from {it}")).unwrap_or_default();
+            let suite = self.suite.name;
+            bail!("to run the first again: cargo xtask test {suite}{from} -p {package} -- {}", problem.tests);
         }
-        ensure!(failed.is_empty(), "{} tests failed. To run them again:\n{}", sum.failed, failed.join("\n"));
-        ensure!(simulated, "the simulation failed: its output names the seed");
-        ensure!(!machine::is_ci() || sum.passed > 0, "not one test ran");
+        ensure!(missing.is_empty() || !machine::is_ci(), "in CI no test may be skipped");
         Ok(())
+    }
+
+    fn list(&self, label: &str, lines: impl ExactSizeIterator<Item = String>) {
+        let more =
+            lines.len().checked_sub(LISTED).filter(|more| *more > 0).map(|more| format!("and {more} more"));
+        lines.take(LISTED).chain(more).for_each(|line| self.console.say(&format!("{} {line}", bold(label))));
     }
 }
 
-/// So that it makes no test miss a deadline. Tests wait for this work, so it stays above the simulation's idle priority.
-fn low_priority(run: Run) -> Run {
-    run.under("nice", ["-n", "19"])
+/// Tries a failed test until it has passed, or failed for good.
+fn repeat(tally: &mut Tally, test: &str, mut try_again: impl FnMut() -> Result<Tally>) -> Result<()> {
+    let mut counted = 0;
+    for tries in 1..=MAX_REPEATS {
+        let again = try_again()?;
+        if again.is_success() && again.counts().passed == 1 {
+            tally.excuse(test);
+            break;
+        }
+        counted += usize::from(!again.stalled);
+        if again.is_final() || counted == REPEATS || tries == MAX_REPEATS {
+            tally.condemn(test, again);
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// A folder in memory, if it has room for the servers' data and programs may run from it. On a busy disk a sync can take
+/// so long that sessions expire.
+fn memory() -> Option<&'static str> {
+    const FOLDER: &str = "/dev/shm";
+    let mounts = Run::new("findmnt")
+        .args(["--noheadings", "--bytes", "--output=AVAIL,OPTIONS", FOLDER])
+        .output()
+        .ok()?;
+    let (room, options) = mounts.lines().last()?.trim().split_once(' ')?;
+    (room.parse::<u64>().ok()? >= 3 << 30 && !options.contains("noexec")).then_some(FOLDER)
 }
 
 /// Sets the variable, unless the user has.
@@ -250,43 +297,49 @@ fn by_default(run: Run, name: &str, value: impl AsRef<OsStr>) -> Run {
     if env::var_os(name).is_none() { run.env(name, value) } else { run }
 }
 
-fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
-}
-
-fn tally(ended: &Ended) -> Tally {
-    let mut tally = Tally::default();
-    ended.lines.iter().for_each(|line| tally.add(line));
-    tally.end(ended.success);
-    tally
-}
-
-fn too_many_failed(done: &[(Binary, Tally)]) -> bool {
-    done.iter().map(|(_, tally)| tally.failures().len()).sum::<usize>() > FLAKY
-}
-
-/// The command that repeats the program's failed tests, or all of its tests if it crashed.
-fn again(program: &Binary, tally: &Tally) -> String {
-    let command = format!("cargo test --all-features {}", program.arguments());
-    if tally.failures().is_empty() {
-        command
-    } else {
-        format!("{command} -- --exact {}", tally.failures().join(" "))
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use anyhow::Context;
+
+    use super::{tally::tests::*, *};
+
+    /// Whether a test that has timed out passes with these further tries. All of them must be made.
+    fn passes(tries: impl IntoIterator<Item = Tally>) -> bool {
+        let (mut first, mut tries) = (late(), tries.into_iter());
+        repeat(&mut first, "x", || tries.next().context("one try too many")).unwrap();
+        assert!(tries.next().is_none() && first.is_success() != first.is_final(), "{first:?}");
+        first.is_success()
+    }
+
+    fn late() -> Tally {
+        failed(&[("x", "timed out")])
+    }
+
+    fn stalled(mut tally: Tally) -> Tally {
+        tally.stalled = true;
+        tally
+    }
 
     #[test]
-    fn the_command_for_what_failed_names_the_program_and_the_tests() {
-        let mut tally = Tally::default();
-        let program = Binary::named("testkit", "chaos");
-        assert_eq!(again(&program, &tally), "cargo test --all-features --package testkit --test chaos");
-        tally.add("test a::b ... FAILED");
-        tally.add("test c ... FAILED");
-        let command = again(&program, &tally);
-        assert_eq!(command, "cargo test --all-features --package testkit --test chaos -- --exact a::b c");
+    fn a_test_is_repeated_twice_and_a_stall_does_not_count() {
+        assert!(passes([late(), tally(PASSED, true)]));
+        assert!(!passes([late(), late()]));
+        assert!(passes([stalled(late()), late(), stalled(late()), tally(PASSED, true)]));
+        assert!(!passes((0..MAX_REPEATS).map(|_| stalled(late()))));
+    }
+
+    #[test]
+    fn two_leaders_are_not_taken_back() {
+        for error in ["two leaders", &format!("timed out\n{SAFETY_BROKEN}")] {
+            assert!(failed(&[("late", "timed out"), ("x", error)]).is_final());
+            assert!(!passes([stalled(failed(&[("x", error)]))]));
+        }
+    }
+
+    #[test]
+    fn a_second_run_takes_back_only_what_it_has_run() {
+        let none = || tally("test result: ok. 0 passed; 0 failed; 0 ignored", true);
+        assert!(!passes([none(), none()]));
+        assert!(!passes([tally(PASSED, false)]) && !passes([tally("test x ... FAILED", false)]));
     }
 }

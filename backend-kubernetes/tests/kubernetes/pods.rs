@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
-use testkit::kubernetes::{Access, Kubernetes, Rule};
+use testkit::kubernetes::{Access, Rule};
 use testkit::need::{self, Tool};
 use testkit::process::Process;
 use testkit::until;
@@ -157,11 +157,6 @@ async fn a_waiting_candidate_removes_a_stale_label_from_its_pod() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_api_server_accepts_the_manifest_of_paxos() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let version = Kubernetes::shared().await?.version(0).await?;
-    // The manifest needs 1.31, and `cargo xtask setup` may have had to build 1.20.
-    if version.trim_start_matches('v').starts_with("1.20") {
-        return Ok(());
-    }
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../backend-paxos/deploy/kubernetes.yaml");
     let applied = admin.kubectl(&["apply", "--validate=strict", "--filename", manifest]).await?;
     assert_eq!(applied.lines().filter(|line| line.ends_with(" created")).count(), 4, "{applied}");

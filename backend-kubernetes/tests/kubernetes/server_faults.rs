@@ -81,7 +81,7 @@ async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resourc
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Result<()> {
-    if !need::has(Tool::Kubernetes) {
+    if !need::has(Tool::PreviousKubernetes) {
         return Ok(());
     }
     let kubernetes = Kubernetes::start(KubernetesOptions::new().nodes(2).previous()).await?;
@@ -116,12 +116,8 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
     let leading = Tap::connect(&account, &format!("ttl={}ms", (ttl() * 10).as_millis())).await?;
     let leader = lead(&leading.coordinator).await?;
     // The account's requests get one seat, and are rejected while it is taken.
-    let is_old = Kubernetes::shared().await?.version(0).await?.starts_with("v1.20.");
-    let version = format!("flowcontrol.apiserver.k8s.io/{}", if is_old { "v1beta1" } else { "v1" });
+    let version = "flowcontrol.apiserver.k8s.io/v1";
     let mut limited = json!({ "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0 });
-    if is_old {
-        limited = json!({ "assuredConcurrencyShares": 1 });
-    }
     limited["limitResponse"] = json!({ "type": "Reject" });
     let level = json!({ "type": "Limited", "limited": limited });
     let subject =

@@ -154,7 +154,7 @@ async fn end_session_uses_tls_and_the_password() {
     records(&admin, "ended", 0).await;
 }
 
-/// A server with TLS sometimes answers the password before the request for a session, on either of its ports. The client
+/// A server with TLS sometimes answers the password before the request for a session, even on its plain port. The client
 /// library then reports that there is no server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_connect_with_a_password_opens_a_session() {

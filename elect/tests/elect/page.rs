@@ -69,7 +69,7 @@ impl Browser {
 }
 
 #[tokio::test]
-#[ignore = "needs chromium, which is too large for `cargo xtask setup`"]
+#[ignore = "needs chromium: cargo xtask test page"]
 async fn the_page_is_live_escapes_values_fits_a_phone_and_names_no_leader_when_cut_off() -> Result<()> {
     let site = Site::any().await?;
     let (election, (to_service, url)) = (site.election("billing"), site.proxied().await?);

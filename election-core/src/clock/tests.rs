@@ -33,7 +33,9 @@ fn the_boot_clock_counts_time_in_suspend() {
     let possible = namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success());
     if !possible {
         assert!(std::env::var_os("CI").is_none(), "no time namespaces: run as root on Linux 5.6 or newer");
-        eprintln!("skipped: no time namespaces (they need root and Linux 5.6)");
+        // Past libtest's capture, so that `cargo xtask test` counts it.
+        let skipped = b"skipped: no time namespaces (they need root and Linux 5.6)\n";
+        std::io::Write::write_all(&mut std::io::stderr(), skipped).unwrap();
         return;
     }
     let test = "clock::tests::in_a_namespace_that_has_slept_for_an_hour";

@@ -1,16 +1,31 @@
-//! Tests of the seed runner. The laws and determinism are checked on many seeds in an optimised build, by
-//! `cargo xtask sim`.
+//! Tests of the seed runner, and a few seeds. `cargo xtask sim` runs many, in an optimised build.
 #![forbid(unsafe_code)]
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, sync::Mutex};
 
 use sim::Backend;
 use sim::runner::SeedRunner;
 
-/// One test for all cases: a process forked by a parallel test would briefly hold the script open for writing, and
+/// One test at a time: a process forked by a parallel test would briefly hold the script open for writing, and
 /// executing it would fail with `ETXTBSY`.
+static ALONE: Mutex<()> = Mutex::new(());
+
+/// `SIM_SEEDS` sets their number for each engine.
+#[test]
+fn seeds_of_raft_and_paxos_keep_the_laws() {
+    let _alone = ALONE.lock();
+    let seeds: u64 = std::env::var("SIM_SEEDS").map_or(20, |seeds| seeds.parse().expect("a number"));
+    for backend in [Backend::Raft, Backend::Paxos] {
+        let runner = SeedRunner::new(Path::new(env!("CARGO_BIN_EXE_election-sim"))).expect("a C compiler");
+        let summary = runner.with_backend(backend).all(1..seeds + 1, 1, |_| true).unwrap();
+        assert!(summary.violated.is_empty(), "seeds of {backend:?} break a law: {:#?}", summary.violated);
+        assert!(summary.passed > 0, "no seed of {backend:?} has exercised enough");
+    }
+}
+
 #[test]
 fn failed_runs_are_reported_and_a_seed_can_be_replayed() {
+    let _alone = ALONE.lock();
     // A run that crashes, by a panic or by the watchdog.
     let runner = SeedRunner::new(Path::new("/bin/false")).expect("a C compiler");
     let error = runner.run(7).unwrap_err().to_string();

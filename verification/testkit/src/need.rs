@@ -57,9 +57,11 @@ pub enum Tool {
     Postgres,
     /// The Postgres server and PgBouncer.
     PgBouncer,
-    /// kube-apiserver of two releases, kubectl, and the current etcd.
+    /// kube-apiserver and kubectl, and the current etcd.
     Kubernetes,
-    /// The same, and client-go with a Go compiler, for the tests of interoperability.
+    /// The same, and the previous release of kube-apiserver.
+    PreviousKubernetes,
+    /// [`Kubernetes`](Self::Kubernetes), and client-go with a Go compiler, for the tests of interoperability.
     ClientGo,
 }
 
@@ -87,6 +89,7 @@ impl Tool {
             Self::Postgres => "Postgres",
             Self::PgBouncer => "PgBouncer",
             Self::Kubernetes => "kube-apiserver",
+            Self::PreviousKubernetes => "previous release of kube-apiserver",
             Self::ClientGo => "client-go",
         }
     }
@@ -124,9 +127,9 @@ impl Tool {
             Self::Faketime => faketime().is_some(),
             Self::Postgres => postgres().is_some(),
             Self::PgBouncer => Self::Postgres.is_present() && on_path("pgbouncer").is_some(),
-            Self::Kubernetes => {
-                let programs = [API_SERVER, PREVIOUS_API_SERVER, KUBECTL];
-                etcd().is_some() && programs.iter().all(|program| kubernetes(program).is_some())
+            Self::Kubernetes => etcd().and(kubernetes(API_SERVER)).and(kubernetes(KUBECTL)).is_some(),
+            Self::PreviousKubernetes => {
+                Self::Kubernetes.is_present() && kubernetes(PREVIOUS_API_SERVER).is_some()
             }
             Self::ClientGo => Self::Kubernetes.is_present() && kubernetes("client-go/versions").is_some(),
         }
@@ -151,6 +154,7 @@ pub fn has(tool: Tool) -> bool {
         }
         Tool::MemoryCgroup => "run the tests as root, with the memory controller enabled",
         Tool::CpuCgroup => "run the tests as root, with the cpu controller enabled",
+        Tool::Kubernetes | Tool::PreviousKubernetes => "cargo xtask test gets it if micromamba is installed",
         _ => "cargo xtask setup installs it",
     };
     assert!(!is_ci(), "this test needs {name}, and under CI it may not be skipped: {remedy}");

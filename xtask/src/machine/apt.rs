@@ -26,7 +26,7 @@ pub(super) fn install(packages: &[&str]) -> Result<()> {
     }
     let command = || {
         let options =
-            ["install", "-y", "--no-install-recommends", "-o", "Dpkg::Use-Pty=0", "-o", LOCK_TIMEOUT];
+            ["install", "-y", "-qq", "--no-install-recommends", "-o", "Dpkg::Use-Pty=0", "-o", LOCK_TIMEOUT];
         options.into_iter().chain(packages.iter().copied())
     };
     let Some(apt) = Apt::with_rights() else {
@@ -57,21 +57,13 @@ pub(super) struct Archive {
 impl Archive {
     /// Empties the folder, and fetches the list of binary packages.
     pub(super) fn of_packages(release: &str, folder: &Path) -> Result<Self> {
-        Self::open("Types: deb\nTargets: Packages\nLanguages: none", release, folder)
-    }
-
-    /// The same for source packages.
-    pub(super) fn of_sources(release: &str, folder: &Path) -> Result<Self> {
-        Self::open("Types: deb-src", release, folder)
-    }
-
-    fn open(kind: &str, release: &str, folder: &Path) -> Result<Self> {
         ensure!(on_path("apt-get").is_some(), "there is no apt-get here");
         let mirror = mirror()?;
         let _ = fs::remove_dir_all(folder);
         fs::create_dir_all(folder.join("lists/partial"))?;
         let sources = format!(
-            "{kind}\nURIs: {mirror}\nSuites: {release}\nComponents: main\nSigned-By: {DEBIAN_KEYS}\n"
+            "Types: deb\nTargets: Packages\nLanguages: none\nURIs: {mirror}\n\
+             Suites: {release}\nComponents: main\nSigned-By: {DEBIAN_KEYS}\n"
         );
         fs::write(folder.join("debian.sources"), sources)?;
         let archive = Self { release: release.to_owned(), folder: env::current_dir()?.join(folder) };
@@ -109,7 +101,7 @@ impl Archive {
         let named = packages.iter().map(|package| format!("{package}/{}", self.release));
         self.apt().args(["download"]).args(named).succeed()?;
         let mut versions = Vec::new();
-        for file in self.downloads(".deb")? {
+        for file in self.downloads()? {
             Run::new("dpkg").args(["-x".as_ref(), file.as_path(), &self.folder]).output()?;
             // Named `package_version_architecture.deb`.
             let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -124,15 +116,9 @@ impl Archive {
         Ok(versions)
     }
 
-    /// Downloads a source package, and returns the path of the sources as their authors released them.
-    pub(super) fn upstream_tarball(&self, package: &str) -> Result<PathBuf> {
-        self.apt().args(["source", "--download-only", package]).succeed()?;
-        self.downloads(".orig.tar.gz")?.pop().context("apt-get has downloaded no tarball")
-    }
-
-    fn downloads(&self, ending: &str) -> Result<Vec<PathBuf>> {
+    fn downloads(&self) -> Result<Vec<PathBuf>> {
         let files = fs::read_dir(&self.folder)?.flatten().map(|file| file.path());
-        Ok(files.filter(|file| file.to_string_lossy().ends_with(ending)).collect())
+        Ok(files.filter(|file| file.to_string_lossy().ends_with(".deb")).collect())
     }
 }
 

@@ -1,31 +1,28 @@
 //! kube-apiserver, kubectl and client-go. They are kept in the user's cache, where they outlive `cargo clean`.
 //!
-//! Debian has no package of the API server. With `micromamba`, two recent releases come from conda-forge in seconds.
-//! Without it, Debian's source package is built, which is old and takes minutes; the upgrade test then only restarts.
+//! Debian has no package of the API server, so the programs come from conda-forge. They are linked statically.
 
-use std::{
-    collections::BTreeSet,
-    env, fs,
-    path::{Path, PathBuf},
-};
+use std::{env, fs, path::PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
-use super::apt::{self, Archive};
+use super::apt::Archive;
 use crate::run::{Run, on_path};
 
-/// The names under which the testkit looks for the programs.
-const API_SERVER: &str = "kube-apiserver";
-const PREVIOUS_API_SERVER: &str = "kube-apiserver-previous";
-const KUBECTL: &str = "kubectl";
+/// A program in a package of conda-forge.
+pub(super) struct Program {
+    /// The name under which the testkit looks for it.
+    name: &'static str,
+    package: &'static str,
+    file: &'static str,
+}
 
-/// The releases from conda-forge.
-const CURRENT: &str = "1.34.3";
-const PREVIOUS: &str = "1.33.4";
-
-/// The last Debian release whose source package has the whole of Kubernetes, and the version in it.
-const SOURCE_RELEASE: &str = "bookworm";
-const SOURCE_VERSION: &str = "v1.20.2";
+pub(super) const API_SERVER: Program =
+    Program { name: "kube-apiserver", package: "kubernetes-server=1.34.3", file: "bin/kube-apiserver" };
+pub(super) const PREVIOUS_API_SERVER: Program =
+    Program { name: "kube-apiserver-previous", package: "kubernetes-server=1.33.4", ..API_SERVER };
+pub(super) const KUBECTL: Program =
+    Program { name: "kubectl", package: "kubernetes-client=1.34.3", file: "bin/kubectl" };
 
 /// The Debian release that client-go comes from, with the Go compiler that it needs.
 const CLIENT_GO_RELEASE: &str = "trixie";
@@ -43,90 +40,36 @@ fn is_cached(file: &str) -> bool {
     cache().is_ok_and(|cache| cache.join(file).is_file())
 }
 
-pub(super) fn has_programs() -> bool {
-    [API_SERVER, PREVIOUS_API_SERVER, KUBECTL].into_iter().all(is_cached)
+impl Program {
+    pub(super) fn is_here(&self) -> bool {
+        is_cached(self.name)
+    }
+
+    /// Needs no root.
+    pub(super) fn get(&self) -> Result<()> {
+        let (program, work) = (cache()?.join(self.name), cache()?.join("part"));
+        ensure!(
+            on_path("micromamba").is_some(),
+            "install micromamba, which gets {} from conda-forge, or copy the program to {}",
+            self.package,
+            program.display()
+        );
+        let _ = fs::remove_dir_all(&work);
+        fs::create_dir_all(cache()?)?;
+        let create =
+            ["create", "--yes", "--quiet", "--no-deps", "--override-channels", "--channel=conda-forge"];
+        Run::new("micromamba")
+            .args(create)
+            .args(["--always-copy", self.package, "--prefix"])
+            .args([&work])
+            .succeed()?;
+        fs::rename(work.join(self.file), program)?;
+        Ok(fs::remove_dir_all(work)?)
+    }
 }
 
 pub(super) fn has_client_go() -> bool {
     is_cached(&format!("{CLIENT_GO}/versions"))
-}
-
-/// Gets the programs; needs no root.
-pub(super) fn get_programs() -> Result<()> {
-    let cache = cache()?;
-    let work = cache.join("part");
-    let _ = fs::remove_dir_all(&work);
-    fs::create_dir_all(&work)?;
-    let downloaded = on_path("micromamba").and_then(|_| {
-        from_conda_forge(&work).inspect_err(|error| println!("not from conda-forge: {error:#}")).ok()
-    });
-    let programs = downloaded.map_or_else(|| from_debian(&work), Ok).with_context(|| {
-        format!("to go on, put {API_SERVER}, {PREVIOUS_API_SERVER} and {KUBECTL} into {}", cache.display())
-    })?;
-    for (program, name) in programs.iter().zip([API_SERVER, PREVIOUS_API_SERVER, KUBECTL]) {
-        let _ = fs::remove_file(cache.join(name));
-        fs::hard_link(program, cache.join(name))?;
-    }
-    Ok(fs::remove_dir_all(work)?)
-}
-
-/// Returns the current server, the previous one and kubectl. They are linked statically.
-fn from_conda_forge(work: &Path) -> Result<[PathBuf; 3]> {
-    let get = |package: &str, version: &str, program: &str| {
-        let prefix = work.join(format!("{package}-{version}"));
-        let create =
-            ["create", "--yes", "--quiet", "--no-deps", "--override-channels", "--channel=conda-forge"];
-        let micromamba = Run::new("micromamba").args(create).args(["--prefix".as_ref(), prefix.as_path()]);
-        micromamba.args(["--always-copy".to_owned(), format!("{package}={version}")]).succeed()?;
-        anyhow::Ok(prefix.join("bin").join(program))
-    };
-    Ok([
-        get("kubernetes-server", CURRENT, API_SERVER)?,
-        get("kubernetes-server", PREVIOUS, API_SERVER)?,
-        get("kubernetes-client", CURRENT, KUBECTL)?,
-    ])
-}
-
-/// Returns the same three, with one server for both. The source package has all its dependencies, so Go downloads nothing.
-fn from_debian(work: &Path) -> Result<[PathBuf; 3]> {
-    println!("building kube-apiserver, once: about four minutes on two cores");
-    apt::unpack(&["kubernetes-client"], SOURCE_RELEASE, &work.join("client"))?;
-    let tarball =
-        Archive::of_sources(SOURCE_RELEASE, &work.join("source"))?.upstream_tarball("kubernetes")?;
-    let tree = work.join("src/k8s.io/kubernetes");
-    fs::create_dir_all(&tree)?;
-    let in_tree = |program: &Path| {
-        let run = Run::new(program).current_dir(&tree).env("GOPATH", work).env("GOCACHE", work.join("cache"));
-        run.env("GO111MODULE", "off").env("CGO_ENABLED", "0")
-    };
-    in_tree("tar".as_ref()).args(["--strip-components=1", "-xf"]).args([tarball]).succeed()?;
-    let build = |package: &str, flags: &str| {
-        let program = work.join(package.rsplit('/').next().unwrap_or(package));
-        let go = in_tree("go".as_ref()).args(["build", "-ldflags", flags, "-o"]).args([&program]);
-        go.args([package]).succeed().map(|()| program)
-    };
-
-    // One generated file is missing from the tarball.
-    let generator = build("./vendor/k8s.io/kube-openapi/cmd/openapi-gen", "")?;
-    let tagged = ["-rlF", "--include=*.go", "+k8s:openapi-gen=", "cmd", "pkg", "plugin", "staging/src"];
-    let inputs = openapi_packages(&in_tree("grep".as_ref()).args(tagged).output()?);
-    let output = ["-p", "k8s.io/kubernetes/pkg/generated/openapi", "-O", "zz_generated.openapi"];
-    let header = ["-h", "vendor/k8s.io/code-generator/hack/boilerplate.go.txt", "-r", "/dev/null"];
-    in_tree(&generator).args(["-i", &inputs]).args(output).args(header).output()?;
-
-    let version =
-        format!("-X k8s.io/kubernetes/vendor/k8s.io/component-base/version.gitVersion={SOURCE_VERSION}");
-    let server = build("./cmd/kube-apiserver", &format!("-s {version}"))?;
-    Ok([server.clone(), server, work.join("client/usr/bin").join(KUBECTL)])
-}
-
-/// The comma-separated Go packages of these files, one per line, without the sample projects.
-fn openapi_packages(files: &str) -> String {
-    let wanted =
-        files.lines().filter(|file| !file.contains("/code-generator/") && !file.contains("/sample-"));
-    let folders = wanted.filter_map(|file| Some(file.rsplit_once('/')?.0.replace("staging/src/", "vendor/")));
-    let packages: BTreeSet<String> = folders.map(|folder| format!("k8s.io/kubernetes/{folder}")).collect();
-    Vec::from_iter(packages).join(",")
 }
 
 /// Unpacks client-go, the Go libraries that it depends on, and a Go compiler; needs no root.
@@ -137,16 +80,4 @@ pub(super) fn get_client_go() -> Result<()> {
     packages.retain(|package| package.starts_with("golang-"));
     let versions = archive.unpack(&packages.iter().map(String::as_str).collect::<Vec<_>>())?;
     Ok(fs::write(folder.join("versions"), versions.join("\n") + "\n")?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn staged_packages_are_named_as_vendored_ones() {
-        let files = "pkg/a/doc.go\npkg/a/types.go\nstaging/src/k8s.io/api/doc.go\n\
-                     staging/src/k8s.io/sample-apiserver/doc.go\n";
-        assert_eq!(openapi_packages(files), "k8s.io/kubernetes/pkg/a,k8s.io/kubernetes/vendor/k8s.io/api");
-    }
 }

@@ -1,10 +1,14 @@
 //! The list: what is needed, how to see that it is there, which Debian packages bring it.
 
-use std::{fs, path::Path};
+use std::{fmt, fs, path::Path};
 
 use anyhow::Result;
 
-use super::{Environment, apt, kubernetes, peers, protoc, zookeeper};
+use super::{
+    Environment, apt,
+    kubernetes::{self, API_SERVER, KUBECTL, PREVIOUS_API_SERVER},
+    peers, protoc, zookeeper,
+};
 use crate::run::on_path;
 
 /// Something that is looked for and can be installed.
@@ -33,6 +37,14 @@ impl Need {
         Self { name: jar, packages, found: Found::Jar(jar), otherwise: None }
     }
 
+    const fn package(name: &'static str, packages: &'static [&'static str], is_here: fn() -> bool) -> Self {
+        Self { name, packages, found: Found::By(is_here), otherwise: None }
+    }
+
+    const fn download(name: &'static str, is_here: fn() -> bool, get: fn() -> Result<Environment>) -> Self {
+        Self { name, packages: &[], found: Found::By(is_here), otherwise: Some(get) }
+    }
+
     pub(crate) fn name(&self) -> &'static str {
         self.name
     }
@@ -55,6 +67,15 @@ impl Need {
     }
 }
 
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.packages {
+            [] => write!(f, "{} (unpacked for the tests alone, without root)", self.name),
+            packages => write!(f, "{} (apt-get install {})", self.name, packages.join(" ")),
+        }
+    }
+}
+
 /// etcd-client's build runs protoc. Without `libprotobuf-dev` Debian's protoc lacks the well-known .proto files.
 pub(super) const PROTOC: Need = Need {
     name: "protoc",
@@ -63,37 +84,84 @@ pub(super) const PROTOC: Need = Need {
     otherwise: Some(protoc::vendored),
 };
 
-/// The current ZooKeeper. The tests need it in addition to the distribution's, which is the oldest supported version.
-const ZOOKEEPER: Need = Need {
-    name: "ZooKeeper 3.9",
-    packages: &[],
-    found: Found::By(zookeeper::is_here),
-    otherwise: Some(|| zookeeper::unpack().map(|()| Environment::new())),
-};
-
 const COMPILER: Need = Need::program("cc", &["gcc", "libc6-dev"]);
-
-const FAKETIME: Need =
-    Need { name: "libfaketime", packages: &["libfaketime"], found: Found::By(has_faketime), otherwise: None };
-
-/// The benches compare embedded Raft with it.
-const HASHICORP: Need = Need {
-    name: "hashicorp/raft",
-    packages: &["golang-github-hashicorp-raft-boltdb-dev"],
-    found: Found::By(|| Path::new("/usr/share/gocode/src/github.com/hashicorp/raft-boltdb").is_dir()),
-    otherwise: None,
-};
-
-/// `cargo xtask bench` compares the start of a process with it.
-pub(crate) const GO_ETCD: Need = Need {
-    name: "etcd's client in Go",
-    packages: &["golang-etcd-server-dev"],
-    found: Found::By(|| Path::new("/usr/share/gocode/src/go.etcd.io/etcd").is_dir()),
-    otherwise: None,
-};
 
 /// What every build with all features needs.
 pub(crate) const BUILD: &[Need] = &[COMPILER, PROTOC];
+
+/// The distribution's etcd is the oldest that we support. The current release comes from a crate.
+pub(crate) const OLDEST_ETCD: &[Need] = &[Need::program("etcd", &["etcd-server"])];
+
+pub(crate) const ETCDCTL: &[Need] = &[Need::program("etcdctl", &["etcd-client"])];
+
+/// The distribution's, which is the oldest that we support, and the current one.
+pub(crate) const ZOOKEEPER: &[Need] = &[
+    Need::program("java", &["default-jre-headless"]),
+    Need::jar("zookeeper.jar", &["libzookeeper-java"]),
+    Need::package("the keys of Debian's archive", &["debian-archive-keyring"], || {
+        Path::new(apt::DEBIAN_KEYS).is_file()
+    }),
+    Need::download("ZooKeeper 3.9", zookeeper::is_here, || zookeeper::unpack().map(|()| Vec::new())),
+];
+
+pub(crate) const POSTGRES: &[Need] = &[Need::package("postgres", &["postgresql"], has_postgres)];
+
+pub(crate) const PGBOUNCER: &[Need] = &[Need::program("pgbouncer", &["pgbouncer"])];
+
+pub(crate) const KUBERNETES: &[Need] = &[
+    Need::download("kube-apiserver", || API_SERVER.is_here(), || API_SERVER.get().map(|()| Vec::new())),
+    Need::download("kubectl", || KUBECTL.is_here(), || KUBECTL.get().map(|()| Vec::new())),
+];
+
+pub(crate) const PREVIOUS_KUBERNETES: &[Need] = &[Need::download(
+    "the previous kube-apiserver",
+    || PREVIOUS_API_SERVER.is_here(),
+    || PREVIOUS_API_SERVER.get().map(|()| Vec::new()),
+)];
+
+/// `unshare`, `nsenter` and `setpriv` are on every Debian and Ubuntu.
+pub(crate) const NAMESPACES: &[Need] =
+    &[Need::program("ip", &["iproute2"]), Need::program("iptables", &["iptables"])];
+
+pub(crate) const FAKETIME: &[Need] = &[Need::package("libfaketime", &["libfaketime"], has_faketime)];
+
+pub(crate) const OPENSSL: &[Need] = &[Need::program("openssl", &["openssl"])];
+
+/// It runs in namespaces. The machine's own systemd is not used.
+pub(crate) const SYSTEMD: &[Need] = &[Need::program("systemd-analyze", &["systemd"])];
+
+/// What `elect` runs under, runs, or is compared with.
+pub(crate) const AROUND_ELECT: &[Need] = &[
+    Need::program("cron", &["cron"]),
+    Need::program("python3", &["python3"]),
+    Need::program("tini", &["tini"]),
+    Need::program("setcap", &["libcap2-bin"]),
+];
+
+pub(crate) const CHROMIUM: &[Need] = &[Need::program("chromium", &["chromium"])];
+
+pub(crate) const CURATOR: &[Need] = &[
+    Need::program("javac", &["default-jdk-headless"]),
+    Need::jar("curator-recipes.jar", &["libcurator-recipes-java"]),
+];
+
+pub(crate) const CLIENT_GO: &[Need] = &[Need::download("client-go", kubernetes::has_client_go, || {
+    kubernetes::get_client_go().map(|()| Vec::new())
+})];
+
+/// The benches compare embedded Raft with it.
+pub(crate) const HASHICORP: &[Need] = &[
+    Need::program("go", &["golang-go"]),
+    Need::package("hashicorp/raft", &["golang-github-hashicorp-raft-boltdb-dev"], || {
+        Path::new("/usr/share/gocode/src/github.com/hashicorp/raft-boltdb").is_dir()
+    }),
+];
+
+/// `cargo xtask bench` compares the start of a process with it.
+pub(crate) const GO_ETCD: &[Need] =
+    &[Need::package("etcd's client in Go", &["golang-etcd-server-dev"], || {
+        Path::new("/usr/share/gocode/src/go.etcd.io/etcd").is_dir()
+    })];
 
 /// What `cargo xtask platforms --wine` needs.
 pub(crate) const WINE: &[Need] = &[
@@ -103,75 +171,23 @@ pub(crate) const WINE: &[Need] = &[
     Need::program("pg_virtualenv", &["postgresql"]),
 ];
 
-/// What `cargo xtask faults` needs besides [`with_kubernetes`].
+/// What `cargo xtask faults` needs besides [`everything`].
 pub(crate) const PEERS: &[Need] = &[
-    Need { name: "pip", packages: &["python3-pip"], found: Found::By(peers::has_pip), otherwise: None },
-    Need {
-        name: "other libraries for leader election",
-        packages: &[],
-        found: Found::By(peers::are_here),
-        otherwise: Some(|| peers::unpack().map(|()| Environment::new())),
-    },
+    Need::package("pip", &["python3-pip"], peers::has_pip),
+    Need::download("other libraries for leader election", peers::are_here, || {
+        peers::unpack().map(|()| Vec::new())
+    }),
 ];
 
-/// [`EVERYTHING`], and what the tests on Kubernetes need. Getting that can take minutes, so they run only with `--all`.
-pub(crate) fn with_kubernetes() -> Vec<Need> {
-    let programs = Need {
-        name: "kube-apiserver and kubectl",
-        packages: &[],
-        found: Found::By(kubernetes::has_programs),
-        otherwise: Some(|| kubernetes::get_programs().map(|()| Environment::new())),
-    };
-    let client_go = Need {
-        name: "client-go",
-        packages: &[],
-        found: Found::By(kubernetes::has_client_go),
-        otherwise: Some(|| kubernetes::get_client_go().map(|()| Environment::new())),
-    };
-    [EVERYTHING, &[programs, client_go]].concat()
+/// What faults on any backend need, but for [`KUBERNETES`].
+pub(crate) fn chaos() -> Vec<Need> {
+    [BUILD, OLDEST_ETCD, ZOOKEEPER, POSTGRES, PGBOUNCER, NAMESPACES, FAKETIME].concat()
 }
 
-/// What the test suite needs, but for Kubernetes.
-pub(crate) const EVERYTHING: &[Need] = &[
-    COMPILER,
-    PROTOC,
-    // The distribution's etcd is the oldest that we support. The current release comes from a crate.
-    Need::program("etcd", &["etcd-server"]),
-    Need::program("etcdctl", &["etcd-client"]),
-    Need::program("java", &["default-jre-headless"]),
-    Need::program("javac", &["default-jdk-headless"]),
-    Need::jar("zookeeper.jar", &["libzookeeper-java"]),
-    Need {
-        name: "the keys of Debian's archive",
-        packages: &["debian-archive-keyring"],
-        found: Found::By(|| Path::new(apt::DEBIAN_KEYS).is_file()),
-        otherwise: None,
-    },
-    ZOOKEEPER,
-    Need::jar("curator-recipes.jar", &["libcurator-recipes-java"]),
-    Need::program("setpriv", &["util-linux"]),
-    Need::program("nsenter", &["util-linux"]),
-    Need::program("unshare", &["util-linux"]),
-    Need::program("ip", &["iproute2"]),
-    Need::program("iptables", &["iptables"]),
-    FAKETIME,
-    Need::program("go", &["golang-go"]),
-    HASHICORP,
-    Need::program("openssl", &["openssl"]),
-    Need { name: "postgres", packages: &["postgresql"], found: Found::By(has_postgres), otherwise: None },
-    Need::program("pgbouncer", &["pgbouncer"]),
-    // The examples of `elect` run under these, in namespaces. The machine's own systemd is not used.
-    Need::program("systemd-analyze", &["systemd"]),
-    Need::program("cron", &["cron"]),
-    Need::program("python3", &["python3"]),
-    Need::program("tini", &["tini"]),
-    Need::program("setcap", &["libcap2-bin"]),
-];
-
-/// The compiler, and the entries of [`EVERYTHING`] with these names.
-pub(crate) fn named(names: &[&str]) -> Vec<Need> {
-    let wanted = |need: &&Need| need.name == COMPILER.name || names.contains(&need.name);
-    EVERYTHING.iter().filter(wanted).copied().collect()
+/// What all the tests need, but for [`CHROMIUM`], which is large.
+pub(crate) fn everything() -> Vec<Need> {
+    let others = [ETCDCTL, CURATOR, CLIENT_GO, HASHICORP].concat();
+    [&chaos(), KUBERNETES, PREVIOUS_KUBERNETES, OPENSSL, SYSTEMD, AROUND_ELECT, &others].concat()
 }
 
 /// Debian has a folder for each version.
@@ -192,9 +208,7 @@ mod tests {
 
     #[test]
     fn every_need_can_be_met() {
-        assert!(
-            with_kubernetes().iter().all(|need| !need.packages().is_empty() || need.otherwise().is_some())
-        );
+        assert!(everything().iter().all(|need| !need.packages().is_empty() || need.otherwise().is_some()));
     }
 
     #[test]

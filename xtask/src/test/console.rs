@@ -1,10 +1,11 @@
-//! Runs commands with their output in a log file. The console gets their progress, and the output of those that fail.
+//! Runs commands with their output in a log file. The console gets their progress.
 
 use std::{
     fs::{self, File},
     io::{self, BufRead, BufReader, Read, Write},
+    mem,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Stdio,
     sync::mpsc::{self, RecvTimeoutError, Sender},
     thread,
     time::Duration,
@@ -13,14 +14,24 @@ use std::{
 use anyhow::{Context, Result};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-use super::progress::{self, Progress};
-use crate::{clock::Stopwatch, run, steps::bold};
+use super::tally::{self, Tally};
+use crate::{
+    clock::Stopwatch,
+    run::{self, Run},
+    steps::bold,
+};
 
-/// Without a terminal, a running command is reported this often. After a hang, the last report names the tests.
-const REPORT_EVERY: Duration = Duration::from_secs(120);
+/// Without a terminal, a running command is reported this often.
+const REPORT_EVERY: Duration = Duration::from_secs(60);
 
 /// How often the live line of a silent command is drawn.
-const TICK: Duration = Duration::from_millis(500);
+const TICK: Duration = Duration::from_millis(250);
+
+/// If a tick takes this long, the machine has stood still.
+const STALL: Duration = Duration::from_secs(1);
+
+/// Of a long output, so many lines are shown at each end. A server's log can have thousands.
+const EXCERPT: usize = 20;
 
 /// The console and the log file. Several threads may use it.
 #[derive(Debug)]
@@ -30,14 +41,6 @@ pub(super) struct Console {
     /// One live line for each running command. They are hidden unless the output is a terminal.
     live: MultiProgress,
     verbose: bool,
-}
-
-/// A command that has ended.
-#[derive(Debug)]
-pub(super) struct Ended {
-    /// Its standard output and standard error.
-    pub(super) lines: Vec<String>,
-    pub(super) success: bool,
 }
 
 impl Console {
@@ -66,8 +69,20 @@ impl Console {
         }
     }
 
-    /// Runs the command to its end, and then prints one line about it.
-    pub(super) fn run(&self, name: &str, mut command: Command) -> Result<Ended> {
+    /// Prints the beginning and the end of an output that is in the log.
+    pub(super) fn show(&self, lines: &[&str]) {
+        let (start, rest) = lines.split_at(lines.len().min(EXCERPT));
+        let (middle, end) = rest.split_at(rest.len().saturating_sub(EXCERPT));
+        start.iter().for_each(|line| println!("{line}"));
+        if !middle.is_empty() {
+            println!("[{} more lines in {}]", middle.len(), self.path.display());
+        }
+        end.iter().for_each(|line| println!("{line}"));
+    }
+
+    /// Runs the command to its end, and then prints one line about it. Kills it if it makes no progress for `patience`.
+    pub(super) fn run(&self, name: &str, run: Run, patience: Duration) -> Result<Tally> {
+        let mut command = run.into_quiet_command();
         self.write(&format!("{name}: $ {}", run::line(&command)), false);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let watch = Stopwatch::start();
@@ -79,40 +94,45 @@ impl Console {
 
         let style = ProgressStyle::with_template("{spinner} {elapsed_precise}  {prefix}: {wide_msg}")?;
         let live = self.live.add(ProgressBar::new_spinner().with_style(style).with_prefix(name.to_owned()));
-        let mut progress = Progress::default();
-        let mut lines = Vec::new();
-        let mut reported = watch;
-        loop {
-            match output.recv_timeout(TICK) {
+        let mut tally = Tally::default();
+        let (mut reported, mut advanced, mut ticked) = (watch, watch, watch);
+        let hangs = loop {
+            let received = output.recv_timeout(TICK);
+            tally.stalled |= mem::replace(&mut ticked, Stopwatch::start()).elapsed() >= STALL;
+            match received {
                 Ok(line) => {
-                    if !progress::is_json(&line) {
-                        self.write(&format!("{name}: {line}"), progress::is_failure(&line));
+                    if !tally::is_json(&line) {
+                        self.write(&format!("{name}: {line}"), false);
                     }
-                    progress.add(&line);
-                    live.set_message(progress.to_string());
-                    lines.push(line);
+                    tally.add(&line);
                 }
                 Err(RecvTimeoutError::Timeout) => live.tick(),
-                Err(RecvTimeoutError::Disconnected) => break,
+                Err(RecvTimeoutError::Disconnected) => break false,
+            }
+            if live.message() != tally.to_string() {
+                live.set_message(tally.to_string());
+                advanced = ticked;
+            } else if advanced.elapsed() >= patience {
+                // Its servers end with it.
+                child.kill()?;
+                break true;
             }
             if self.live.is_hidden() && reported.elapsed() >= REPORT_EVERY {
-                reported = Stopwatch::start();
-                self.say(&format!("{:>7.1} s  ...  {name}: {progress}", watch.elapsed().as_secs_f64()));
+                reported = ticked;
+                self.say(&format!("{:>7.1} s  ...     {name}: {tally}", watch.elapsed().as_secs_f64()));
             }
-        }
+        };
         live.finish_and_clear();
         let status = child.wait()?;
-        let took = watch.elapsed();
-        if !status.success() && !self.verbose {
-            self.live.suspend(|| {
-                let shown = lines.iter().filter(|line| !progress::is_routine(line));
-                shown.for_each(|line| println!("{name}: {line}"));
-            });
+        if hangs {
+            tally.fail(format!("killed after {} without progress", humantime::format_duration(patience)));
+        } else if !status.success() {
+            tally.fail(format!("the program ended with {status}"));
         }
-        let verdict = if status.success() { "ok ".to_owned() } else { bold(&format!("FAILED ({status})")) };
-        let line = format!("{:>7.1} s  {verdict}  {name}: {progress}", took.as_secs_f64());
+        let verdict = if tally.is_success() { "ok    ".to_owned() } else { bold("failed") };
+        let line = format!("{:>7.1} s  {verdict}  {name}: {tally}", watch.elapsed().as_secs_f64());
         self.say(line.trim_end_matches(": "));
-        Ok(Ended { lines, success: status.success() })
+        Ok(tally)
     }
 }
 
@@ -132,14 +152,27 @@ mod tests {
     fn the_log_has_both_streams_and_the_result() -> Result<()> {
         let folder = tempfile::tempdir()?;
         let console = Console::open(folder.path().join("new/test.log"), false)?;
-        let mut command = Command::new("sh");
-        command.args(["-c", "echo running 2 tests; echo test a ... ok; echo a panic >&2; exit 3"]);
-        let ended = console.run("core", command)?;
-        assert!(!ended.success && ended.lines.len() == 3, "{ended:?}");
+        let script = "echo running 2 tests; echo test a ... ok; echo a panic >&2; exit 3";
+        let tally = console.run("core", Run::new("sh").args(["-c", script]), Duration::MAX)?;
+        assert_eq!(tally.problems()[0].reason, "the program ended with exit status: 3");
         let log = fs::read_to_string(console.log_file())?;
-        for words in ["core: test a ... ok\n", "core: a panic\n", "exit status: 3", "core: 1 of 2 tests\n"] {
+        for words in ["core: test a ... ok\n", "core: a panic\n", "core: 1 of 2 tests\n"] {
             assert!(log.contains(words), "{words:?} is not in\n{log}");
         }
+        Ok(())
+    }
+
+    #[test]
+    fn a_test_that_hangs_is_ended_and_named() -> Result<()> {
+        let folder = tempfile::tempdir()?;
+        let console = Console::open(folder.path().join("test.log"), false)?;
+        let script =
+            "printf 'test %s has been running for over 60 seconds\n' slow hangs; echo test slow ... ok
+                      while sleep 0.1; do echo a line of its log; done";
+        let tally = console.run("core", Run::new("sh").args(["-c", script]), Duration::from_secs(1))?;
+        anyhow::ensure!(!tally.stalled, "TIMING: the machine stood still");
+        let problem = &tally.problems()[0];
+        assert_eq!((&*problem.tests, &*problem.reason), ("hangs", "killed after 1s without progress"));
         Ok(())
     }
 }

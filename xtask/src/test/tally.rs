@@ -1,119 +1,217 @@
-//! Counting what libtest prints.
+//! What the output of cargo or a test program says: how far it has come, and what has failed.
 
-use std::{collections::BTreeMap, fmt, iter::Sum};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    iter::Sum,
+};
 
 use super::failure::Failure;
 
-/// The results of one test program.
+/// What libtest prints after the name of a slow test.
+const OVERDUE: &str = " has been running for over 60 seconds";
+
+/// What cargo prints before the name of a crate.
+const COMPILING: &str = "   Compiling ";
+
+/// The results of one command. It is displayed as its progress.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
+    crates: usize,
+    announced: usize,
+    finished: usize,
+    /// The tests that libtest has reported as slow, and that have not finished since.
+    overdue: BTreeSet<String>,
     counts: Counts,
     failures: Vec<String>,
     /// The failed test whose output is being read.
     current_test: String,
-    /// What each failed test printed in its last failed try. Output that belongs to no test is under the empty name.
-    outputs: BTreeMap<String, Failure>,
-    /// Tests that failed, and passed when repeated.
-    flaky: Vec<String>,
+    /// What each failed test has printed. Output that belongs to no test is under the empty name.
+    outputs: BTreeMap<String, Vec<String>>,
     /// For each missing server or tool, the number of tests that were skipped.
     missing: BTreeMap<String, u64>,
-    /// The exit status, which also shows a crash.
-    success: bool,
+    /// The test that has also failed when it was repeated.
+    condemned: Option<String>,
+    /// How the command ended, if its failed tests do not explain that.
+    crash: Option<String>,
+    /// Whether the machine stood still while the command ran.
+    pub(super) stalled: bool,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counts {
     pub(super) passed: u64,
-    pub(super) failed: u64,
-    /// Ignored, or skipped for a missing server or tool. libtest counts the latter as passed.
+    failed: u64,
+    /// For a missing server or tool. libtest counts them as passed.
     skipped: u64,
+}
+
+/// A failed test, or a program that has crashed or hung.
+#[derive(Debug)]
+pub(super) struct Problem<'a> {
+    /// Separated by spaces; empty if no test can be blamed.
+    pub(super) tests: String,
+    pub(super) reason: String,
+    pub(super) output: Vec<&'a str>,
+    /// `false` if a busy machine may have caused it.
+    pub(super) is_final: bool,
 }
 
 impl Tally {
     /// Takes note of one line of output.
     pub(super) fn add(&mut self, line: &str) {
-        self.outputs.entry(self.current_test.clone()).or_default().add(line);
-        let line = line.trim();
-        if let Some(counts) = line.strip_prefix("test result: ") {
-            self.counts.add(counts);
-        } else if let Some(test) =
-            line.strip_prefix("test ").and_then(|test| test.strip_suffix(" ... FAILED"))
-        {
-            self.failures.push(test.to_owned());
-        } else if let Some(test) =
-            line.strip_prefix("---- ").and_then(|test| test.strip_suffix(" stdout ----"))
-        {
+        let between = |start: &str, end: &str| line.strip_prefix(start)?.strip_suffix(end);
+        if let Some(test) = between("---- ", " stdout ----") {
             test.clone_into(&mut self.current_test);
+            return;
+        } else if line == "failures:" {
+            self.current_test.clear();
+        } else if line.starts_with(COMPILING) {
+            self.crates += 1;
+        } else if let Some(count) = between("running ", " tests").or(between("running ", " test")) {
+            self.announced += count.parse().unwrap_or(0);
+        } else if let Some(counts) = line.strip_prefix("test result: ") {
+            self.counts.add(counts);
+        } else if let Some(test) = between("test ", OVERDUE) {
+            self.overdue.insert(test.to_owned());
+        } else if let Some((test, result)) = result(line) {
+            self.finished += 1;
+            self.overdue.remove(test);
+            self.failures.extend((result == "FAILED").then(|| test.to_owned()));
         } else if let Some((_, missing)) = line.split_once("skipped: no ") {
             *self.missing.entry(missing.to_owned()).or_default() += 1;
         }
+        self.outputs.entry(self.current_test.clone()).or_default().push(line.to_owned());
     }
 
-    pub(super) fn end(&mut self, success: bool) {
-        self.success = success;
+    /// Takes note that the command has failed, and how.
+    pub(super) fn fail(&mut self, how: String) {
+        let is_explained = self.counts.failed > 0 && self.counts.failed == self.failures.len() as u64;
+        self.crash = (!is_explained).then_some(how);
+    }
+
+    /// Counts a failed test as passed.
+    pub(super) fn excuse(&mut self, test: &str) {
+        self.failures.retain(|failed| failed != test);
+        self.counts.passed += 1;
+        self.counts.failed -= 1;
+    }
+
+    /// Makes a failure final, with the output of its last try.
+    pub(super) fn condemn(&mut self, test: &str, mut last: Self) {
+        let output = last.outputs.remove(test).or_else(|| last.outputs.remove(""));
+        self.outputs.insert(test.to_owned(), output.into_iter().flatten().chain(last.crash).collect());
+        self.condemned = Some(test.to_owned());
     }
 
     pub(super) fn counts(&self) -> Counts {
-        let missing: u64 = self.missing.values().sum();
-        let Counts { passed, failed, skipped } = self.counts;
-        Counts { passed: passed.saturating_sub(missing), failed, skipped: skipped + missing }
+        let skipped: u64 = self.missing.values().sum();
+        Counts { passed: self.counts.passed.saturating_sub(skipped), skipped, ..self.counts }
     }
 
     pub(super) fn missing(&self) -> &BTreeMap<String, u64> {
         &self.missing
     }
 
-    pub(super) fn is_success(&self) -> bool {
-        self.success && self.counts.failed == 0
-    }
-
     pub(super) fn failures(&self) -> &[String] {
         &self.failures
     }
 
-    /// Why a test failed, in one line. Its full output is far up in the log.
-    pub(super) fn reason(&self, test: &str) -> &str {
-        self.outputs.get(test).and_then(Failure::reason).unwrap_or("see above")
+    pub(super) fn is_success(&self) -> bool {
+        self.crash.is_none() && self.failures.is_empty()
     }
 
-    pub(super) fn flaky(&self) -> &[String] {
-        &self.flaky
+    /// Whether it has a failure that must not be repeated.
+    pub(super) fn is_final(&self) -> bool {
+        self.problems().iter().any(|problem| problem.is_final)
     }
 
-    /// Why a failed test must not be repeated; `None` if it may be.
-    pub(super) fn why_final(&self, test: &str) -> Option<String> {
-        if u64::try_from(self.failures.len()) != Ok(self.counts.failed) {
-            Some("its program crashed".to_owned())
-        } else if self.outputs.get("").is_some_and(Failure::is_marked) {
-            Some("its program reported a violation that cannot be attributed to a test".to_owned())
-        } else {
-            self.outputs.get(test).unwrap_or(&Failure::default()).why_final()
+    pub(super) fn problems(&self) -> Vec<Problem<'_>> {
+        let is_marked = !self.failures.is_empty() && self.failure("").is_marked();
+        let marked =
+            is_marked.then(|| "it reported a violation that cannot be attributed to a test".to_owned());
+        if let Some(reason) = self.crash.clone().or(marked) {
+            let tests = Vec::from_iter(self.overdue.iter().chain(&self.failures).cloned()).join(" ");
+            return vec![Problem { tests, reason, output: self.remarks(), is_final: true }];
         }
+        let problem = |test: &String| {
+            let repeated = || format!("also when repeated: {}", self.reason(test));
+            let why_final =
+                (self.condemned.as_ref() == Some(test)).then(repeated).or(self.failure(test).why_final());
+            Problem {
+                tests: test.clone(),
+                is_final: why_final.is_some(),
+                reason: why_final.unwrap_or_else(|| format!("perhaps only late: {}", self.reason(test))),
+                output: self.output(test).collect(),
+            }
+        };
+        self.failures.iter().map(problem).collect()
     }
 
-    /// The failed tests that a busy machine may have failed.
-    pub(super) fn repeatable(&self) -> Vec<&str> {
-        self.failures.iter().map(String::as_str).filter(|test| self.why_final(test).is_none()).collect()
+    /// Why a test failed, in one line.
+    pub(super) fn reason(&self, test: &str) -> String {
+        self.failure(test).reason().unwrap_or("no message").to_owned()
     }
 
-    /// Counts the repeatable tests that passed in `again` as flaky instead of failed.
-    pub(super) fn merge_repetition(&mut self, again: &Self) {
-        let asked = self.repeatable().len() as u64;
-        // A test that failed again is judged by that try alone, also if its program crashed before it printed why.
-        self.outputs.retain(|test, _| !again.failures.contains(test));
-        self.outputs.extend(again.outputs.clone());
-        // A program that crashed has not run the remaining tests.
-        let ended = again.success || again.counts.failed > 0;
-        if ended && again.counts.passed + again.counts.failed >= asked {
-            let stays = |test: &String| self.why_final(test).is_some() || again.failures.contains(test);
-            let (failures, flaky): (Vec<_>, Vec<_>) = self.failures.iter().cloned().partition(stays);
-            self.counts.passed += flaky.len() as u64;
-            self.counts.failed -= flaky.len() as u64;
-            self.success = failures.is_empty();
-            self.failures = failures;
-            self.flaky.extend(flaky);
+    pub(super) fn lines(&self) -> impl Iterator<Item = &str> {
+        self.outputs.values().flatten().map(String::as_str)
+    }
+
+    /// The lines that are of use to the reader of a failure.
+    pub(super) fn remarks(&self) -> Vec<&str> {
+        let is_routine = |line: &str| {
+            let passed =
+                result(line).is_some_and(|(_, result)| result == "ok" || result.starts_with("ignored"));
+            passed
+                || line.is_empty()
+                || is_json(line)
+                || line.starts_with(COMPILING)
+                || line.ends_with(OVERDUE)
+        };
+        self.lines().filter(|line| !is_routine(line)).collect()
+    }
+
+    fn output(&self, test: &str) -> impl Iterator<Item = &str> {
+        self.outputs.get(test).into_iter().flatten().map(String::as_str)
+    }
+
+    fn failure(&self, test: &str) -> Failure {
+        let mut failure = Failure::default();
+        self.output(test).for_each(|line| failure.add(line));
+        failure
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.announced > 0 {
+            write!(f, "{} of {} tests", self.finished, self.announced)?;
+        } else if self.crates > 0 {
+            write!(f, "crates compiled: {}", self.crates)?;
         }
+        if !self.failures.is_empty() {
+            write!(f, ", {} failed", self.failures.len())?;
+        }
+        if !self.overdue.is_empty() {
+            write!(
+                f,
+                "; running for over a minute: {}",
+                Vec::from_iter(self.overdue.iter().cloned()).join(", ")
+            )?;
+        }
+        Ok(())
     }
+}
+
+/// Whether the line is one of cargo's messages for programs.
+pub(super) fn is_json(line: &str) -> bool {
+    line.starts_with(r#"{"reason":"#)
+}
+
+/// The name of a finished test, and its result.
+fn result(line: &str) -> Option<(&str, &str)> {
+    let (test, result) = line.strip_prefix("test ")?.split_once(" ... ")?;
+    Some((test.trim_end_matches(" - should panic"), result))
 }
 
 impl Counts {
@@ -127,7 +225,6 @@ impl Counts {
             match what {
                 "passed" => self.passed += count,
                 "failed" => self.failed += count,
-                "ignored" => self.skipped += count,
                 _ => {}
             }
         }
@@ -151,24 +248,30 @@ impl fmt::Display for Counts {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::test::SAFETY_BROKEN;
 
-    const PASSED: &str = "test result: ok. 1 passed; 0 failed; 0 ignored";
+    pub(in crate::test) const PASSED: &str = "test result: ok. 1 passed; 0 failed; 0 ignored";
 
-    /// The output of a program in which these tests returned these errors, and `passed` others passed.
-    fn output(errors: &[(&str, &str)], passed: usize) -> String {
+    /// The output of a program in which these tests returned these errors.
+    fn output(errors: &[(&str, &str)]) -> String {
         let names = errors.iter().map(|(test, _)| format!("test {test} ... FAILED\n"));
         let texts = errors.iter().map(|(test, error)| format!("---- {test} stdout ----\nError: {error}\n"));
-        let result = format!("test result: FAILED. {passed} passed; {} failed; 0 ignored", errors.len());
+        let result = format!("failures:\ntest result: FAILED. 0 passed; {} failed; 0 ignored", errors.len());
         names.chain(texts).chain([result]).collect()
     }
 
-    fn tally(output: &str, success: bool) -> Tally {
+    pub(in crate::test) fn failed(errors: &[(&str, &str)]) -> Tally {
+        tally(&output(errors), false)
+    }
+
+    pub(in crate::test) fn tally(output: &str, success: bool) -> Tally {
         let mut tally = Tally::default();
         output.lines().for_each(|line| tally.add(line));
-        tally.end(success);
+        if !success {
+            tally.fail("exit status: 101".to_owned());
+        }
         tally
     }
 
@@ -190,7 +293,7 @@ test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fin
         assert_eq!(passed.missing().keys().collect::<Vec<_>>(), ["etcd (apt-get install etcd-server)"]);
         assert_eq!(
             [failed, passed].iter().map(Tally::counts).sum::<Counts>().to_string(),
-            "14 passed, 1 failed, 3 skipped"
+            "14 passed, 1 failed, 1 skipped"
         );
     }
 
@@ -208,7 +311,7 @@ stack backtrace:",
         );
         assert_eq!(
             ["a", "b", "c"].map(|test| failed.reason(test)),
-            ["Error: timed out", "two leaders", "see above"]
+            ["Error: timed out", "two leaders", "no message"]
         );
     }
 
@@ -216,50 +319,21 @@ stack backtrace:",
     fn a_binary_that_died_is_a_failure_and_not_tried_again() {
         assert!(!tally("test result: ok. 1 passed; 0 failed; 0 ignored", false).is_success());
         let died = tally("test a ... FAILED\ntest b ... ok\n", false);
-        assert!(!died.is_success() && died.repeatable().is_empty());
+        assert!(!died.is_success() && died.is_final());
     }
 
     #[test]
-    fn a_second_run_takes_back_only_what_it_has_run() {
-        let failed = &output(&[("x", "timed out")], 2);
-        let none = "test result: ok. 0 passed; 0 failed; 0 ignored";
-        for (again, success, taken_back) in
-            [(PASSED, true, true), (none, true, false), (PASSED, false, false)]
-        {
-            let mut first = tally(failed, false);
-            assert_eq!(first.repeatable(), ["x"]);
-            first.merge_repetition(&tally(again, success));
-            assert_eq!(first.is_success(), taken_back, "{first:?}");
-            assert_eq!(first.flaky().len(), usize::from(taken_back));
-        }
+    fn a_violation_outside_of_any_test_is_final() {
+        let late = output(&[("late", "timed out")]);
+        assert!(!tally(&late, false).is_final());
+        assert!(tally(&format!("{SAFETY_BROKEN}\n{late}"), false).is_final());
     }
 
     #[test]
-    fn each_repetition_takes_back_what_it_can() {
-        let mut late = tally(&output(&[("x", "timed out"), ("y", "timed out")], 0), false);
-        late.merge_repetition(&tally(&output(&[("y", "timed out")], 1), false));
-        assert_eq!((late.flaky(), late.repeatable()), (&["x".into()][..], vec!["y"]));
-        late.merge_repetition(&tally(PASSED, true));
-        assert!(late.is_success() && late.flaky().len() == 2);
-    }
-
-    #[test]
-    fn two_leaders_are_not_taken_back() {
-        for error in ["two leaders", &format!("timed out\n{SAFETY_BROKEN}")] {
-            let mut first = tally(&output(&[("two", error), ("late", "timed out")], 1), false);
-            assert_eq!(first.repeatable(), ["late"]);
-            first.merge_repetition(&tally(PASSED, true));
-            assert!(!first.is_success());
-            assert_eq!((first.flaky(), first.failures()), (&["late".into()][..], &["two".into()][..]));
-            // What a repetition sees is final, too, even if its program crashes before it says what.
-            for again in [&output(&[("late", error)], 0), "test late ... FAILED"] {
-                let mut late = tally(&output(&[("late", "timed out")], 1), false);
-                late.merge_repetition(&tally(again, false));
-                assert!(late.repeatable().is_empty() && !late.is_success());
-            }
-        }
-        // Without libtest's header the violation cannot be attributed to a test.
-        let uncaptured = format!("{SAFETY_BROKEN}\n{}", output(&[("late", "timed out")], 1));
-        assert!(tally(&uncaptured, false).repeatable().is_empty());
+    fn a_failure_is_shown_without_the_other_tests() {
+        let two = failed(&[("a", "timed out"), ("b", "two leaders")]);
+        assert_eq!(two.problems()[1].output, ["Error: two leaders"]);
+        let crashed = tally("   Compiling a v1\n\ntest a ... ok\nstack overflow", false);
+        assert_eq!(crashed.problems()[0].output, ["stack overflow"]);
     }
 }

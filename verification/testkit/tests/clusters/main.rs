@@ -1,4 +1,4 @@
-//! The conformance laws on three servers, on an embedded member of Raft or Paxos, on a Raft group of five, and on Kubernetes.
+//! The conformance laws on three servers, on an embedded member of Raft or Paxos, and on a Raft group of five.
 //! Also both embedded groups behind a firewall and under a CPU limit.
 #![forbid(unsafe_code)]
 #![cfg(all(
@@ -11,7 +11,6 @@
 
 mod embedded_surroundings;
 mod etcd;
-mod kubernetes;
 mod library_comparison;
 mod paxos_members;
 mod raft_five;

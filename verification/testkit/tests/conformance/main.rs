@@ -1,9 +1,11 @@
-//! The laws of `election_core::conformance` on one server each of etcd, ZooKeeper and PostgreSQL, and on one group
-//! each of Raft and Paxos.
+//! The laws of `election_core::conformance` on one server each of etcd, ZooKeeper, PostgreSQL and Kubernetes, and on
+//! one group each of Raft and Paxos.
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
 mod etcd;
+#[cfg(feature = "kubernetes")]
+mod kubernetes;
 mod paxos;
 mod postgres;
 mod raft;

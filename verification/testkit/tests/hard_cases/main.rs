@@ -3,10 +3,8 @@
 //! A client that trusts a single server's response fails here, as the mutants `zk-pings-trusted` and
 //! `etcd-keep-alive-trusted` do. `servers/recorded_histories.rs` checks histories recorded with them.
 //!
-//! `HARD_TRIALS=50 cargo test -p testkit --test hard_cases -- --include-ignored` runs 50 trials of each; the default is
-//! one. `cargo xtask test --all` runs the tests that are not ignored, and the `chaos` test covers each ignored fault on
-//! at least one service. A trial whose fault did not take effect is repeated; a test fails if more trials miss than
-//! were requested.
+//! `HARD_TRIALS=50 cargo xtask test hard-cases` runs 50 trials of each; the default is one. A trial whose fault did not
+//! take effect is repeated; a test fails if more trials miss than were requested.
 #![forbid(unsafe_code)]
 #![cfg(all(
     feature = "etcd",
@@ -62,37 +60,32 @@ fn in_turn(settings: Settings) -> Settings {
 }
 
 macro_rules! cases {
-    ($($(#[doc = $about:expr])* $name:ident: $faults:expr, $leaders:ident $(, $long:meta)?;)*) => {$(
+    ($($(#[doc = $about:expr])* $name:ident: $faults:expr, $leaders:ident;)*) => {$(
         $(#[doc = $about])*
         mod $name {
             use super::*;
 
             #[tokio::test(flavor = "multi_thread")]
-            $(#[$long])?
             async fn etcd() -> Result<()> {
                 hard(Backend::Etcd, &$faults, $leaders).await
             }
 
             #[tokio::test(flavor = "multi_thread")]
-            $(#[$long])?
             async fn zookeeper() -> Result<()> {
                 hard(Backend::Zk, &$faults, $leaders).await
             }
 
             #[tokio::test(flavor = "multi_thread")]
-            $(#[$long])?
             async fn raft() -> Result<()> {
                 hard(Backend::Raft, &$faults, $leaders).await
             }
 
             #[tokio::test(flavor = "multi_thread")]
-            $(#[$long])?
             async fn postgres() -> Result<()> {
                 hard(Backend::Postgres, &$faults.map(on_postgres), $leaders).await
             }
 
             #[tokio::test(flavor = "multi_thread")]
-            $(#[$long])?
             async fn kubernetes() -> Result<()> {
                 hard(Backend::Kubernetes, &$faults, $leaders).await
             }
@@ -103,21 +96,21 @@ macro_rules! cases {
 cases! {
     /// The leader's link to its server is up, and that server is cut off from the others: it answers keep-alives and
     /// pings as if nothing had happened.
-    server_cut_off: ["cut-leaders-server"], steadfast, ignore = "the chaos test runs one trial";
+    server_cut_off: ["cut-leaders-server"], steadfast;
     /// The server that leads the others is paused, deposed meanwhile, and goes on as if it still led.
-    leading_server_paused: ["pause-server-leader"], steadfast, ignore = "the chaos test runs one trial";
+    leading_server_paused: ["pause-server-leader"], steadfast;
     /// SIGSTOP of the worker that leads, for longer than its session lasts.
-    leader_paused: ["pause-leader"], steadfast, ignore = "the chaos test runs one trial";
+    leader_paused: ["pause-leader"], steadfast;
     /// The leader's machine is suspended: its deadline approaches, but its timers stand still.
-    leader_suspended: ["suspend"], in_turn, ignore = "the chaos test runs one trial";
+    leader_suspended: ["suspend"], in_turn;
     /// The leader's clocks run too fast, or as slowly as its drift bound allows.
-    clock_rates: ["clock-fast", "clock-slow"], in_turn, ignore = "the chaos test runs one trial";
+    clock_rates: ["clock-fast", "clock-slow"], in_turn;
     /// The leader's wall clock is stepped an hour forward and back.
-    wall_clock_steps: ["clock-step"], in_turn, ignore = "the chaos test runs one trial";
+    wall_clock_steps: ["clock-step"], in_turn;
     /// Two servers do not see each other, and both see the third.
-    bridge: ["bridge"], steadfast, ignore = "the chaos test runs one trial";
+    bridge: ["bridge"], steadfast;
     /// A waiting candidate's session is ended: it must not lead when its turn comes.
-    waiter_whose_session_ended: ["end-waiter"], in_turn, ignore = "the chaos test runs one trial";
+    waiter_whose_session_ended: ["end-waiter"], in_turn;
     /// An administrator deletes the leader's record.
-    record_deleted: ["delete-leader"], steadfast, ignore = "the chaos test runs one trial";
+    record_deleted: ["delete-leader"], steadfast;
 }

@@ -1,0 +1,478 @@
+//! Which tests are in the gate, and which in each long run.
+//!
+//! The gate asks whether a change is wrong, and has a budget: pay for what you add to it by moving something out. A long
+//! run has whole programs, so a new test is in one without a change here.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{binaries::Target, machine::needs::*, metadata, mutants};
+
+/// Tests that are run by one name.
+#[derive(Debug)]
+pub(super) struct Suite {
+    pub(super) name: &'static str,
+    about: &'static str,
+    /// Patterns for `PACKAGE TARGET`, and for its tests. Programs start in this order, and the first row that matches
+    /// counts. `*` stands for any text, and a pattern that begins with `!` leaves tests out.
+    programs: &'static [(&'static str, &'static [&'static str])],
+    /// Besides [`SERVERS`].
+    needs: &'static [&'static [Need]],
+    /// Variables for the test programs, unless the user has set them.
+    pub(super) environment: &'static [(&'static str, &'static str)],
+    pub(super) options: &'static [&'static str],
+    /// How many programs run at the same time.
+    pub(super) at_a_time: usize,
+    /// Whether the servers keep their data in memory.
+    pub(super) in_memory: bool,
+    /// A program in which no test ends for this long hangs.
+    pub(super) patience: Duration,
+}
+
+const ALL: &[&str] = &["*"];
+
+/// The same few cases in each run.
+pub(crate) const FIXED_SEEDS: &[(&str, &str)] = &[
+    ("PROPTEST_RNG_SEED", "1"),
+    ("PROPTEST_CASES", "64"),
+    ("SHARD_SEEDS", "26"),
+    ("YIELDING_SEEDS", "100"),
+    ("SIM_SEEDS", "2"),
+];
+
+/// The longest programs are first. What `!` leaves out bounds speed or cost, or needs another tool.
+const GATE: Suite = Suite {
+    name: "gate",
+    about: "what every change must pass; the default",
+    programs: &[
+        ("testkit conformance", &["*", "!*::a_handover_is_far_faster_*"]),
+        (
+            "election-postgres postgres",
+            &[
+                "checkpoints::*",
+                "failover::*",
+                "fence::*",
+                "queues::*",
+                "races::*",
+                "schema::*",
+                "server_faults::leader_and_queue_survive_a_crash_*",
+                "setup::a_url_with_unrelated_servers_is_refused",
+                "!failover::with_a_synchronous_standby_*",
+                "!races::twenty_dead_*",
+                "!queues::behind_a_pooler_*",
+                "!queues::a_leader_receives_a_request_*",
+            ],
+        ),
+        (
+            "election-kubernetes kubernetes",
+            &[
+                "checkpoint::*",
+                "queue::*",
+                "races::*",
+                "server_faults::an_overloaded_server_is_left_alone_*",
+                "!checkpoint::a_save_is_one_write*",
+                "!checkpoint::saves_in_a_tight_loop_*",
+                "!races::slow_joins_*",
+            ],
+        ),
+        (
+            "elect elect",
+            &[
+                "checkpoint::*",
+                "command_line::*",
+                "cron::*",
+                "observe::*",
+                "revoke::*",
+                "run::*",
+                "serve::*",
+                "shards::*",
+                "yielding::*",
+                "!*::etcd",
+                "!*::kubernetes",
+                "!*::paxos",
+                "!*::postgres",
+                "!*::zk",
+                "!run::a_command_that_runs_out_of_memory_*",
+            ],
+        ),
+        (
+            "election-raft raft",
+            &[
+                "checkpoints::*",
+                "clients::*",
+                "member_identity::a_lost_disk_comes_back_*",
+                "membership::a_member_is_added_replaced_and_removed_*",
+                "recovery::a_raft_leader_without_a_quorum_renews_nobody",
+                "!clients::a_campaign_is_one_entry_*",
+                "!clients::a_handover_past_a_hanging_*",
+            ],
+        ),
+        (
+            "election-zk zk",
+            &["cancel::*", "checkpoint::*", "fence::*", "lost_records::*", "queue::*", "renewal::*"],
+        ),
+        (
+            "election-etcd etcd",
+            &[
+                "cancel::*",
+                "checkpoint::*",
+                "lost_records::*",
+                "observers::*",
+                "queue::*",
+                "renewal::*",
+                "!*_is_one_*",
+                "!observers::a_hundred_*",
+                "!observers::a_renewal_that_rewrites_*",
+                "!observers::the_backlog_*",
+                "!queue::a_candidate_that_just_joined_*",
+            ],
+        ),
+        ("election-paxos paxos", &["config::*", "group::*"]),
+        ("election-core conformance_memory", &["*", "!*::a_handover_is_far_faster_*"]),
+        ("examples billing", &["*", "!on_*"]),
+        ("election *", ALL),
+        ("election-core *", ALL),
+        ("bench lib", &[]),
+        ("models lib", &[]),
+        ("* lib", ALL),
+        ("sim runner", &["seeds_*"]),
+        ("xtask *", ALL),
+    ],
+    environment: FIXED_SEEDS,
+    // Most tests wait for a session to expire. With three programs they would miss their deadlines on two cores.
+    at_a_time: 2,
+    patience: Duration::from_secs(5 * 60),
+    ..LONG
+};
+
+const LONG: Suite = Suite {
+    name: "",
+    about: "",
+    programs: &[],
+    needs: &[],
+    environment: &[],
+    options: &[],
+    at_a_time: 1,
+    in_memory: true,
+    patience: Duration::from_secs(15 * 60),
+};
+
+const SUITES: &[Suite] = &[
+    GATE,
+    Suite {
+        name: "seeds",
+        about: "all unit tests, with many cases and fresh seeds",
+        programs: &[
+            ("bench lib", &[]),
+            ("models lib", &[]),
+            ("* lib", ALL),
+            ("election-core *", ALL),
+            ("sim *", ALL),
+        ],
+        ..LONG
+    },
+    Suite {
+        name: "models",
+        about: "every reachable state of the models",
+        programs: &[("models *", ALL)],
+        ..LONG
+    },
+    Suite {
+        name: "etcd",
+        about: "all of that backend's own tests",
+        programs: &[("election-etcd *", ALL)],
+        needs: &[OLDEST_ETCD, ETCDCTL],
+        ..LONG
+    },
+    Suite { name: "zk", about: "the same for ZooKeeper", programs: &[("election-zk *", ALL)], ..LONG },
+    Suite {
+        name: "postgres",
+        about: "the same for PostgreSQL",
+        programs: &[("election-postgres *", ALL)],
+        needs: &[PGBOUNCER, FAKETIME],
+        ..LONG
+    },
+    Suite {
+        name: "kubernetes",
+        about: "the same for Kubernetes",
+        programs: &[("election-kubernetes *", ALL)],
+        needs: &[PREVIOUS_KUBERNETES, NAMESPACES],
+        ..LONG
+    },
+    Suite {
+        name: "raft",
+        about: "the same for Raft, on the disk",
+        programs: &[("election-raft *", ALL)],
+        needs: &[NAMESPACES, FAKETIME, OPENSSL, SYSTEMD],
+        in_memory: false,
+        ..LONG
+    },
+    Suite {
+        name: "raft-idle",
+        about: "an idle Raft group on busy cores, for ten minutes",
+        programs: &[("election-raft failover", &["idle_on_busy_cores"])],
+        environment: &[("IDLE_SECONDS", "600")],
+        options: &["--include-ignored"],
+        in_memory: false,
+        ..LONG
+    },
+    Suite {
+        name: "paxos",
+        about: "all of Paxos's own tests",
+        programs: &[("election-paxos *", ALL)],
+        ..LONG
+    },
+    Suite {
+        name: "elect",
+        about: "`elect` on every backend, under systemd and cron, and beside psql",
+        programs: &[("elect *", ALL)],
+        needs: &[ZOOKEEPER, FAKETIME, OPENSSL, SYSTEMD, AROUND_ELECT],
+        // /dev/shm ignores the capabilities of files.
+        in_memory: false,
+        ..LONG
+    },
+    Suite {
+        name: "page",
+        about: "the page of `elect serve`, in Chromium",
+        programs: &[("elect elect", &["page::*"])],
+        needs: &[CHROMIUM],
+        options: &["--include-ignored"],
+        ..LONG
+    },
+    Suite {
+        name: "examples",
+        about: "the demo on every backend, the other examples and the guide",
+        programs: &[("examples *", ALL)],
+        needs: &[ZOOKEEPER, POSTGRES, KUBERNETES, NAMESPACES],
+        ..LONG
+    },
+    Suite {
+        name: "laws",
+        about: "all conformance laws, on single servers and on clusters",
+        programs: &[("testkit conformance", ALL), ("testkit clusters", ALL)],
+        needs: &[NAMESPACES, CURATOR],
+        ..LONG
+    },
+    Suite {
+        name: "chaos",
+        about: "every kind of fault on real clusters, and the tools that inject them",
+        programs: &[("testkit chaos", ALL), ("testkit servers", ALL)],
+        needs: &[NAMESPACES, FAKETIME],
+        ..LONG
+    },
+    Suite {
+        name: "hard-cases",
+        about: "the faults that other libraries fail most often, each on every service",
+        programs: &[("testkit hard_cases", ALL)],
+        needs: &[NAMESPACES, FAKETIME],
+        ..LONG
+    },
+    Suite {
+        name: "interop",
+        about: "one election with etcdctl, Curator and client-go",
+        programs: &[("testkit interop", ALL)],
+        needs: &[ETCDCTL, CURATOR, CLIENT_GO],
+        ..LONG
+    },
+    Suite {
+        name: "benches",
+        about: "each bench once, and the bounds on memory and threads",
+        programs: &[("bench upgrades", &[]), ("bench *", ALL)],
+        needs: &[NAMESPACES, CURATOR, CLIENT_GO, HASHICORP],
+        ..LONG
+    },
+    Suite {
+        name: "upgrades",
+        about: "one election with the build of `--from REVISION`",
+        programs: &[("bench upgrades", ALL)],
+        ..LONG
+    },
+];
+
+/// Long runs that are commands of their own.
+const COMMANDS: &[(&str, &str)] = &[
+    ("mutants", "that a test catches each planted defect; `mutants raft-` runs a part"),
+    ("sim", "many seeds of a simulated Raft group, or with `--backend paxos`"),
+    ("check --all", "clippy with each feature alone, rustdoc, and that the mutants compile"),
+    ("platforms", "type-checks for macOS and Windows; with `--wine`, the tests for Windows"),
+];
+
+/// What programs need in any suite. The first row that matches counts.
+const SERVERS: &[(&str, &[&[Need]])] = &[
+    ("election-zk *", &[ZOOKEEPER]),
+    ("* lib", &[]),
+    ("election-postgres *", &[POSTGRES]),
+    ("election-kubernetes *", &[KUBERNETES]),
+    ("elect *", &[POSTGRES, KUBERNETES, NAMESPACES]),
+    ("testkit *", &[OLDEST_ETCD, ZOOKEEPER, POSTGRES, KUBERNETES]),
+    ("bench *", &[ZOOKEEPER, POSTGRES, KUBERNETES]),
+];
+
+pub(crate) fn names() -> Vec<&'static str> {
+    SUITES.iter().map(|suite| suite.name).collect()
+}
+
+pub(super) fn named(name: &str) -> Result<&'static Suite> {
+    SUITES.iter().find(|suite| suite.name == name).with_context(|| format!("there is no suite {name}"))
+}
+
+/// A line for the gate and for each long run.
+pub(super) fn list() -> String {
+    let line = |command: &str, about: &str| format!("cargo xtask {command:<16} {about}\n");
+    let suites = SUITES.iter().map(|suite| line(&format!("test {}", suite.name), suite.about));
+    suites.chain(COMMANDS.iter().map(|(command, about)| line(command, about))).collect()
+}
+
+/// Checks that some suite runs the whole of each program, and that the gate has a test for each mutant.
+pub(crate) fn check() -> Result<()> {
+    let problems = problems(&metadata::targets()?, mutants::tests()?);
+    ensure!(problems.is_empty(), "{}\nsee {}", problems.join("\n"), file!());
+    Ok(())
+}
+
+fn problems(
+    targets: &[Target],
+    mutants: impl IntoIterator<Item = (String, Vec<(Target, String)>)>,
+) -> Vec<String> {
+    let mut problems = Vec::new();
+    for (row, _) in SUITES.iter().flat_map(|suite| suite.programs) {
+        if !targets.iter().any(|target| matches(row, &target.to_string())) {
+            problems.push(format!("there is no test program {row}"));
+        }
+    }
+    for target in targets {
+        if !SUITES.iter().any(|suite| suite.patterns(target) == ALL) {
+            problems.push(format!("no suite runs all of {target}"));
+        }
+    }
+    for (mutant, tests) in mutants {
+        if !tests.iter().any(|(target, test)| targets.contains(target) && GATE.has(target, test)) {
+            problems.push(format!("the gate has no test that the mutant {mutant} names"));
+        }
+    }
+    problems
+}
+
+impl Suite {
+    pub(super) fn is_gate(&self) -> bool {
+        self.name == GATE.name
+    }
+
+    /// Its programs in these packages, or in all if none is named, in the order in which they start.
+    pub(super) fn select(&self, targets: &[Target], packages: &[String]) -> Result<Vec<Target>> {
+        for package in packages {
+            let has = |suite: &&Suite| {
+                targets.iter().any(|it| it.package == *package && !suite.patterns(it).is_empty())
+            };
+            let suites: Vec<&str> = SUITES.iter().filter(has).map(|suite| suite.name).collect();
+            ensure!(!suites.is_empty(), "there is no package {package}");
+            ensure!(has(&self), "the tests of {package} are in: cargo xtask test {}", suites.join(", or "));
+        }
+        let mut selected = targets.to_vec();
+        selected.retain(|it| {
+            !self.patterns(it).is_empty() && (packages.is_empty() || packages.contains(&it.package))
+        });
+        selected.sort_by_key(|target| self.row(target));
+        Ok(selected)
+    }
+
+    pub(super) fn has(&self, target: &Target, test: &str) -> bool {
+        let patterns = self.patterns(target);
+        let mut left_out = patterns.iter().filter_map(|pattern| pattern.strip_prefix('!'));
+        patterns.iter().any(|pattern| matches(pattern, test))
+            && !left_out.any(|pattern| matches(pattern, test))
+    }
+
+    /// Fails if a pattern matches none of the program's tests, so that no test leaves the gate by being renamed.
+    pub(super) fn check_patterns(&self, target: &Target, tests: &[String]) -> Result<()> {
+        for pattern in self.patterns(target).iter().filter(|pattern| **pattern != "*") {
+            let is_used = tests.iter().any(|test| matches(pattern.trim_start_matches('!'), test));
+            ensure!(is_used, "{target} has no test {pattern}: update {}", file!());
+        }
+        Ok(())
+    }
+
+    /// What it needs to build and run these of its programs.
+    pub(super) fn needs(&self, targets: &[Target]) -> Vec<Need> {
+        let rows =
+            targets.iter().filter_map(|it| SERVERS.iter().find(|(row, _)| matches(row, &it.to_string())));
+        let groups = rows.flat_map(|(_, groups)| *groups).chain(self.needs);
+        BUILD.iter().chain(groups.copied().flatten()).copied().collect()
+    }
+
+    fn row(&self, target: &Target) -> Option<usize> {
+        self.programs.iter().position(|(row, _)| matches(row, &target.to_string()))
+    }
+
+    fn patterns(&self, target: &Target) -> &'static [&'static str] {
+        self.row(target).map_or(&[], |row| self.programs[row].1)
+    }
+}
+
+fn matches(pattern: &str, name: &str) -> bool {
+    wildmatch::WildMatch::new(pattern).matches(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::Run;
+
+    #[test]
+    fn a_program_without_a_suite_and_a_mutant_outside_of_the_gate_are_found() -> Result<()> {
+        let mut targets = metadata::targets()?;
+        targets.retain(|target| target.name != "interop");
+        targets.push(Target::new("testkit", "new"));
+        let mutant = |name: &str, test: &str| {
+            (name.to_owned(), vec![(Target::new("elect", "elect"), test.to_owned())])
+        };
+        let mutants = [mutant("a", "run::x::raft"), mutant("b", "run::x::etcd"), mutant("c", "psql::x")];
+        let expected = [
+            "there is no test program testkit interop",
+            "no suite runs all of testkit new",
+            "the gate has no test that the mutant b names",
+            "the gate has no test that the mutant c names",
+        ];
+        assert_eq!(problems(&targets, mutants), expected);
+        Ok(())
+    }
+
+    #[test]
+    fn a_renamed_module_is_noticed() {
+        let check = |tests: [&str; 2]| {
+            GATE.check_patterns(&Target::new("election-paxos", "paxos"), &tests.map(String::from))
+        };
+        assert!(check(["config::a", "group::a"]).is_ok() && check(["config::a", "groups::a"]).is_err());
+    }
+
+    #[test]
+    fn every_listed_variable_exists() {
+        for (name, _) in FIXED_SEEDS.iter().filter(|(name, _)| name.ends_with("_SEEDS")) {
+            let grep = ["-rqF", &format!("var(\"{name}\")"), "../election-core/src", "../verification/sim"];
+            assert!(Run::new("grep").args(grep).try_quietly(), "no test reads {name}");
+        }
+    }
+
+    #[test]
+    fn the_gate_installs_only_what_it_runs() -> Result<()> {
+        let targets = metadata::targets()?;
+        let needs = |packages: &[String]| -> Result<Vec<&str>> {
+            Ok(GATE.needs(&GATE.select(&targets, packages)?).iter().map(Need::name).collect())
+        };
+        assert_eq!(needs(&["election-postgres".into()])?, ["cc", "protoc", "postgres"]);
+        assert!(
+            !needs(&[])?.iter().any(|need| ["go", "client-go", "javac", "systemd-analyze"].contains(need))
+        );
+        Ok(())
+    }
+
+    #[test]
+    fn a_package_of_another_suite_is_pointed_to() -> Result<()> {
+        let targets = metadata::targets()?;
+        let error = |package: &str| GATE.select(&targets, &[package.to_owned()]).unwrap_err().to_string();
+        assert_eq!(error("models"), "the tests of models are in: cargo xtask test models");
+        assert_eq!(error("modles"), "there is no package modles");
+        Ok(())
+    }
+}
