@@ -105,7 +105,7 @@ pub(crate) async fn confirm_leader(session: &Session, election: &ElectionName) -
     let (_guard, mut polls) = watch(session, election.as_str(), Subject::Leader);
     let mut counters = HashMap::new();
     loop {
-        let arguments = format!("'{{\"{election}\"}}', '{{NULL}}', 0, '{{}}'");
+        let arguments = format!("'{{\"{election}\"}}', '{{NULL}}', 0");
         let first = Row::only(session.call_limited(Operation::Observe, "poll", &arguments).await?)?;
         let Some(owner) = first.optional::<i64>(5)? else { return Ok(false) };
         let has_ended = first.flag(8)?;

@@ -442,13 +442,9 @@ END $$;
 -- with the n-th token is present, and its predecessor; if that token is NULL, the first row of the queue. Rows
 -- with n = 0 are the sessions that follow the caller's in id order, so that every session is watched by some other.
 -- ttl_ms is what is left of a session's TTL, as far as is known.
--- Further rows with n = 0 name an election: all rows of the _queues, in order; and the latest request
--- to each of the session's candidates, with its number as the version.
-CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int,
-                              _queues text[])
+CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int)
 RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
-               session bigint, renewals bigint, ttl_ms bigint, ended boolean, election text, request text)
-LANGUAGE plpgsql AS $$
+               session bigint, renewals bigint, ttl_ms bigint, ended boolean) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     RETURN QUERY
@@ -458,7 +454,7 @@ BEGIN
                AND (SELECT count(*) = 1 FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended),
            (SELECT @schema@.epoch_is_open(_epoch)),
            a.token, a.version, s.id, s.renewals, CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END,
-           a.ended OR s.ended OR s.epoch < _epoch, NULL::text, NULL::text
+           a.ended OR s.ended OR s.epoch < _epoch
     FROM unnest(_elections, _tokens) WITH ORDINALITY w (election, token, n)
     LEFT JOIN LATERAL (
         (SELECT c.token, c.version, c.session, c.ended FROM @schema@.candidates c
@@ -469,11 +465,22 @@ BEGIN
     LEFT JOIN LATERAL (SELECT * FROM @schema@.sessions s WHERE s.id = a.session LIMIT 1) s ON true
     UNION ALL
     (SELECT 0, false, false, NULL, NULL, s.id, s.renewals,
-            CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END, s.ended OR s.epoch < _epoch, NULL, NULL
+            CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END, s.ended OR s.epoch < _epoch
      FROM ((SELECT * FROM @schema@.sessions s WHERE s.id > _session ORDER BY s.id LIMIT _neighbours)
            UNION ALL
            (SELECT * FROM @schema@.sessions s WHERE s.id < _session ORDER BY s.id LIMIT _neighbours)) s
      ORDER BY s.id < _session, s.id LIMIT _neighbours);
+END $$;
+
+-- The same, and more rows with n = 0, which name an election: all rows of the _queues, in order; and the latest request
+-- to each of the session's candidates, with its number as the version.
+CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int,
+                              _queues text[])
+RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
+               session bigint, renewals bigint, ttl_ms bigint, ended boolean, election text, request text)
+LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN QUERY SELECT p.*, NULL::text, NULL::text FROM @schema@.poll(_session, _epoch, _elections, _tokens, _neighbours) p;
     IF _queues <> '{}' THEN
         RETURN QUERY
         SELECT 0::bigint, false, (SELECT @schema@.epoch_is_open(_epoch)), c.token, c.version, s.id, s.renewals,
