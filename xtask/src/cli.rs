@@ -141,6 +141,9 @@ pub(crate) struct MutantsArguments {
     /// Only the mutants whose names begin with one of these; all, if none is named
     #[arg(value_name = "MUTANT")]
     pub(crate) names: Vec<String>,
+    /// Also have the simulation search for those that name it, which can take many minutes for each
+    #[arg(long)]
+    pub(crate) simulation: bool,
     /// List the mutants and exit
     #[arg(long)]
     pub(crate) list: bool,

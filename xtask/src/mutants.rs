@@ -61,7 +61,10 @@ enum Outcome {
 
 /// Runs the mutants that `arguments` names, or all of them.
 pub(crate) fn all(steps: &mut Steps, arguments: &MutantsArguments) -> Result<()> {
-    let mutants = select(&arguments.names)?;
+    let mut mutants = select(&arguments.names)?;
+    for mutant in &mut mutants {
+        mutant.detectors.retain(|it| arguments.simulation || matches!(it, Detector::Test { .. }));
+    }
     if arguments.list {
         mutants.iter().for_each(|mutant| println!("{:<36} {}", mutant.name, mutant.description));
         return Ok(());
@@ -145,7 +148,7 @@ fn parse(name: &str, patch: &str) -> Result<Mutant> {
             detectors.push(Detector::Simulation(violation.to_owned()));
         }
     }
-    ensure!(!detectors.is_empty(), "it has no line `Test: …` or `Simulation: …`");
+    ensure!(detectors.iter().any(|it| matches!(it, Detector::Test { .. })), "it has no line `Test: …`");
     let description = header.lines().next().unwrap_or_default().to_owned();
     Ok(Mutant { name: name.to_owned(), description, detectors })
 }
