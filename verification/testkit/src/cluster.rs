@@ -91,6 +91,8 @@ pub struct Settings {
     /// Whether leaders keep leading until they lose the leadership. Otherwise they resign every few seconds, often
     /// before a fault hits them.
     pub steadfast: bool,
+    /// Whether a leader saves its checkpoint only once, and then sends nothing but renewals.
+    pub quiet: bool,
     /// Whether leaders also run two scheduled jobs.
     pub jobs: bool,
     /// The number of shards in a group that the candidates form, if any.
@@ -121,6 +123,7 @@ impl Settings {
             observers,
             members,
             steadfast,
+            quiet: false,
             jobs: false,
             shards: None,
             family,

@@ -251,6 +251,9 @@ impl Worker {
             // A cancelled `lead` may have won by then.
             ["resign", "drop", "cancel"].into_iter().for_each(option);
         }
+        if self.settings.quiet {
+            args.push("--save-every=1day".to_owned());
+        }
         Ok(Launch {
             name: self.id.clone(),
             program: self.settings.programs.worker.clone(),

@@ -54,6 +54,11 @@ fn steadfast(settings: Settings) -> Settings {
     Settings { steadfast: true, ..settings }
 }
 
+/// Leaders only renew. A save that fails would move them to another server, and so hide a renewal that proves nothing.
+fn quiet(settings: Settings) -> Settings {
+    Settings { quiet: true, ..steadfast(settings) }
+}
+
 /// Leaders resign every few seconds, for faults that hit a waiting candidate and need it to become leader.
 fn in_turn(settings: Settings) -> Settings {
     settings
@@ -96,7 +101,7 @@ macro_rules! cases {
 cases! {
     /// The leader's link to its server is up, and that server is cut off from the others: it answers keep-alives and
     /// pings as if nothing had happened.
-    server_cut_off: ["cut-leaders-server"], steadfast;
+    server_cut_off: ["cut-leaders-server"], quiet;
     /// The server that leads the others is paused, deposed meanwhile, and goes on as if it still led.
     leading_server_paused: ["pause-server-leader"], steadfast;
     /// SIGSTOP of the worker that leads, for longer than its session lasts.
