@@ -55,7 +55,7 @@ enum Detector {
 enum Outcome {
     Passed,
     Failed,
-    /// The test hung, did not exercise its fault, or failed only because something was late.
+    /// The test hung, did not exercise its fault, or is a hard case that broke no safety law.
     Inconclusive,
 }
 
@@ -233,10 +233,10 @@ impl Detector {
             Self::Test { target, test } => {
                 let binary = binaries::find(binaries, target)?;
                 // The test must pass without the mutant, and fail twice with it: a single failure could have another
-                // cause.
-                Ok(run_test(binary, test, None)? == Outcome::Passed
-                    && run_test(binary, test, Some(mutant))? == Outcome::Failed
-                    && run_test(binary, test, Some(mutant))? == Outcome::Failed)
+                // cause. The second time is with the timeouts with which the gate would repeat it.
+                Ok(run_test(binary, test, None, "1")? == Outcome::Passed
+                    && run_test(binary, test, Some(mutant), "1")? == Outcome::Failed
+                    && run_test(binary, test, Some(mutant), test::SLOW)? == Outcome::Failed)
             }
         }
     }
@@ -251,12 +251,12 @@ impl fmt::Display for Detector {
     }
 }
 
-fn run_test(binary: &Binary, test: &str, mutant: Option<&str>) -> Result<Outcome> {
+fn run_test(binary: &Binary, test: &str, mutant: Option<&str>, slow: &str) -> Result<Outcome> {
     let mut command = Command::new("timeout");
     command.args(["--kill-after=5", TIMEOUT]).arg(&binary.program).args(["--exact", test]);
     command.current_dir(&binary.folder).stdin(Stdio::null()).env(ACTIVE, mutant.unwrap_or_default());
     // What the gate runs must catch the mutant with the gate's seeds.
-    command.envs(test::FIXED_SEEDS.iter().copied());
+    command.envs(test::FIXED_SEEDS.iter().copied()).env("TESTKIT_SLOW", slow);
     command.env("CI", "true").env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "yes");
     if mutant.is_some() {
         // Not every trial of a fault shows the defect.

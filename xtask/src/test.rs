@@ -29,6 +29,8 @@ use tally::{Counts, Tally};
 const REPEATS: usize = 2;
 /// The same with those tries.
 const MAX_REPEATS: usize = 6;
+/// The factor of all timeouts in a repeated test.
+pub(crate) const SLOW: &str = "2";
 
 /// So many failed tests are shown with their output, and so many are named in a list.
 const SHOWN: usize = 3;
@@ -158,7 +160,7 @@ impl Runner<'_> {
         let tally = self.console.run("examples in the docs", cargo, self.suite.patience)?;
         if !tally.is_success() {
             self.console.show(&tally.remarks());
-            bail!("to run them again: cargo xtask test --doc");
+            bail!("not all passed. To run them again:\n  cargo xtask test --doc");
         }
         Ok(tally.counts())
     }
@@ -208,7 +210,7 @@ impl Runner<'_> {
                 let name = format!("{} {test}", binary.target);
                 self.console.say(&format!("{} {name}: {}", bold("repeating"), tally.reason(&test)));
                 repeat(tally, &test, || {
-                    let run = by_default(self.command(binary), "TESTKIT_SLOW", "2").args(["--exact", &test]);
+                    let run = by_default(self.command(binary), "TESTKIT_SLOW", SLOW).args(["--exact", &test]);
                     let ignored = self.arguments.filter.iter().filter(|it| it.ends_with("-ignored"));
                     self.console.run("by itself", run.args(ignored), self.suite.patience)
                 })?;
@@ -249,7 +251,10 @@ impl Runner<'_> {
         if let Some((Target { package, .. }, problem)) = failed.first() {
             let from = self.arguments.from.as_ref().map(|it| format!(" --from {it}")).unwrap_or_default();
             let suite = self.suite.name;
-            bail!("to run the first again: cargo xtask test {suite}{from} -p {package} -- {}", problem.tests);
+            bail!(
+                "not all passed. To run the first of those again:\n  cargo xtask test {suite}{from} -p {package} -- {}",
+                problem.tests
+            );
         }
         ensure!(missing.is_empty() || !machine::is_ci(), "in CI no test may be skipped");
         Ok(())

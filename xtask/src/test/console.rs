@@ -126,7 +126,7 @@ impl Console {
         let status = child.wait()?;
         if hangs {
             tally.fail(format!("killed after {} without progress", humantime::format_duration(patience)));
-        } else if !status.success() {
+        } else if !status.success() || tally.is_running {
             tally.fail(format!("the program ended with {status}"));
         }
         let verdict = if tally.is_success() { "ok    ".to_owned() } else { bold("failed") };
@@ -159,6 +159,14 @@ mod tests {
         for words in ["core: test a ... ok\n", "core: a panic\n", "core: 1 of 2 tests\n"] {
             assert!(log.contains(words), "{words:?} is not in\n{log}");
         }
+        Ok(())
+    }
+
+    #[test]
+    fn a_program_that_exits_before_its_summary_has_failed() -> Result<()> {
+        let folder = tempfile::tempdir()?;
+        let console = Console::open(folder.path().join("test.log"), false)?;
+        assert!(console.run("core", Run::new("echo").args(["running 2 tests"]), Duration::MAX)?.is_final());
         Ok(())
     }
 

@@ -20,6 +20,8 @@ pub(super) struct Tally {
     crates: usize,
     announced: usize,
     finished: usize,
+    /// Whether tests were announced, and their summary has not come yet.
+    pub(super) is_running: bool,
     /// The tests that libtest has reported as slow, and that have not finished since.
     overdue: BTreeSet<String>,
     counts: Counts,
@@ -70,8 +72,10 @@ impl Tally {
             self.crates += 1;
         } else if let Some(count) = between("running ", " tests").or(between("running ", " test")) {
             self.announced += count.parse().unwrap_or(0);
+            self.is_running = true;
         } else if let Some(counts) = line.strip_prefix("test result: ") {
             self.counts.add(counts);
+            self.is_running = false;
         } else if let Some(test) = between("test ", OVERDUE) {
             self.overdue.insert(test.to_owned());
         } else if let Some((test, result)) = result(line) {
