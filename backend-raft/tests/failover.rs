@@ -198,7 +198,7 @@ fn schedule(policy: &str, priority: &str) {
 /// An idle group on a machine with busy cores loses no leadership. All processes have the priority that
 /// `deploy/raft-node.service` sets.
 #[test]
-#[ignore = "takes an hour and needs root"]
+#[ignore = "takes an hour and needs root; `cargo xtask test raft-idle` runs it for ten minutes"]
 fn idle_on_busy_cores() {
     let seconds = env_or("IDLE_SECONDS", 3600);
     // Set the priority before starting any process. testkit starts all processes from one thread, which inherits the

@@ -54,7 +54,7 @@ impl GoProgram {
         let here = library && Command::new("go").arg("version").output().is_ok();
         if !here {
             let Self { name, package, .. } = self;
-            eprintln!("{name} is skipped; to measure it, run: apt-get install golang-go {package}");
+            eprintln!("skipped: no {name} (apt-get install golang-go {package})");
         }
         here
     }

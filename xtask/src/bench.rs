@@ -33,7 +33,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &BenchArguments) -> Result<()> {
     for variable in ["BENCH_QUICK", "BENCH_SHARDS"] {
         ensure!(env::var_os(variable).is_none(), "{variable} would change the published figures: unset it");
     }
-    let provided = machine::provide(&[&needs::everything(), needs::GO_ETCD].concat())?;
+    let provided = machine::provide(&needs::everything())?;
     let package = metadata::packages()?.into_iter().find(|package| package.name == "bench");
     let benches = package.context("the workspace has no package bench")?.benches;
     let benches: Vec<_> = benches.iter().filter_map(|name| Some((name, published(name)?))).collect();

@@ -513,6 +513,9 @@ async fn denied_watches_do_not_starve_the_others() -> Result<()> {
 /// The proxy assigns its own watch ids, so events could not be routed to their watchers.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
+    if !need::has(Tool::OldestEtcd) {
+        return Ok(());
+    }
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     let port = Port::lease()?;

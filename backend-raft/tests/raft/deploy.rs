@@ -5,6 +5,7 @@ use std::process::Command;
 
 use election_raft::{Config, Join};
 use saphyr::{LoadableYamlNode, Yaml};
+use testkit::need::{self, Tool};
 
 fn file(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(name);
@@ -102,15 +103,13 @@ fn the_unit_starts_a_member_where_it_may_write() {
     assert!(value(&unit, "ExecStart").ends_with("raft-node run $RAFT_OPTIONS ${RAFT_URL}"));
 }
 
-/// Skipped without `systemd-analyze`, except in CI.
 #[test]
 fn systemd_finds_nothing_wrong_with_the_unit() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/raft-node.service");
-    let Ok(ran) = Command::new("systemd-analyze").arg("verify").arg(&path).output() else {
-        assert!(std::env::var_os("CI").is_none(), "CI has no systemd-analyze");
-        eprintln!("skipped: no systemd-analyze");
+    if !need::has(Tool::SystemdAnalyze) {
         return;
-    };
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/raft-node.service");
+    let ran = Command::new("systemd-analyze").arg("verify").arg(&path).output().unwrap();
     let said = String::from_utf8_lossy(&ran.stderr);
     // The program is not installed where the tests run.
     let about_us =

@@ -8,9 +8,13 @@ use election_embedded::testing::certificates::Files;
 
 use election_core::{Candidate, Coordinator, ElectionName};
 use election_raft::RaftCoordinator;
+use testkit::need::{self, Tool};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_certificates_of_the_readme_form_a_group() {
+    if !need::has(Tool::OpenSsl) {
+        return;
+    }
     let readme = include_str!("../../README.md");
     let (_, block) = readme.split_once("```bash\n").unwrap();
     let (script, _) = block.split_once("```").unwrap();
@@ -18,12 +22,6 @@ async fn the_certificates_of_the_readme_form_a_group() {
     let dir = cluster.dir.path().to_owned();
     let made = Command::new("bash").args(["-euo", "pipefail", "-c", script]).current_dir(&dir).output();
     let made = made.expect("bash runs");
-    // Skipped without `openssl`, except in CI.
-    if String::from_utf8_lossy(&made.stderr).contains("openssl: command not found") {
-        assert!(std::env::var_os("CI").is_none(), "CI has no openssl");
-        eprintln!("skipped: no openssl");
-        return;
-    }
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     // Rename them to what `Cluster` expects.
     for (id, kind) in (1..=3).flat_map(|id| [(id, "pem"), (id, "key")]) {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use testkit::{WorkDir, process::children, until};
+use testkit::{WorkDir, need, process::children, until};
 
 use crate::support::{ELECT, PATIENCE, Running, finish};
 
@@ -144,12 +144,8 @@ pub(crate) struct Cgroup(pub(crate) PathBuf);
 
 impl Cgroup {
     pub(crate) fn new(named_after: &Path) -> Result<Self> {
-        let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
-        let root =
-            roots.iter().find(|root| root.join("cgroup.controllers").exists()).context("no cgroup2")?;
-        let own = fs::read_to_string("/proc/self/cgroup")?;
-        let own = own.lines().find_map(|line| line.strip_prefix("0::/")).context("in no cgroup2")?;
-        let folder = root.join(own).join(named_after.file_name().context("a folder without a name")?);
+        let own = need::own_cgroup().context("in no cgroup of version 2")?;
+        let folder = own.join(named_after.file_name().context("a folder without a name")?);
         fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         Ok(Self(folder))
     }

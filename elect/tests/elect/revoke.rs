@@ -39,7 +39,7 @@ impl Unit {
 
     /// `None` without the rights of root.
     fn create(site: &Site) -> Result<Option<Self>> {
-        if !need::has(Tool::Namespaces) {
+        if !need::has(Tool::Cgroup) {
             return Ok(None);
         }
         // `elect revoke` knows a unit by this suffix.

@@ -32,8 +32,7 @@ fn the_boot_clock_counts_time_in_suspend() {
     };
     let possible = namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success());
     if !possible {
-        assert!(std::env::var_os("CI").is_none(), "no time namespaces: run as root on Linux 5.6 or newer");
-        // Past libtest's capture, so that `cargo xtask test` counts it.
+        // Past libtest's capture, so that `cargo xtask test` counts it, and fails in CI.
         let skipped = b"skipped: no time namespaces (they need root and Linux 5.6)\n";
         std::io::Write::write_all(&mut std::io::stderr(), skipped).unwrap();
         return;

@@ -10,6 +10,8 @@ use std::{
     process::{Command, Stdio},
 };
 
+use rustix::fs::{Access, access};
+
 /// The programs that [`kubernetes`] finds.
 pub(crate) const API_SERVER: &str = "kube-apiserver";
 pub(crate) const PREVIOUS_API_SERVER: &str = "kube-apiserver-previous";
@@ -35,12 +37,18 @@ pub enum Tool {
     Namespaces,
     /// IPv6 in network namespaces.
     Ipv6,
+    /// The right to create namespaces, and a cgroup of version 2.
+    Cgroup,
     /// The right to create a cgroup with a memory limit.
     MemoryCgroup,
     /// The right to create a cgroup with a CPU limit.
     CpuCgroup,
     /// Python 3.
     Python,
+    /// The command `openssl`.
+    OpenSsl,
+    /// The command `systemd-analyze`.
+    SystemdAnalyze,
     /// systemd, and the right to boot it in namespaces, in a cgroup of its own.
     Systemd,
     /// Debian's cron, libfaketime and namespaces.
@@ -77,9 +85,12 @@ impl Tool {
             Self::Curator => "Curator",
             Self::Namespaces => "network namespaces (requires root)",
             Self::Ipv6 => "IPv6 in network namespaces (requires root and kernel support)",
+            Self::Cgroup => "cgroup of version 2 (requires root)",
             Self::MemoryCgroup => "memory cgroup (requires root)",
             Self::CpuCgroup => "CPU cgroup (requires root)",
             Self::Python => "Python 3",
+            Self::OpenSsl => "openssl",
+            Self::SystemdAnalyze => "systemd-analyze",
             Self::Systemd => "systemd in namespaces (requires root)",
             Self::Cron => "cron in namespaces (requires root)",
             Self::Dpkg => "dpkg in namespaces (requires root)",
@@ -116,10 +127,16 @@ impl Tool {
                     && on_path("ip6tables-restore").is_some()
                     && Path::new("/proc/sys/net/ipv6").exists()
             }
+            Self::Cgroup => {
+                let is_writable = |own: PathBuf| access(own, Access::WRITE_OK).is_ok();
+                Self::Namespaces.is_present() && own_cgroup().is_some_and(is_writable)
+            }
             Self::MemoryCgroup => Self::Namespaces.is_present() && memory_cgroup().is_some(),
             Self::CpuCgroup => Self::Namespaces.is_present() && cgroup("cpu").is_some(),
             Self::Python => on_path("python3").is_some(),
-            Self::Systemd => Self::Namespaces.is_present() && Path::new("/lib/systemd/systemd").exists(),
+            Self::OpenSsl => on_path("openssl").is_some(),
+            Self::SystemdAnalyze => on_path("systemd-analyze").is_some(),
+            Self::Systemd => Self::Cgroup.is_present() && Path::new("/lib/systemd/systemd").exists(),
             Self::Cron => Self::Namespaces.is_present() && on_path("cron").and(faketime()).is_some(),
             Self::Dpkg => Self::Namespaces.is_present() && on_path("dpkg").and(on_path("strip")).is_some(),
             Self::Tini => on_path("tini").is_some(),
@@ -152,6 +169,10 @@ pub fn has(tool: Tool) -> bool {
         {
             "run the tests as root"
         }
+        Tool::Cgroup | Tool::Systemd if !Tool::Cgroup.is_present() => {
+            "run the tests as root, with /sys/fs/cgroup writable"
+        }
+        Tool::ZooKeeper => "cargo xtask setup installs it; on Ubuntu, set DEBIAN_MIRROR to a Debian mirror",
         Tool::MemoryCgroup => "run the tests as root, with the memory controller enabled",
         Tool::CpuCgroup => "run the tests as root, with the cpu controller enabled",
         Tool::Kubernetes | Tool::PreviousKubernetes => "cargo xtask test gets it if micromamba is installed",
@@ -184,6 +205,15 @@ pub fn on_path(program: &str) -> Option<PathBuf> {
 pub fn faketime() -> Option<PathBuf> {
     let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
     folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|library| library.is_file())
+}
+
+/// This process's cgroup of version 2.
+#[must_use]
+pub fn own_cgroup() -> Option<PathBuf> {
+    let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
+    let root = roots.iter().find(|root| root.join("cgroup.controllers").exists())?;
+    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
+    Some(root.join(own.lines().find_map(|line| line.strip_prefix("0::/"))?))
 }
 
 /// The [`cgroup`] whose new children can have a memory limit.

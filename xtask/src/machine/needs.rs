@@ -186,7 +186,7 @@ pub(crate) fn chaos() -> Vec<Need> {
 
 /// What all the tests need, but for [`CHROMIUM`], which is large.
 pub(crate) fn everything() -> Vec<Need> {
-    let others = [ETCDCTL, CURATOR, CLIENT_GO, HASHICORP].concat();
+    let others = [ETCDCTL, CURATOR, CLIENT_GO, HASHICORP, GO_ETCD].concat();
     [&chaos(), KUBERNETES, PREVIOUS_KUBERNETES, OPENSSL, SYSTEMD, AROUND_ELECT, &others].concat()
 }
 

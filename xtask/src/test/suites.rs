@@ -162,7 +162,7 @@ const SUITES: &[Suite] = &[
     GATE,
     Suite {
         name: "seeds",
-        about: "all unit tests, with many cases and fresh seeds",
+        about: "all unit tests, with many more cases, and fresh ones for the properties",
         programs: &[
             ("bench lib", &[]),
             ("models lib", &[]),
@@ -204,7 +204,7 @@ const SUITES: &[Suite] = &[
         name: "raft",
         about: "the same for Raft, on the disk",
         programs: &[("election-raft *", ALL)],
-        needs: &[NAMESPACES, FAKETIME, OPENSSL, SYSTEMD],
+        needs: &[NAMESPACES, OPENSSL, SYSTEMD],
         in_memory: false,
         ..LONG
     },
@@ -279,7 +279,7 @@ const SUITES: &[Suite] = &[
         name: "benches",
         about: "each bench once, and the bounds on memory and threads",
         programs: &[("bench upgrades", &[]), ("bench *", ALL)],
-        needs: &[NAMESPACES, CURATOR, CLIENT_GO, HASHICORP],
+        needs: &[NAMESPACES, CLIENT_GO, HASHICORP, GO_ETCD],
         ..LONG
     },
     Suite {
@@ -292,10 +292,11 @@ const SUITES: &[Suite] = &[
 
 /// Long runs that are commands of their own.
 const COMMANDS: &[(&str, &str)] = &[
-    ("mutants", "that a test catches each planted defect; `mutants raft-` runs a part"),
-    ("sim", "many seeds of a simulated Raft group, or with `--backend paxos`"),
-    ("check --all", "clippy with each feature alone, rustdoc, and that the mutants compile"),
-    ("platforms", "type-checks for macOS and Windows; with `--wine`, the tests for Windows"),
+    ("xtask mutants", "that a test catches each planted defect; `mutants raft-` runs a part"),
+    ("xtask sim", "many seeds of a simulated Raft group, or with `--backend paxos`"),
+    ("xtask check --all", "clippy with each feature alone, rustdoc, and that the mutants compile"),
+    ("xtask platforms", "type-checks for macOS and Windows; with `--wine`, the tests for Windows"),
+    ("test", "the default features, and the errors for a backend that is not compiled in"),
 ];
 
 /// What programs need in any suite. The first row that matches counts.
@@ -305,7 +306,8 @@ const SERVERS: &[(&str, &[&[Need]])] = &[
     ("election-postgres *", &[POSTGRES]),
     ("election-kubernetes *", &[KUBERNETES]),
     ("elect *", &[POSTGRES, KUBERNETES, NAMESPACES]),
-    ("testkit *", &[OLDEST_ETCD, ZOOKEEPER, POSTGRES, KUBERNETES]),
+    ("testkit conformance", &[OLDEST_ETCD, ZOOKEEPER, POSTGRES, KUBERNETES]),
+    ("testkit *", &[ZOOKEEPER, POSTGRES, KUBERNETES]),
     ("bench *", &[ZOOKEEPER, POSTGRES, KUBERNETES]),
 ];
 
@@ -319,8 +321,8 @@ pub(super) fn named(name: &str) -> Result<&'static Suite> {
 
 /// A line for the gate and for each long run.
 pub(super) fn list() -> String {
-    let line = |command: &str, about: &str| format!("cargo xtask {command:<16} {about}\n");
-    let suites = SUITES.iter().map(|suite| line(&format!("test {}", suite.name), suite.about));
+    let line = |command: &str, about: &str| format!("cargo {command:<22} {about}\n");
+    let suites = SUITES.iter().map(|suite| line(&format!("xtask test {}", suite.name), suite.about));
     suites.chain(COMMANDS.iter().map(|(command, about)| line(command, about))).collect()
 }
 
