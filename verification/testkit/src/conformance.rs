@@ -252,6 +252,15 @@ pub mod etcd {
         fixture(&SERVER, needs, Tool::OldestEtcd, EtcdOptions::new().oldest()).await
     }
 
+    /// One server of the current release.
+    ///
+    /// # Panics
+    /// As [`oldest`].
+    pub async fn single(needs: Needs) -> Option<ServerFixture<EtcdService>> {
+        static SERVER: Shared<Etcd> = Shared::new();
+        fixture(&SERVER, needs, Tool::Etcd, EtcdOptions::new()).await
+    }
+
     /// Three servers of the current release.
     ///
     /// # Panics

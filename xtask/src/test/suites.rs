@@ -46,7 +46,7 @@ const GATE: Suite = Suite {
     name: "gate",
     about: "what every change must pass; the default",
     programs: &[
-        ("testkit conformance", &["*", "!*::a_handover_is_far_faster_*"]),
+        ("testkit conformance", &["*", "!oldest_etcd::*", "!*::a_handover_is_far_faster_*"]),
         (
             "election-postgres postgres",
             &[
@@ -251,7 +251,7 @@ const SUITES: &[Suite] = &[
         name: "laws",
         about: "all conformance laws, on single servers and on clusters",
         programs: &[("testkit conformance", ALL), ("testkit clusters", ALL)],
-        needs: &[NAMESPACES, CURATOR],
+        needs: &[OLDEST_ETCD, NAMESPACES, CURATOR],
         ..LONG
     },
     Suite {
@@ -306,7 +306,6 @@ const SERVERS: &[(&str, &[&[Need]])] = &[
     ("election-postgres *", &[POSTGRES]),
     ("election-kubernetes *", &[KUBERNETES]),
     ("elect *", &[POSTGRES, KUBERNETES, NAMESPACES]),
-    ("testkit conformance", &[OLDEST_ETCD, ZOOKEEPER, POSTGRES, KUBERNETES]),
     ("testkit *", &[ZOOKEEPER, POSTGRES, KUBERNETES]),
     ("bench *", &[ZOOKEEPER, POSTGRES, KUBERNETES]),
 ];

@@ -6,6 +6,7 @@
 mod etcd;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
+mod oldest_etcd;
 mod paxos;
 mod postgres;
 mod raft;
