@@ -75,15 +75,12 @@ pub(crate) fn provide_if_possible(needs: &[Need]) -> Result<Provided> {
 
 /// Installs nothing. A missing protoc is taken from a crate, because the build needs it.
 pub(crate) fn accept(needs: &[Need]) -> Result<Provided> {
-    let missing = absent(needs);
+    let (protoc, missing): (Vec<_>, Vec<_>) =
+        absent(needs).into_iter().partition(|need| need.name() == PROTOC.name());
     if !missing.is_empty() {
         println!("going on without: {}", names(&missing));
     }
-    let environment = if missing.iter().all(|need| need.name() != PROTOC.name()) {
-        Environment::new()
-    } else {
-        protoc::vendored()?
-    };
+    let environment = if protoc.is_empty() { Environment::new() } else { protoc::vendored()? };
     Ok(Provided { environment })
 }
 

@@ -196,6 +196,9 @@ impl fmt::Display for Tally {
         if !self.failures.is_empty() {
             write!(f, ", {} failed", self.failures.len())?;
         }
+        if !self.missing.is_empty() {
+            write!(f, ", {} skipped", self.counts().skipped)?;
+        }
         if !self.overdue.is_empty() {
             write!(
                 f,
