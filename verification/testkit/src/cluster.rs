@@ -226,8 +226,7 @@ impl Cluster {
                 let authority = links.as_ref().map_or_else(|| endpoints.join(","), worker::Links::authority);
                 let url = service.url(&authority, ROOT);
                 let worker = Worker::new(format!("{name}-{i}"), mode, host, url, links, &election, &settings);
-                // A killed process leaves libfaketime's state in shared memory, so give the host a private `/dev/shm`.
-                worker.host().mount_disk(Path::new("/dev/shm"), 1)?;
+                worker.host().unshare_memory()?;
                 worker.start(Clock::True)?;
                 if mode == Mode::Lead { candidates.push(worker) } else { observers.push(worker) }
             }
@@ -355,8 +354,7 @@ async fn start(
         Backend::Zk => Box::new(ZkService::over(Zk::start(tuning.zk().on(hosts.to_vec())).await?, ttl)),
         Backend::Raft | Backend::Paxos => {
             let options = if settings.backend == Backend::Paxos {
-                // For libfaketime's state, as on the workers' hosts.
-                hosts.iter().try_for_each(|host| host.mount_disk(Path::new("/dev/shm"), 1))?;
+                hosts.iter().try_for_each(|host| host.unshare_memory())?;
                 RaftOptions::paxos(&settings.programs.paxos_node)
                     .parameter("heartbeat", tuning.paxos_heartbeat())
             } else {

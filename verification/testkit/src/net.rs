@@ -205,6 +205,21 @@ impl Host {
         let (options, folder) = (format!("size={mebibytes}m"), folder.display().to_string());
         self.run("mount", &["-t", "tmpfs", "-o", &options, "testkit", &folder]).map(drop)
     }
+
+    /// Gives the host a `/dev/shm` of its own, because a killed process leaves libfaketime's state there. The tests'
+    /// folders in it stay shared.
+    pub(crate) fn unshare_memory(&self) -> Result<()> {
+        ensure!(self.namespace.is_some(), "its own /dev/shm needs a host with its own namespace");
+        // The shell's working directory stays in the file system that is covered.
+        let script = r#"cd /dev/shm
+            mount -t tmpfs -o size=1m testkit /dev/shm
+            for folder in */; do
+                [ -d "$folder" ] || continue
+                mkdir "/dev/shm/$folder"
+                mount --no-canonicalize --rbind "./$folder" "/dev/shm/$folder" || [ ! -d "$folder" ]
+            done"#;
+        self.run("sh", &["-ec", script]).map(drop)
+    }
 }
 
 impl fmt::Debug for Host {
