@@ -6,8 +6,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
+use croner::{Cron, JobType};
 use jiff::tz::TimeZone;
 
 use super::tick::Tick;
@@ -19,12 +19,15 @@ const MAX_EXPRESSION_BYTES: usize = 512;
 const SYNTAX: &str = "write five fields (minute, hour, day of month, month, day of week) as in \"0 3 * * MON-FRI\", \
                       six with the second first, \"@daily\", or \"@every 90s\"";
 
+const RANGES: &str = "let each range go upwards within its field: write \"22-23,0-2\" for \"22-2\", and \
+                      \"FRI-SAT,SUN-MON\" for \"FRI-MON\"; before a step, write Sunday as 0";
+
 /// The instants at which a job runs.
 ///
 /// | parsed from, and displayed as | ticks |
 /// | --- | --- |
 /// | `0 3 * * MON-FRI` | at 3:00 UTC on weekdays |
-/// | `CRON_TZ=Europe/Berlin 0 3 * * *` | at 3:00 in Berlin |
+/// | `CRON_TZ=Europe/Berlin 0 3 * * *` | at 3:00 in Berlin; `TZ=` is read too |
 /// | `*/10 * * * * *` | every ten seconds: of six fields, the first is the second |
 /// | `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly` | at the start of each |
 /// | `@every 90s` | at each multiple of 90 s since the Unix epoch |
@@ -32,10 +35,18 @@ const SYNTAX: &str = "write five fields (minute, hour, day of month, month, day 
 /// Expressions mean what they mean to Vixie cron. Sunday is 0 or 7. If neither day field begins with `*`, a day matches
 /// when *either* does.
 ///
+/// # Other dialects
+/// As in Kubernetes, `?` is `*`, and `5/15` is every 15th from 5 on. To Kubernetes, `0 0 */2 * MON` means odd days and
+/// also Mondays; to Vixie cron, odd days that are Mondays. Vixie cron decides, unless the expression has one of those two
+/// forms, which it does not know. `0 0 1-31/2 * MON` means the former to both.
+///
+/// Quartz and AWS count the days of the week from Sunday as 1. So six fields with `?` need names there, as in
+/// `0 0 12 ? * MON-FRI`, `FRI#3` (the third Friday) or `FRIL` (the last). A field for the year is refused.
+///
 /// # Summer time
 /// A local time that occurs twice is a tick the first time, and one that does not occur is a tick at the end of the gap.
-/// As in Vixie cron, that does not apply if the minute or the hour begins with `*`: `*/5 * * * *` has a tick every five
-/// minutes throughout.
+/// As in Vixie cron, that does not apply if the minute or the hour begins with `*` (or `?`, or `0/`): `*/5 * * * *` has
+/// a tick every five minutes throughout.
 #[derive(Clone)]
 pub struct Schedule {
     text: String,
@@ -73,10 +84,14 @@ impl Schedule {
                 expression.len()
             )));
         }
-        let cron = parse_as_vixie(&fields).map_err(|error| {
+        if let Some(reason) = other_dialect(&fields) {
+            return Err(Error::invalid_config(format!("the schedule {expression:?} {reason}")));
+        }
+        let cron = parse(&fields).map_err(|error| {
             let field = invalid_field(&fields).unwrap_or_default();
+            let remedy = if error.to_string().contains("Range") { RANGES } else { SYNTAX };
             Error::invalid_config(format!(
-                "the schedule {expression:?} is invalid{field} ({error}): {SYNTAX}"
+                "the schedule {expression:?} is invalid{field} ({error}): {remedy}"
             ))
         })?;
         let text = match zone.iana_name().unwrap_or(time_zone) {
@@ -119,8 +134,8 @@ impl Schedule {
         let next = match &self.rule {
             Rule::Period { seconds } => time.plus(seconds - time.seconds_since(Tick::EPOCH) % seconds),
             Rule::Cron(cron, zone) => {
-                let local = time.timestamp().to_zoned_datetime(zone.clone());
-                Tick::clamped(cron.find_next_occurrence(&local, false).ok()?.timestamp().as_second())
+                let next = next_match(cron, zone.clone(), time)?;
+                match_in_gap(cron, zone, time, next).unwrap_or(next)
             }
         };
         (next > time).then_some(next)
@@ -146,13 +161,111 @@ impl Schedule {
     }
 }
 
-/// Vixie cron has two rules that depend on whether a field *begins* with `*`, as `*/2` does.
-fn parse_as_vixie(fields: &[&str]) -> Result<Cron, croner::CronError> {
-    let (is_wildcard_time, is_wildcard_day) = match fields {
-        [.., minute, hour, day, _month, weekday] => (
-            minute.starts_with('*') || hour.starts_with('*'),
-            day.starts_with('*') || weekday.starts_with('*'),
-        ),
+fn next_match(cron: &Cron, zone: TimeZone, time: Tick) -> Option<Tick> {
+    let local = time.timestamp().to_zoned_datetime(zone);
+    Some(Tick::clamped(cron.find_next_occurrence(&local, false).ok()?.timestamp().as_second()))
+}
+
+/// The end of the first gap between two instants that hides a fixed time. The parser's own search drops it if the gap
+/// ends on a day that does not match, as Saturday 23:00 to 24:00 does in Greenland.
+fn match_in_gap(cron: &Cron, zone: &TimeZone, from: Tick, until: Tick) -> Option<Tick> {
+    if cron.determine_job_type() != JobType::FixedTime {
+        return None;
+    }
+    let mut changes =
+        zone.following(from.timestamp()).take_while(|change| change.timestamp() < until.timestamp());
+    changes.find_map(|change| {
+        let end = Tick::clamped(change.timestamp().as_second());
+        let old = zone.to_offset(end.minus(1).timestamp());
+        let gap = u64::try_from(change.offset().seconds() - old.seconds()).ok()?;
+        (next_match(cron, TimeZone::fixed(old), end.minus(1))? < end.plus(gap)).then_some(end)
+    })
+}
+
+/// Says what is wrong with an expression of Quartz or AWS, and what to write. Both need `?` in one of the day fields.
+fn other_dialect(fields: &[&str]) -> Option<String> {
+    let (weekday, year) = match *fields {
+        [_, _, "?", _, weekday, year] | [_, _, _, _, weekday @ "?", year] => (weekday, Some(year)),
+        [_, _, _, "?", _, weekday, year] | [_, _, _, _, _, weekday @ "?", year] => (weekday, Some(year)),
+        [_, _, _, "?", _, weekday] => (weekday, None),
+        // Kubernetes has neither `#` nor `L`.
+        [_, _, "?", _, weekday] if weekday.contains(['#', 'L', 'l']) => (weekday, None),
+        _ => return None,
+    };
+    let names = quartz_names(weekday).filter(|names| names != weekday);
+    match (year, names) {
+        (Some(year), None) => Some(format!("ends with {year:?}, the year of Quartz and AWS: leave it out")),
+        (Some(year), Some(names)) => Some(format!(
+            "ends with {year:?}, the year of Quartz and AWS: leave it out, and write {names:?} for {weekday:?}, the \
+             day of the week"
+        )),
+        (None, Some(names)) => Some(format!(
+            "is unclear at {weekday:?}, the day of the week: write {names:?} if 1 is Sunday, as in Quartz and AWS, or \
+             \"*\" for \"?\" if 1 is Monday"
+        )),
+        (None, None) => None,
+    }
+}
+
+/// Puts names in place of Quartz's days of the week. `None` if Quartz has no such day.
+fn quartz_names(weekday: &str) -> Option<String> {
+    const NAMES: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
+    let mut names = String::new();
+    for part in weekday.split_inclusive([',', '-']) {
+        let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
+        if rest != part {
+            let number: usize = part.strip_suffix(rest)?.parse().ok()?;
+            names += NAMES.get(number.checked_sub(1)?)?;
+        }
+        names += rest;
+    }
+    Some(names)
+}
+
+/// The start and the step of an item such as `5/15`.
+fn open_range(item: &str) -> Option<(&str, &str)> {
+    item.split_once('/').filter(|(start, _)| !start.is_empty() && !start.contains(['*', '-']))
+}
+
+/// Rewrites Kubernetes' forms in a field that counts up to `last`.
+///
+/// The parser's `sloppy_ranges` would add Sunday to `MON/2`, and take the slip `* /5 * * * *` for six fields.
+fn plain_field(field: &str, last: u8) -> String {
+    let field = field.replace('?', "*");
+    let items = field.split(',').filter(|item| !item.is_empty()).map(|item| match open_range(item) {
+        // In the time of day, it keeps its pace as a `*` does.
+        Some(("0", step)) if matches!(last, 23 | 59) => format!("*/{step}"),
+        Some((start, step)) => format!("{start}-{last}/{step}"),
+        // The parser would read 0-7.
+        None if item.to_ascii_uppercase().starts_with("0-SUN") => item.replacen('0', "SUN", 1),
+        None => item.to_owned(),
+    });
+    // A field of only commas must not vanish.
+    items.reduce(|list, item| format!("{list},{item}")).unwrap_or(field)
+}
+
+/// Vixie cron has two rules that depend on whether a field *begins* with `*`, as `*/2` does. Kubernetes looks for a `*`
+/// without a step, anywhere in a day field.
+fn parse(fields: &[&str]) -> Result<Cron, croner::CronError> {
+    let is_kubernetes = fields
+        .iter()
+        .flat_map(|field| field.split(','))
+        .any(|item| item.contains('?') || open_range(item).is_some());
+    let any_day = |field: &str| {
+        if is_kubernetes {
+            field.split(',').any(|item| matches!(item, "*" | "*/1"))
+        } else {
+            field.starts_with('*')
+        }
+    };
+    let mut fields: Vec<_> = fields.iter().map(ToString::to_string).collect();
+    for (field, last) in fields.iter_mut().rev().zip([6, 12, 31, 23, 59, 59]) {
+        *field = plain_field(field, last);
+    }
+    let (is_wildcard_time, is_wildcard_day) = match &fields[..] {
+        [.., minute, hour, day, _month, weekday] => {
+            (minute.starts_with('*') || hour.starts_with('*'), any_day(day) || any_day(weekday))
+        }
         _ => (fields.iter().any(|name| name.eq_ignore_ascii_case("@hourly")), true),
     };
     let rule = if is_wildcard_time { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
@@ -175,7 +288,7 @@ fn invalid_field(fields: &[&str]) -> Option<String> {
     fields.iter().zip(first..).find_map(|(field, place)| {
         let mut alone = ["*"; 6];
         alone[place] = field;
-        parse_as_vixie(&alone).is_err().then(|| format!(" at {field:?}, the {}", NAMES[place]))
+        parse(&alone).is_err().then(|| format!(" at {field:?}, the {}", NAMES[place]))
     })
 }
 
@@ -189,7 +302,8 @@ impl FromStr for Schedule {
                 Error::invalid_config(format!("the schedule {text:?} is invalid ({error}): {SYNTAX}"))
             })?);
         }
-        match text.strip_prefix("CRON_TZ=").and_then(|rest| rest.split_once(char::is_whitespace)) {
+        let zoned = text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ="));
+        match zoned.and_then(|rest| rest.split_once(char::is_whitespace)) {
             Some((time_zone, expression)) => Self::cron(expression, time_zone),
             None => Self::cron(text, "UTC"),
         }

@@ -26,6 +26,7 @@ fn expressions_mean_what_they_mean_to_vixie_cron() {
         ("@weekly", [10, 17, 24]),
         ("0 0 * * 5-7", [8, 9, 10]),
         ("0 0 * * Fri-Sun", [8, 9, 10]),
+        ("0 0 * * 0-sun", [10, 17, 24]),
         ("0 0 * JAN mon,wed", [6, 11, 13]),
         ("@daily", [5, 6, 7]),
         ("@midnight", [5, 6, 7]),
@@ -48,6 +49,83 @@ fn expressions_mean_what_they_mean_to_vixie_cron() {
     assert_ticks("*/90 * * * *", START, &["2027-01-04T01:00:00", "2027-01-04T02:00:00"]);
     assert_ticks("0 0 31 * *", START, &["2027-01-31T00:00:00", "2027-03-31T00:00:00"]);
     assert_ticks("0 0 29 2 *", START, &["2028-02-29T00:00:00", "2032-02-29T00:00:00"]);
+}
+
+/// As robfig/cron 3.0.1 reads them.
+#[test]
+fn forms_that_vixie_cron_lacks_mean_what_they_mean_to_kubernetes() {
+    for (schedule, plain) in [
+        ("0/5 * * * *", "*/5 * * * *"),
+        ("5/20 3/10 1/15 feb/5 *", "5,25,45 3,13,23 1,16,31 2,7,12 *"),
+        ("? ? ? ? ?", "* * * * *"),
+        ("0 0 ? * 2-6", "0 0 * * TUE-SAT"),
+        ("0 0 13 * ?", "0 0 13 * *"),
+        ("0,,30, * * * *", "0,30 * * * *"),
+        ("TZ=Asia/Tokyo 0 9 * * *", "0 0 * * *"),
+        ("@every 1.5h", "@every 1h30m"),
+        // The week ends on Saturday.
+        ("0 0 * * 1/2", "0 0 * * MON,WED,FRI"),
+        // Either day field matches, unless one has a star without a step.
+        ("0 0 ?/2 * MON", "0 0 1-31/2 * MON"),
+        ("0 0/12 */2 * MON", "0 0,12 1-31/2 * MON"),
+        ("0 0 1,? * MON", "0 0 * * MON"),
+    ] {
+        assert!(ticks_after(schedule, START).take(99).eq(ticks_after(plain, START).take(99)), "{schedule}");
+    }
+}
+
+#[test]
+fn weekday_numbers_and_years_of_quartz_and_aws_are_refused_with_a_remedy_that_works() {
+    for (schedule, says, mended, day) in [
+        ("0 0 12 ? * 2-6", r#""2-6", the day of the week: write "MON-FRI""#, "0 0 12 ? * MON-FRI", 4),
+        ("0 0 12 ? * 2-6", r#""*" for "?" if 1 is Monday"#, "0 0 12 * * 2-6", 5),
+        ("0 0 12 ? * 1,7", "SUN,SAT", "0 0 12 ? * SUN,SAT", 9),
+        ("0 0 12 ? * 3/2", "TUE/2", "0 0 12 ? * TUE/2", 5),
+        ("0 0 12 ? * 6#3", "FRI#3", "0 0 12 ? * FRI#3", 15),
+        ("0 0 12 ? * 6L", "FRIL", "0 0 12 ? * FRIL", 29),
+        ("0 12 ? * 6#3", "FRI#3", "0 12 ? * FRI#3", 15),
+        ("0 0 12 L * ? 2027", r#""2027", the year"#, "0 0 12 L * ?", 31),
+        ("0 0 12 ? * 1 *", r#"write "SUN" for "1""#, "0 0 12 ? * SUN", 10),
+        ("0 12 * * ? *", r#""*", the year"#, "0 12 * * ?", 4),
+        ("0 12 ? * WED *", "leave it out", "0 12 ? * WED", 6),
+        ("0 12 ? * 2-6 *", r#"leave it out, and write "MON-FRI""#, "0 12 ? * MON-FRI", 4),
+    ] {
+        let error = schedule.parse::<Schedule>().expect_err(schedule);
+        assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains(says), "{error}");
+        assert_ticks(mended, START, &[&format!("2027-01-{day:02}T12:00:00")]);
+    }
+    // Quartz has no day 0.
+    assert_ticks("0 0 12 ? * 0", START, &["2027-01-10T12:00:00"]);
+}
+
+/// The kinds of difference that a comparison with Python's cronsim 2.9 found. Times are in UTC.
+#[test]
+fn odd_changes_of_the_clock_give_the_same_tick_from_any_start() {
+    for (schedule, from, next) in [
+        // The gap ends on a day that does not match.
+        ("America/Nuuk 30 23 * * SAT", "2027-03-27T12:00", "2027-03-28T01:00"),
+        ("Pacific/Apia 0 12 30 * *", "2011-12-29T12:00", "2011-12-30T10:00"),
+        // The clock moves by part of an hour, or within an hour: cronsim misses ticks.
+        ("Australia/Lord_Howe * 2 * * *", "2012-03-31T14:00", "2012-03-31T15:30"),
+        ("Asia/Kathmandu * 1 * * *", "1985-12-31T15:00", "1985-12-31T19:15"),
+        ("Pacific/Chatham * 3 * * *", "2024-09-28T10:00", "2024-09-28T14:00"),
+        // The clock goes back to the day before.
+        ("America/St_Johns 1 * 1 * *", "2008-11-02T02:21", "2008-11-02T02:31"),
+        // Midnight does not occur: cronsim is an hour off with wildcards.
+        ("America/Havana * 0 * * SUN", "2014-03-09T04:00", "2014-03-16T04:00"),
+        ("America/Sao_Paulo * 1 * * SUN", "2016-10-16T02:00", "2016-10-16T03:00"),
+        // In the repeated time, cronsim goes back to the first.
+        ("Antarctica/Troll 30 2 * * *", "2026-10-25T00:30", "2026-10-26T02:30"),
+        // To cronsim, six fields are never a fixed time, and `0/2` is one.
+        ("Africa/Casablanca 0 30 2 * * *", "2024-04-14T00:00", "2024-04-14T02:00"),
+        ("Europe/Berlin 0 0/2 * * *", "2024-03-30T23:00", "2024-03-31T02:00"),
+    ] {
+        let schedule: Schedule = format!("TZ={schedule}").parse().unwrap();
+        let [from, next] = [from, next].map(|time| tick(&format!("{time}:00Z")));
+        for early in (1..=next.seconds_since(from)).rev().step_by(600).chain([1]) {
+            assert_eq!(schedule.after(next.minus(early)), Some(next), "{schedule}, {early} s before");
+        }
+    }
 }
 
 #[test]
@@ -93,9 +171,14 @@ fn a_day_of_25_hours_has_one_daily_tick() {
 #[test]
 fn wildcards_keep_their_pace_when_summer_time_begins_and_ends() {
     for night in ["2024-10-26T22:00:00Z", "2024-03-30T22:00:00Z"] {
-        for (expression, period) in
-            [("* * * * *", 60), ("*/20 * * * *", 1200), ("0 * * * *", 3600), ("@hourly", 3600)]
-        {
+        for (expression, period) in [
+            ("* * * * *", 60),
+            ("*/20 * * * *", 1200),
+            ("0 * * * *", 3600),
+            ("@hourly", 3600),
+            ("0 0/1 * * *", 3600),
+            ("0 ? * * *", 3600),
+        ] {
             let found = ticks_after(&format!("CRON_TZ=Europe/Berlin {expression}"), night);
             let expected = (1..=6 * 3600 / period).map(|n| tick(night).plus(n * period));
             for (found, expected) in found.zip(expected) {
@@ -117,6 +200,12 @@ fn an_invalid_schedule_is_refused_with_a_remedy() {
         ("0 0 0 1 1-13 *", "at \"1-13\", the month"),
         ("0 0 * * 8", "five fields"),
         ("*/0 * * * *", "five fields"),
+        ("* /5 * * * *", "at \"/5\", the minute"),
+        (", * * * * *", "at \",\", the second"),
+        ("0 22-2 * * *", "22-23,0-2"),
+        ("0 0 * * FRI-MON", "FRI-SAT,SUN-MON"),
+        ("0 0 * * 7/2", "Sunday as 0"),
+        ("TZ=Asia/Tokyo @every 24h", "leave out the time zone"),
         ("@reboot", "five fields"),
         ("@every often", "@every 90s"),
         ("@every 0s", "whole number of seconds"),
