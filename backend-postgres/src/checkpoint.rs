@@ -3,6 +3,8 @@
 //! A save holds the fence's lock on the leader's row, and the next leader is elected only once that row is deleted. So
 //! every save of a leadership has ended before its successor can load, and a load needs no lock.
 
+use std::time::Duration;
+
 use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
 
 use crate::database::{Row, bytea};
@@ -55,5 +57,5 @@ fn parse(rows: Vec<Row>) -> Result<Checkpoint> {
         Some(token) => Checkpoint::new(row.bytes(1)?, FencingToken::new(token)),
         None => Checkpoint::default(),
     };
-    Ok(checkpoint.stale_if(row.flag(2)?))
+    Ok(checkpoint.stale_if(row.flag(2)?).with_epoch_age(Duration::from_millis(row.get(3)?)))
 }

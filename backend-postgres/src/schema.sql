@@ -32,6 +32,7 @@ BEGIN
         timeline     bigint NOT NULL,
         epoch_offset bigint NOT NULL,
         open_epoch   bigint NOT NULL,  -- leaders are elected only while this is the current epoch
+        opened       timestamptz,      -- when open_epoch() set that
         -- The longest TTL of any session, and so the wait before a new epoch is opened. It can be raised at any time.
         -- Lower it only while no process is connected: a wait that is shorter than a session's TTL allows two leaders.
         max_ttl_ms   bigint NOT NULL,
@@ -240,7 +241,7 @@ END $$;
 CREATE OR REPLACE FUNCTION @schema@.open_epoch(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
-    UPDATE @schema@.cluster c SET open_epoch = _epoch WHERE c.singleton AND c.open_epoch < _epoch;
+    UPDATE @schema@.cluster c SET open_epoch = _epoch, opened = clock_timestamp() WHERE c.singleton AND c.open_epoch < _epoch;
 END $$;
 
 CREATE OR REPLACE FUNCTION @schema@.renew(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
@@ -558,13 +559,15 @@ BEGIN
 END $$;
 
 -- An epoch begins whenever commits may have been lost. So only a save of this epoch is known to be the last, and only
--- in the first epoch is it known that there was none.
+-- in the first epoch is it known that there was none. The age is 0 until this epoch is open: `opened` is of an earlier one.
 CREATE OR REPLACE FUNCTION @schema@.read_checkpoint(_session bigint, _epoch bigint, _election text,
-                                         OUT token bigint, OUT value text, OUT may_be_stale boolean) LANGUAGE plpgsql AS $$
+                                         OUT token bigint, OUT value text, OUT may_be_stale boolean,
+                                         OUT epoch_age_ms bigint) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
-    SELECT p.token, encode(p.value, 'hex'), coalesce(p.token >> 44, c.first_epoch) IS DISTINCT FROM _epoch
-    INTO STRICT token, value, may_be_stale
+    SELECT p.token, encode(p.value, 'hex'), coalesce(p.token >> 44, c.first_epoch) IS DISTINCT FROM _epoch,
+           greatest(0, CASE WHEN c.open_epoch = _epoch THEN floor(extract(epoch FROM now() - c.opened) * 1000) END)
+    INTO STRICT token, value, may_be_stale, epoch_age_ms
     FROM @schema@.cluster c LEFT JOIN @schema@.checkpoints p ON p.election = _election WHERE c.singleton;
 END $$;
 

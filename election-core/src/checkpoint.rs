@@ -1,5 +1,7 @@
 //! [`Checkpoint`]: the value that outlives an election's leaders.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::error::{Error, Kind, Operation, Result};
@@ -31,19 +33,32 @@ pub struct Checkpoint {
     /// since the last save. The next save resets it. A restored backup of etcd or ZooKeeper, or a deleted Lease, cannot
     /// be known.
     pub may_be_stale: bool,
+    /// If it may be stale: at least this long ago, the latest epoch or founding was opened for leaders. No leader whose
+    /// saves may be lost has been valid since. Zero otherwise, and if the backend cannot tell.
+    ///
+    /// PostgreSQL measures it on the server's wall clock. Raft and Paxos measure it on the member that answers, which
+    /// counts anew when it restarts or takes another's snapshot. So a later read may give less.
+    pub epoch_age: Duration,
 }
 
 impl Checkpoint {
     /// Creates a saved checkpoint, for backends and tests. The default is one that was never saved.
     #[must_use]
     pub fn new(value: impl Into<Bytes>, token: FencingToken) -> Self {
-        Self { value: value.into(), token: Some(token), may_be_stale: false }
+        Self { value: value.into(), token: Some(token), ..Self::default() }
     }
 
     /// Sets [`may_be_stale`](Self::may_be_stale).
     #[must_use]
     pub fn stale_if(mut self, may_be_stale: bool) -> Self {
         self.may_be_stale = may_be_stale;
+        self
+    }
+
+    /// Sets [`epoch_age`](Self::epoch_age), which is zero unless the checkpoint is already [stale](Self::stale_if).
+    #[must_use]
+    pub fn with_epoch_age(mut self, age: Duration) -> Self {
+        self.epoch_age = if self.may_be_stale { age } else { Duration::ZERO };
         self
     }
 }

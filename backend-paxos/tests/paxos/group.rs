@@ -194,7 +194,7 @@ async fn a_checkpoint_survives_a_rolling_restart_and_may_be_stale_after_a_foundi
     let client = group.client().await?;
     let leadership = lead(&client, "e", Candidate::new("a")?).await?;
     let unknown = Checkpoint::default().stale_if(true);
-    assert_eq!(leadership.load_checkpoint().await?, unknown);
+    assert_eq!(leadership.load_checkpoint().await?.with_epoch_age(Duration::ZERO), unknown);
     leadership.save_checkpoint("invoice 7").await?;
     group.start(3).await?;
     for id in 1..=3 {
@@ -207,11 +207,16 @@ async fn a_checkpoint_survives_a_rolling_restart_and_may_be_stale_after_a_foundi
     for id in 1..=3 {
         group.stop(id).await?;
     }
+    let earliest_founding = Instant::now() + MAX_TTL;
     for id in 1..=3 {
         group.start(id).await?;
     }
     group.ready().await?;
-    assert_eq!(client.checkpoint("e").await?, unknown);
+    sleep(Duration::from_millis(5)).await;
+    let lost = client.checkpoint("e").await?;
+    let elapsed = Instant::now().saturating_duration_since(earliest_founding);
+    assert!(!lost.epoch_age.is_zero() && lost.epoch_age <= elapsed, "{lost:?} after {elapsed:?}");
+    assert_eq!(lost.with_epoch_age(Duration::ZERO), unknown);
     Ok(())
 }
 

@@ -1,13 +1,15 @@
 //! Checkpoints in the application's transactions, behind row locks, and across epochs.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use async_trait::async_trait;
-use election_core::{Candidate, Coordinator, ElectorExt, Kind};
+use election_core::{Candidate, Checkpoint, Coordinator, ElectorExt, Kind};
 use election_postgres::{ClientError, Config, Pool, PostgresCoordinator, RecordFence, Rows};
 use testkit::postgres::PostgresOptions;
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
 use crate::support::{
@@ -180,12 +182,20 @@ async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Resul
     postgres.restart(1).await?;
     postgres.promote(1).await?;
 
+    // As if the old epoch had followed a failover too.
+    postgres.sql(1, "UPDATE election.cluster SET opened = now() - interval '1 day'").await?;
+    // The new one opens no sooner than `max_ttl` from now.
+    let opens = Instant::now() + ttl() * 2;
     let second = first_process(&servers[1..]).await?;
+    let early = second.checkpoint("e").await?;
+    ensure!(early.may_be_stale && early.epoch_age <= opens.elapsed(), "{early:?}");
     let successor = lead(&second, "e").await?;
+    sleep(Duration::from_millis(5)).await;
     let loaded = successor.load_checkpoint().await?;
     ensure!(loaded.value == "replicated" && loaded.may_be_stale, "{loaded:?}");
+    ensure!(!loaded.epoch_age.is_zero() && loaded.epoch_age <= opens.elapsed(), "{loaded:?}");
     successor.save_checkpoint("new").await?;
-    ensure!(!successor.load_checkpoint().await?.may_be_stale);
+    ensure!(successor.load_checkpoint().await? == Checkpoint::new("new", successor.token()));
     let absent = second.checkpoint("other").await?;
     ensure!(absent.token.is_none() && absent.may_be_stale, "{absent:?}");
     Ok(())

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use election_core::{Checkpoint, Coordinator, Kind};
 use election_raft::RaftCoordinator;
+use tokio::time::{Instant, sleep};
 
 use crate::common::{Cluster, eventually, secured, win};
 
@@ -37,9 +38,13 @@ async fn a_checkpoint_survives_snapshots_and_restarts_and_may_be_stale_in_a_new_
 
     (1..=3).for_each(|id| cluster.kill(id));
     cluster.add_parameter("epoch=1");
+    let raised = Instant::now();
     (1..=3).for_each(|id| cluster.start_node(id));
-    assert_eq!(read(&client, "e").await, saved.stale_if(true));
-    assert_eq!(read(&client, "unused").await, Checkpoint::default().stale_if(true));
+    assert_eq!(read(&client, "e").await.with_epoch_age(Duration::ZERO), saved.stale_if(true));
+    sleep(Duration::from_millis(5)).await;
+    let unused = read(&client, "unused").await;
+    assert!(!unused.epoch_age.is_zero() && unused.epoch_age <= raised.elapsed(), "{unused:?}");
+    assert_eq!(unused.with_epoch_age(Duration::ZERO), Checkpoint::default().stale_if(true));
     let next = win(&client, "e").await;
     next.save_checkpoint("invoice 8").await.unwrap();
     assert_eq!(next.load_checkpoint().await.unwrap(), Checkpoint::new("invoice 8", next.token()));

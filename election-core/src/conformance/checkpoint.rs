@@ -36,7 +36,8 @@ pub async fn a_successor_loads_the_last_save(fixture: &dyn Fixture) {
     let values = [b"1", b"1", &every_byte[..], b"", &[0xff; MAX_CHECKPOINT_BYTES], b"\0"];
     for (value, process) in values.into_iter().zip([&first, &second].into_iter().cycle()) {
         let leader = lead(&**process, &election).await;
-        assert_eq!(load(&leader).await, saved);
+        // The first may be stale, with an age that grows.
+        assert_eq!(load(&leader).await.with_epoch_age(saved.epoch_age), saved);
         saved = save(&leader, value).await;
         assert_eq!(read(&*watching, &election).await, saved);
         assert_eq!(load(&leader).await, saved);

@@ -122,7 +122,7 @@ impl CandidateRecord for Record {
     }
 
     async fn load_checkpoint(&self) -> Result<Checkpoint> {
-        self.connection.call(Operation::Checkpoint, |state, _| state.checkpoint(&self.election)).await
+        self.connection.call(Operation::Checkpoint, |state, now| state.checkpoint(&self.election, now)).await
     }
 
     async fn save_checkpoint(&self, token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {

@@ -163,7 +163,7 @@ impl Backend for Memory {
     }
 
     async fn checkpoint(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
-        self.connection.call(Operation::Checkpoint, |state, _| state.checkpoint(election)).await
+        self.connection.call(Operation::Checkpoint, |state, now| state.checkpoint(election, now)).await
     }
 
     async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {

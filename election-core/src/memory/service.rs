@@ -122,9 +122,9 @@ impl Service {
     }
 
     /// Replaces a checkpoint with an `earlier` one that [may be stale](Checkpoint::may_be_stale), as a failover that loses
-    /// commits could.
+    /// commits could. Its [`epoch_age`](Checkpoint::epoch_age) counts from this call.
     pub fn roll_back_checkpoint(&self, election: &ElectionName, earlier: Checkpoint) {
-        self.inner.with_state(|state| state.roll_back_checkpoint(election, earlier));
+        self.inner.with_state(|state| state.roll_back_checkpoint(election, earlier, self.inner.clock.now()));
     }
 
     /// Removes an election with all its records.

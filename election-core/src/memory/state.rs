@@ -76,6 +76,8 @@ pub(super) struct State {
     elections: BTreeMap<ElectionName, Election>,
     /// Each with the sequence number of its save.
     checkpoints: BTreeMap<ElectionName, (Checkpoint, u64)>,
+    /// When each checkpoint was last rolled back.
+    rolled_back: BTreeMap<ElectionName, Instant>,
     /// One counter for all sessions and records, so that no token is reused when an election is removed and re-created.
     counter: u64,
 }
@@ -87,6 +89,7 @@ impl State {
             sessions: BTreeMap::new(),
             elections: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
+            rolled_back: BTreeMap::new(),
             counter: 0,
         }
     }
@@ -184,8 +187,10 @@ impl State {
         true
     }
 
-    pub(super) fn checkpoint(&self, name: &ElectionName) -> Checkpoint {
-        self.checkpoints.get(name).map(|(checkpoint, _)| checkpoint.clone()).unwrap_or_default()
+    pub(super) fn checkpoint(&self, name: &ElectionName, now: Instant) -> Checkpoint {
+        let saved = self.checkpoints.get(name).map(|(checkpoint, _)| checkpoint.clone()).unwrap_or_default();
+        let age = self.rolled_back.get(name).map(|then| now.saturating_duration_since(*then));
+        saved.with_epoch_age(age.unwrap_or_default())
     }
 
     pub(super) fn checkpoints(&self) -> Vec<ElectionName> {
@@ -210,7 +215,8 @@ impl State {
         true
     }
 
-    pub(super) fn roll_back_checkpoint(&mut self, name: &ElectionName, earlier: Checkpoint) {
+    pub(super) fn roll_back_checkpoint(&mut self, name: &ElectionName, earlier: Checkpoint, now: Instant) {
+        self.rolled_back.insert(name.clone(), now);
         self.checkpoints.insert(name.clone(), (earlier.stale_if(true), 0));
     }
 

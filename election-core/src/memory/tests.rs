@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{MemoryCoordinator, Service};
 use crate::clock::TokioClock;
-use crate::{Candidate, Coordinator, ElectorExt, Kind, Leadership, Loss, Result};
+use crate::{Candidate, Checkpoint, Coordinator, ElectorExt, Kind, Leadership, Loss, Result};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -125,4 +125,18 @@ async fn one_handover_wakes_one_waiter() {
     settle().await;
     assert_eq!(waiting.iter().filter(|task| task.is_finished()).count(), 1);
     assert!(waiting[0].is_finished());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_checkpoint_that_was_rolled_back_has_an_age_until_it_is_saved() {
+    let service = service();
+    let process = service.connect();
+    for age in [TTL * 2, TTL] {
+        service.roll_back_checkpoint(&"e".parse().unwrap(), Checkpoint::default());
+        sleep(age).await;
+        assert_eq!(process.checkpoint("e").await.unwrap().epoch_age, age);
+    }
+    let leader = campaign(&process, "e").await.unwrap();
+    leader.save_checkpoint("new").await.unwrap();
+    assert_eq!(leader.load_checkpoint().await.unwrap(), Checkpoint::new("new", leader.token()));
 }

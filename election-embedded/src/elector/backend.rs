@@ -193,7 +193,7 @@ impl<C: GroupConfig> Backend for Embedded<C> {
     }
 
     async fn checkpoint(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
-        checkpoint::read(&self.client.group, election, self.client.timeout).await
+        checkpoint::read(&self.client.group, election, self.client.timeout, self.client.timing.drift).await
     }
 
     async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {

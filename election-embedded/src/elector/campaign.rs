@@ -222,7 +222,8 @@ impl CandidateRecord for Record {
     }
 
     async fn load_checkpoint(&self) -> Result<Checkpoint> {
-        checkpoint::read(&self.campaigns.group, &self.election, self.session.timeout).await
+        let drift = self.session.timing.drift;
+        checkpoint::read(&self.campaigns.group, &self.election, self.session.timeout, drift).await
     }
 
     /// The state machine takes the token from the record.

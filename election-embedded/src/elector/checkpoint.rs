@@ -12,15 +12,18 @@ async fn call(group: &ClusterClient, request: Request, timeout: Duration) -> Res
     group.call(request, timeout).await.map_err(|failed| error::group(&failed, Operation::Checkpoint))
 }
 
+/// The member's clock may run faster than ours, so the epoch's age is reduced by `drift`.
 pub(super) async fn read(
     group: &ClusterClient,
     election: &ElectionName,
     timeout: Duration,
+    drift: f64,
 ) -> Result<Checkpoint> {
     match call(group, Request::Checkpoint { election: election.as_str().into() }, timeout).await? {
-        Response::Checkpoint { saved, may_be_stale } => {
+        Response::Checkpoint { saved, may_be_stale, epoch_age_ms } => {
             let saved = saved.map(|(token, value)| Checkpoint::new(value, FencingToken::new(token)));
-            Ok(saved.unwrap_or_default().stale_if(may_be_stale))
+            let age = Duration::from_millis(epoch_age_ms).mul_f64(1.0 - drift);
+            Ok(saved.unwrap_or_default().stale_if(may_be_stale).with_epoch_age(age))
         }
         other => Err(error::unexpected(Operation::Checkpoint, other)),
     }
@@ -46,7 +49,7 @@ pub(super) async fn remove(
     election: &ElectionName,
     timeout: Duration,
 ) -> Result<bool> {
-    let token = read(group, election, timeout).await?.token.map(FencingToken::get);
+    let token = read(group, election, timeout, 0.0).await?.token.map(FencingToken::get);
     let command = Command::RemoveCheckpoint { election: election.as_str().into(), token };
     match call(group, Request::Administer(command), timeout).await? {
         Response::Written { outcome: Outcome::Removed, .. } => Ok(true),

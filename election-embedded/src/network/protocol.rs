@@ -328,6 +328,8 @@ pub enum Response {
         saved: Option<(u64, Bytes)>,
         /// Whether the group may have lost a later one.
         may_be_stale: bool,
+        /// For how long the member has known the epoch or founding, on its own clock.
+        epoch_age_ms: u64,
     },
     /// To `Checkpoints`: empty after the last page.
     Checkpoints(Vec<String>),

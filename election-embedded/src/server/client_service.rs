@@ -165,7 +165,9 @@ impl ClientService {
         let (saved, has_new_epoch) =
             self.replica.with_state(|state| (state.checkpoint(election), state.has_new_epoch(election)));
         let may_be_stale = has_new_epoch || (saved.is_none() && !self.engine.is_durable());
-        Ok(Response::Checkpoint { saved, may_be_stale })
+        // Read last, so that it is of no earlier epoch than the checkpoint.
+        let epoch_age_ms = u64::try_from(self.replica.epoch_age().as_millis()).unwrap_or_default();
+        Ok(Response::Checkpoint { saved, may_be_stale, epoch_age_ms })
     }
 
     /// Whether this replica knows the session. Fails if it belongs to another client.

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use election_core::clock::Instant;
 use futures::{Stream, StreamExt, stream};
@@ -23,6 +24,8 @@ pub(super) struct Inner {
     watchers: Watchers,
     /// The index of the last entry applied.
     index: u64,
+    /// When this member last raised the epoch or installed a state, which may be of another epoch or founding.
+    epoch_seen: Option<Instant>,
     /// Present while this member serves as group leader.
     leading: Option<Leading>,
     effects: Vec<Effect>,
@@ -74,7 +77,11 @@ impl Replica {
         let mut guard = self.lock();
         let inner = &mut *guard;
         inner.effects.clear();
+        let epoch = inner.state.epoch();
         let outcome = inner.state.apply(index, command, &mut inner.effects);
+        if inner.state.epoch() != epoch {
+            inner.epoch_seen = Some(Instant::now());
+        }
         inner.index = index;
         if let Some(leading) = &mut inner.leading {
             leading.log.write(command, &inner.effects, &inner.state);
@@ -124,6 +131,7 @@ impl Replica {
             let mut inner = self.lock();
             (inner.state, inner.index, inner.leading) = (state, index, None);
             inner.watchers.clear();
+            inner.epoch_seen = Some(Instant::now());
         }
         self.set_members(index, members);
     }
@@ -275,6 +283,12 @@ impl Replica {
     /// See [`State::epoch`].
     pub fn epoch(&self) -> u64 {
         self.lock().state.epoch()
+    }
+
+    /// For how long this member has known the current epoch or founding, at least. The leaderships of a lost group had
+    /// ended before: Paxos waits for that, and on Raft the operator must.
+    pub(crate) fn epoch_age(&self) -> Duration {
+        self.lock().epoch_seen.map_or(Duration::ZERO, |seen| Instant::now().saturating_duration_since(seen))
     }
 
     /// An election's state in this replica. It may be stale unless a quorum has just confirmed this group leader.

@@ -284,7 +284,11 @@ pub fn responses() -> Vec<Response> {
             page: Vec::from_iter(view().leader.map(|leader| (text("billing"), leader))),
             more: true,
         },
-        Response::Checkpoint { saved: Some((299, Bytes::from_static(b"saved"))), may_be_stale: true },
+        Response::Checkpoint {
+            saved: Some((299, Bytes::from_static(b"saved"))),
+            may_be_stale: true,
+            epoch_age_ms: 300,
+        },
         Response::Checkpoints(vec![text("billing")]),
     ];
     responses.extend(outcomes().into_iter().map(|outcome| Response::Written { position: 303, outcome }));
