@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
 
-use crate::database::{Row, bytea};
+use crate::database::{Row, bytea, literal};
 use crate::observe;
 use crate::session_row::Session;
 
@@ -46,9 +46,14 @@ pub(crate) async fn names(session: &Session) -> Result<Vec<ElectionName>> {
 }
 
 pub(crate) async fn remove(session: &Session, election: &ElectionName) -> Result<bool> {
+    let saved =
+        Row::only(session.call_limited(OPERATION, "read_checkpoint", &format!("'{election}'")).await?)?;
+    let token = literal(saved.optional::<i64>(0)?);
+    let sequence = literal(saved.optional::<i64>(4)?);
+    let arguments = format!("'{election}', {token}, {sequence}");
     // The last candidates of a retired election may have crashed. A list waits until they have expired.
     observe::list(session, election).await?;
-    Row::only(session.call_limited(OPERATION, "remove_checkpoint", &format!("'{election}'")).await?)?.flag(0)
+    Row::only(session.call_limited(OPERATION, "remove_checkpoint", &arguments).await?)?.flag(0)
 }
 
 fn parse(rows: Vec<Row>) -> Result<Checkpoint> {

@@ -562,12 +562,13 @@ END $$;
 -- in the first epoch is it known that there was none. The age is 0 until this epoch is open: `opened` is of an earlier one.
 CREATE OR REPLACE FUNCTION @schema@.read_checkpoint(_session bigint, _epoch bigint, _election text,
                                          OUT token bigint, OUT value text, OUT may_be_stale boolean,
-                                         OUT epoch_age_ms bigint) LANGUAGE plpgsql AS $$
+                                         OUT epoch_age_ms bigint, OUT sequence bigint) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     SELECT p.token, encode(p.value, 'hex'), coalesce(p.token >> 44, c.first_epoch) IS DISTINCT FROM _epoch,
-           greatest(0, CASE WHEN c.open_epoch = _epoch THEN floor(extract(epoch FROM now() - c.opened) * 1000) END)
-    INTO STRICT token, value, may_be_stale, epoch_age_ms
+           greatest(0, CASE WHEN c.open_epoch = _epoch THEN floor(extract(epoch FROM now() - c.opened) * 1000) END),
+           p.sequence
+    INTO STRICT token, value, may_be_stale, epoch_age_ms, sequence
     FROM @schema@.cluster c LEFT JOIN @schema@.checkpoints p ON p.election = _election WHERE c.singleton;
 END $$;
 
@@ -578,13 +579,14 @@ BEGIN
 END $$;
 
 -- Returns false if the queue has a row. One that has ended counts too, because a transaction with a save may hold it.
-CREATE OR REPLACE FUNCTION @schema@.remove_checkpoint(_session bigint, _epoch bigint, _election text) RETURNS boolean
-LANGUAGE plpgsql AS $$
+-- The request may come late, so it also returns false if there is another save than the one that the caller has read.
+CREATE OR REPLACE FUNCTION @schema@.remove_checkpoint(_session bigint, _epoch bigint, _election text, _token bigint,
+                                           _sequence bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     -- No candidate joins until this has committed.
     PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, hashtext(_election));
     PERFORM @schema@.enter(_session, _epoch);
     IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election) THEN RETURN false; END IF;
-    DELETE FROM @schema@.checkpoints p WHERE p.election = _election;
-    RETURN true;
+    DELETE FROM @schema@.checkpoints p WHERE p.election = _election AND p.token = _token AND p.sequence = _sequence;
+    RETURN NOT EXISTS (SELECT FROM @schema@.checkpoints p WHERE p.election = _election);
 END $$;

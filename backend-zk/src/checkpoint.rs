@@ -92,6 +92,9 @@ impl<'a> CheckpointNode<'a> {
     /// Deletes it, unless the election with the znode `election` has candidates, or one has saved since the removal began.
     ///
     /// All attempts of one removal share `first_seen`, the zxid of the save that it is meant to delete.
+    ///
+    /// A transaction can compare only versions, which start again with a new znode. So a late one could match a newer
+    /// save if both znodes were deleted meanwhile. The library never deletes the election's.
     pub(crate) async fn remove(&self, election: &str, first_seen: &OnceLock<Option<i64>>) -> Result<bool> {
         let client = &self.session.client;
         self.session.catch_up(Operation::Checkpoint).await?;

@@ -208,10 +208,11 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// Removes the checkpoint of a retired election, if it has one. It would otherwise stay for ever.
     ///
     /// # Errors
-    /// [`Refused`](crate::Kind::Refused) if the election has candidates, and those of [`candidates`](Self::candidates).
+    /// [`Refused`](crate::Kind::Refused) if the election has candidates, or had one that saved meanwhile; and those of
+    /// [`candidates`](Self::candidates).
     ///
     /// # Cancel safety
-    /// If the future is dropped, the checkpoint may or may not be removed.
+    /// If the future is dropped, the checkpoint may or may not be removed. A save that is made afterwards stays.
     async fn remove_checkpoint(&self, name: &str) -> Result<()>;
 
     /// Moves the leadership of the election `name` to the waiting candidate with the id `to`, or to the next one, and

@@ -67,6 +67,32 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_late_removal_spares_a_newer_save() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let sent = Arc::<Mutex<Vec<String>>>::default();
+    let pool = Recording { client: client(&postgres.url()).await?, sent: sent.clone() };
+    let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
+    let coordinator = PostgresCoordinator::connect(config.with_client(pool)).await?;
+    // The removals read no save, and then saves that differ from the last in the token, the number, or both.
+    for _ in 0..2 {
+        coordinator.remove_checkpoint("e").await?;
+        let leader = lead(&coordinator, "e").await?;
+        leader.save_checkpoint("older").await?;
+        ensure!(coordinator.remove_checkpoint("e").await.unwrap_err().kind() == Kind::Refused);
+        leader.save_checkpoint("newer").await?;
+        leader.resign().await?;
+    }
+    let mut removals = sent.lock().unwrap().clone();
+    removals.retain(|sql| sql.contains("remove_checkpoint("));
+    ensure!(removals.len() == 4, "{removals:?}");
+    for removal in removals {
+        ensure!(postgres.sql(0, &removal).await? == "f", "SAFETY BROKEN: {removal} removed a newer save");
+    }
+    ensure!(coordinator.checkpoint("e").await?.value == "newer");
+    Ok(())
+}
+
+#[tokio::test]
 async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     postgres.sql(0, "CREATE TABLE writes (n int)").await?;

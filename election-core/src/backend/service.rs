@@ -157,7 +157,8 @@ pub trait Backend: SessionService + Sized {
     ) -> impl Future<Output = Result<Vec<ElectionName>>> + Send;
 
     /// Removes an election's checkpoint, if it has one, and returns `true`; or returns `false` and changes nothing, if the
-    /// election has candidates. It must never remove the save of a candidate that joins meanwhile.
+    /// election has candidates. A request may arrive late or twice, even after its process has died. So the service must
+    /// refuse it if there was a save after it was first sent, also by the same leadership: that gives `false` too.
     ///
     /// # Errors
     /// As [`list`](Self::list).

@@ -43,13 +43,19 @@ pub(super) async fn list(group: &ClusterClient, timeout: Duration) -> Result<Vec
     Ok(names.iter().filter_map(|name| ElectionName::new(name).ok()).collect())
 }
 
-/// False if the election has candidates, or has had a leader that saved since the call began.
+/// False if the election has candidates, or another leader has saved since the checkpoint was read.
 pub(super) async fn remove(
     group: &ClusterClient,
     election: &ElectionName,
     timeout: Duration,
 ) -> Result<bool> {
     let token = read(group, election, timeout, 0.0).await?.token.map(FencingToken::get);
+    // The command may arrive late, and names only the token. So that leadership must have made its last save by now.
+    match call(group, Request::Read { election: election.as_str().into() }, timeout).await? {
+        Response::View(view) if view.leader.is_some() => return Ok(false),
+        Response::View(_) => {}
+        other => return Err(error::unexpected(Operation::Checkpoint, other)),
+    }
     let command = Command::RemoveCheckpoint { election: election.as_str().into(), token };
     match call(group, Request::Administer(command), timeout).await? {
         Response::Written { outcome: Outcome::Removed, .. } => Ok(true),

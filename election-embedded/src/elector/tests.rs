@@ -18,7 +18,7 @@ use super::observe::LeaderWatch;
 use super::{Embedded, GroupConfig, LocalMember};
 use crate::config::{Group, Schemes};
 use crate::network::{ClusterClient, Failure, HandshakeError, Request, Response, Security};
-use crate::state_machine::{Command, Outcome, Refusal, View};
+use crate::state_machine::{Command, LeaderRecord, Outcome, Refusal, View};
 use crate::testing::members as testing;
 
 /// The settings of a client of a fake one-member group.
@@ -167,6 +167,27 @@ async fn a_record_that_never_joins_does_not_hold_back_the_floor() {
     let election = ElectionName::new("e").unwrap();
     drop(backend.record(&session, &election, &Candidate::new("c").unwrap()).await.unwrap());
     assert_eq!(session.candidacies.register(Mailbox::default()).0, session.candidacies.floor());
+}
+
+/// It could arrive after that leader has saved again and resigned.
+#[tokio::test]
+async fn no_removal_is_sent_while_the_checkpoints_writer_leads() {
+    let answers = |request| match request {
+        Request::Checkpoint { .. } => Ok(Response::Checkpoint {
+            saved: Some((7, "saved".into())),
+            may_be_stale: false,
+            epoch_age_ms: 0,
+        }),
+        Request::Read { .. } => {
+            let leader = LeaderRecord { id: "c".into(), value: "".into(), token: 7 };
+            Ok(Response::View(View { at: 8, leader: Some(leader) }))
+        }
+        _ => Ok(Response::Written { outcome: Outcome::Removed, position: 9 }),
+    };
+    let members = [(1, testing::answering(answers).await)].into();
+    let group = ClusterClient::new("a", &members, None, Duration::from_secs(1), &Security::Plaintext);
+    let election = ElectionName::new("e").unwrap();
+    assert!(!super::checkpoint::remove(&group, &election, Duration::from_secs(10)).await.unwrap());
 }
 
 async fn follow(group: &ClusterClient, feed: &mut LeaderFeed) -> Error {
