@@ -413,7 +413,13 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     let less = timing.validity().saturating_sub(as_granted.validity());
     state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;
     let timeouts = Timeouts { attempt, total: attempt * 4 };
-    tokio::spawn(revoke(servers.clone(), timeouts, session.take_revocable()));
+    let revocation = revoke(servers.clone(), timeouts, session.take_revocable());
+    // A leader's record that was given up is still on the old lease.
+    let margin = state.margin_left();
+    tokio::spawn(async move {
+        sleep(margin).await;
+        revocation.await
+    });
     Ok(())
 }
 

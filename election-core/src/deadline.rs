@@ -2,7 +2,8 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
@@ -117,6 +118,10 @@ pub struct SessionState {
     renewed: Notify,
     /// The number of record removals in progress.
     removals: watch::Sender<usize>,
+    /// The number of leaderships whose end has not been recorded.
+    leaderships: AtomicUsize,
+    /// A margin after the latest loss of a leadership, in nanoseconds on `clock`.
+    margin_ends: AtomicU64,
     /// The runtime of the task that renews the session.
     runtime: Option<Handle>,
     process: Process,
@@ -137,6 +142,8 @@ impl SessionState {
             changed: Notify::new(),
             renewed: Notify::new(),
             removals: watch::Sender::new(0),
+            leaderships: AtomicUsize::new(0),
+            margin_ends: AtomicU64::new(0),
             runtime: Handle::try_current().ok(),
             process: Process::current(),
         })
@@ -259,6 +266,31 @@ impl SessionState {
             loss = self.ended() => Err(loss.during(Operation::Campaign)),
             done = campaign => done,
         }
+    }
+
+    /// Returns how long an action of a leadership that was lost, and not resigned, may still be in progress. Wait that
+    /// long before a request that could remove its record.
+    #[must_use]
+    pub fn margin_left(&self) -> Duration {
+        // Leaderships that were lost with the session record that only when they are next used.
+        if self.valid().is_err() && self.leaderships.load(Ordering::SeqCst) > 0 {
+            return self.timing.margin;
+        }
+        Instant::from_nanos(self.margin_ends.load(Ordering::SeqCst))
+            .saturating_duration_since(self.clock.now())
+    }
+
+    pub(crate) fn leadership_began(&self) {
+        self.leaderships.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn leadership_ended(&self, loss: Loss) {
+        let is_resigned = loss == Loss::Closed && self.valid().is_ok();
+        if !is_resigned {
+            self.margin_ends.fetch_max((self.clock.now() + self.timing.margin).as_nanos(), Ordering::SeqCst);
+        }
+        // Last, so that `margin_left` sees the leadership or its margin.
+        self.leaderships.fetch_sub(1, Ordering::SeqCst);
     }
 
     /// Registers a record removal. [`removed`](Self::removed) waits until the returned guard is dropped.

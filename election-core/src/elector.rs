@@ -256,6 +256,9 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
 
     /// Immediately ends all leaderships of this coordinator, then removes its records and its session from the service.
     ///
+    /// If a leadership was still held, or has just been lost, its work may be in the middle of an action. The removal
+    /// then waits for the [margin](crate::Timing::margin). Resign first to hand over at once.
+    ///
     /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. `close` may be
     /// called more than once.
     ///

@@ -118,6 +118,7 @@ impl Shared {
         let lasts = |ended| matches!(ended, 0 | STOPPING).then_some(code);
         let first = self.ended.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lasts).is_ok();
         if first {
+            self.session.leadership_ended(loss);
             gauge!("election_leading").decrement(1.0);
             let step_down = self.step_down().filter(|_| loss == Loss::Closed);
             counter!("election_ended_total", "why" => step_down.map_or(loss.label(), StepDown::label))
@@ -162,16 +163,25 @@ impl Shared {
         }
     }
 
-    /// Starts removing the leader's record from the service, except in two cases:
+    /// Starts removing the leader's record from the service, except in three cases:
     /// - after [`Loss::Unproven`], the session task closes the session, which removes the record;
-    /// - after [`Loss::Stalled`], the watchdog task removes it.
+    /// - after [`Loss::Stalled`], the watchdog task removes it;
+    /// - after [`Loss::Deposed`], a new task does: a backend may have given up a record that is still there.
     ///
-    /// Both tasks wait a moment first, because an action whose check has just succeeded may still be in progress.
+    /// All wait for the margin first, because an action whose check has just succeeded may still be in progress.
     fn remove_record(&self, lost: Option<Loss>) -> Option<Removed> {
         if lost == Some(Loss::Stalled) {
             return None;
         }
         let record = self.record.lock().take()?;
+        if lost == Some(Loss::Deposed) && self.session.valid().is_ok() {
+            let margin = self.session.timing().margin;
+            self.session.spawn(async move {
+                sleep(margin).await;
+                drop(record.remove());
+            });
+            return None;
+        }
         (lost != Some(Loss::Unproven)).then(|| record.remove())
     }
 
@@ -444,7 +454,7 @@ impl LeadershipHandle {
     ///
     /// Sessions are renewed in the background, so without a watchdog a leader whose work hangs leads forever. Call this
     /// when the work starts and whenever it makes progress. When the watchdog fires, [`check`](Self::check) fails with
-    /// [`Loss::Stalled`], and the record is removed `timeout / 100` later.
+    /// [`Loss::Stalled`], and the record is removed after the [margin](Timing::margin), or `timeout / 100` if that is longer.
     ///
     /// A blocked call cannot be interrupted, and may return while the next process leads. Send the
     /// [token](Self::token) with every write.
@@ -509,7 +519,7 @@ impl LeadershipHandle {
                 election = %self.election(), token = %self.token(), ?timeout,
                 "the watchdog was not restarted in time: giving up the leadership"
             );
-            sleep(timeout / 100).await;
+            sleep(self.timing().margin.max(timeout / 100)).await;
             let record = self.0.record.lock().take();
             if let Some(record) = record {
                 drop(record.remove());
@@ -855,6 +865,7 @@ impl Leadership {
         session: Arc<SessionState>,
         record: Box<dyn LeaderRecord>,
     ) -> Result<Self> {
+        session.leadership_began();
         let shared = Shared {
             election,
             candidate,

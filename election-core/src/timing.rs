@@ -23,6 +23,7 @@ pub struct Timing {
     /// `maxslewrate` is lower.
     pub drift: f64,
     /// The time allowed between a successful check and the end of the action that it guards. Subtracted from the TTL.
+    /// The library also waits this long before it removes the record of a leadership that was not resigned or dropped.
     pub margin: Duration,
 }
 

@@ -146,7 +146,7 @@ async fn a_transfer_needs_no_other_rights_and_leaves_no_lease() -> Result<()> {
 async fn the_lock_of_a_transfer_goes_with_its_session() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let candidates = connect(&admin, LONG).await?;
-    let operator = connect(&admin, LONG).await?;
+    let operator = connect(&admin, &format!("{LONG}&margin=10ms")).await?;
     let leader = lead(&candidates).await?;
     let _next = Campaign::queued(&candidates, 2).await?;
     let close = async {

@@ -272,7 +272,8 @@ impl<S: SessionService> SessionTask<S> {
             if self.is_closing() {
                 state.end(Loss::Closed);
                 self.phase.send_replace(Phase::Closed(None));
-                self.close(session, Duration::ZERO);
+                // At once if every leadership was resigned.
+                self.close(session, state.margin_left());
                 break;
             }
             if let Ended::Lost = ended {
@@ -285,8 +286,9 @@ impl<S: SessionService> SessionTask<S> {
             self.close(session, state.timing().margin);
         }
         self.phase.send_replace(Phase::Closed(None));
+        let margin = stored.map_or(Duration::ZERO, |timing| timing.margin);
         // Wait longer than the close requests' own timeouts, so that their more specific errors are reported.
-        let outcome = self.cleanup.finish(self.timeout * 2).await;
+        let outcome = self.cleanup.finish(margin + self.timeout * 2).await;
         if let (Ok(()), Some(file), Some(timing)) = (&outcome, &self.file, stored) {
             file.remove(&timing).await;
         }

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -11,6 +12,7 @@ use super::helpers::{
     setup, within,
 };
 use crate::clock::Instant;
+use crate::leadership::depose;
 use crate::{ElectorExt, Kind, LeadershipHandle, Loss};
 
 /// `lost()` completes when the session expires, returns immediately when called later, and the loss is final.
@@ -116,6 +118,38 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     assert_eq!(leader.check(), Err(Loss::Stalled), "a late restart revives nothing");
     drop(leader);
     successor.check().expect("it leads");
+}
+
+/// Unless a leadership is resigned, an action that follows its last successful check has the margin to finish.
+pub async fn the_margin_holds_when_the_library_gives_up_a_leadership(fixture: &dyn Fixture) {
+    let ([first, second], _) = setup(fixture).await;
+    for how in ["stalled", "deposed", "closed"] {
+        let election = fixture.election(how);
+        let leader = lead(&*first, &election).await;
+        let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
+        let margin = leader.timing().margin;
+        // Read before the check, so that a slow machine only widens the gap.
+        let checked = Instant::now();
+        leader.check().expect("it leads");
+        let give_up = async {
+            match how {
+                "stalled" => leader.restart_watchdog(Duration::ZERO),
+                // As a backend does that distrusts a record which is still there.
+                "deposed" => depose(&leader),
+                _ => within(HANG_TIMEOUT, "close", first.coordinator().close()).await.expect("confirmed"),
+            }
+            drop(leader);
+        };
+        let successor = async {
+            let _successor = waiting.wins(HANG_TIMEOUT).await;
+            Instant::now().saturating_duration_since(checked)
+        };
+        let ((), gap) = tokio::join!(give_up, successor);
+        assert!(
+            gap >= margin,
+            "SAFETY BROKEN: {how}, and replaced {gap:?} after a check, with a margin of {margin:?}"
+        );
+    }
 }
 
 /// A leader that is shutting down is deposed like any other, so work that is slow to stop is dropped.

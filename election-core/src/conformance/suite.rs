@@ -67,6 +67,7 @@ macro_rules! conformance_tests {
                 a_deleted_record_ends_a_graceful_shutdown
                 a_deposed_leader_in_a_partition_stops_at_its_deadline
                 a_leader_whose_work_hangs_is_replaced
+                the_margin_holds_when_the_library_gives_up_a_leadership
                 a_candidate_that_hangs_while_it_waits_loses_its_turn
             }
             session Shared {

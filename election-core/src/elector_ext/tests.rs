@@ -81,7 +81,8 @@ async fn is_dropped_within(bound: Duration, work: impl Future<Output = ()> + Sen
     });
     let leadership = receiver.await.unwrap();
     let closed = Instant::now();
-    coordinator.close().await.unwrap();
+    // It returns only after the margin.
+    tokio::spawn(async move { coordinator.close().await });
     let error = leading.await.unwrap().unwrap_err();
     assert_eq!((error.kind(), leadership.check()), (Kind::Closed, Err(Loss::Closed)));
     assert!(closed.elapsed() < bound, "it kept running for {:?}", closed.elapsed());

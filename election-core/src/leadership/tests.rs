@@ -1,3 +1,5 @@
+mod margin;
+
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
@@ -153,12 +155,13 @@ async fn a_resign_ends_the_claim_before_the_record_is_touched() {
     assert_eq!(fixture.released(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_late_resign_is_not_leader_and_still_removes_the_record() {
     let fixture = Fixture::new();
     let leadership = fixture.win().unwrap();
     depose(&leadership);
     let error = leadership.resign().await.unwrap_err();
+    sleep(SECOND).await;
     assert_eq!((error.kind(), fixture.released()), (Kind::NotLeader, 1));
 }
 
