@@ -1,6 +1,7 @@
 //! [`Member`]: starts and stops one member of the group.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_core::backend::about;
@@ -144,6 +145,7 @@ async fn run(
             return;
         }
     };
+    service.has_port.store(true, Ordering::SeqCst);
     drop(refused);
     // The previous process may have held the port until now.
     ctx.acceptor().assume_vote(Instant::now());

@@ -2,6 +2,7 @@
 //! about sessions and elections to the [`ClientService`].
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +32,7 @@ const FOLLOW_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct PaxosService {
     pub(crate) ctx: Arc<Context>,
     pub(crate) addresses: AddressCheck,
+    pub(crate) has_port: AtomicBool,
     engine: Arc<PaxosEngine>,
     clients: ClientService,
     reads: ReadIndex,
@@ -48,6 +50,7 @@ impl PaxosService {
         Self {
             clients: ClientService::new(engine.clone(), ctx.replica.clone(), reads.clone(), patience),
             addresses: AddressCheck::new(ctx.clone()),
+            has_port: AtomicBool::new(false),
             ctx,
             engine,
             reads,
@@ -223,6 +226,10 @@ impl Handler for PaxosService {
 }
 
 impl LocalNode for PaxosService {
+    fn is_running(&self) -> bool {
+        self.has_port.load(Ordering::SeqCst)
+    }
+
     fn is_serving(&self) -> bool {
         self.ctx.replica.serving().is_some()
     }

@@ -248,9 +248,9 @@ pub fn node_parameter<T: Parameter>(
     name: &'static str,
 ) -> Result<Option<T>> {
     match url.take(name)? {
-        Some(_) if node.is_none() => {
-            invalid(format!("{name} is given without node: give node, this member's id"))
-        }
+        Some(_) if node.is_none() => invalid(format!(
+            "{name} is given without node: give node, this member's id, or take {name} out for a client"
+        )),
         value => Ok(value),
     }
 }
@@ -271,7 +271,9 @@ async fn bind(address: &str, port: u16) -> io::Result<Listener> {
         if slow && log_due(&format!("listen {address}")) {
             let advice = match error.kind() {
                 io::ErrorKind::AddrInUse => {
-                    "Stop the process that has the port, or give this member another".to_owned()
+                    "If this member already runs in another process, elections work through that one: take node, and any \
+                     data and listen, out of this process's URL to make it a client, which starts without this wait. If \
+                     another program has the port, give one of the two another".to_owned()
                 }
                 _ => format!(
                     "If the address in the member list is not one of this machine's, give listen=0.0.0.0:{port}"

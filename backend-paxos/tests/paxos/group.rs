@@ -394,3 +394,24 @@ async fn a_member_that_fails_after_connecting_reports_why() -> Result<()> {
     assert!(!coordinator.backend().is_ready().await);
     Ok(())
 }
+
+/// Also on the host of the proposer, whose id is that of the member that cannot start.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_process_with_the_url_of_a_member_leads_on_every_host() -> Result<()> {
+    let mut group = Group::founded(3).await?;
+    let mut seconds = BTreeMap::new();
+    for id in 1..=3_u64 {
+        let mut config = group.config(&format!("&node={id}"))?;
+        config.session.timeout = Duration::from_secs(1);
+        let second = PaxosCoordinator::connect(config).await?;
+        lead(&second, &format!("e{id}"), Candidate::new("a")?).await?.check()?;
+        seconds.insert(id, second);
+    }
+    // It becomes the member when the first has ended.
+    let proposer = group.ready().await?;
+    group.stop(proposer).await?;
+    let second = &seconds[&proposer];
+    until("readiness", PATIENCE, || async { Ok(second.backend().is_ready().await.then_some(())) }).await?;
+    lead(second, "later", Candidate::new("a")?).await?.check()?;
+    Ok(())
+}

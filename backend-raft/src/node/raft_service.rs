@@ -269,6 +269,10 @@ impl Handler for RaftService {
 }
 
 impl LocalNode for RaftService {
+    fn is_running(&self) -> bool {
+        true
+    }
+
     fn is_serving(&self) -> bool {
         self.ctx.is_serving()
     }

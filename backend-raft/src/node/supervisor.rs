@@ -130,6 +130,10 @@ async fn supervise(
 struct SupervisedNode(CurrentService);
 
 impl LocalNode for SupervisedNode {
+    fn is_running(&self) -> bool {
+        self.0.borrow().is_some()
+    }
+
     fn is_serving(&self) -> bool {
         self.0.borrow().as_ref().is_some_and(|service| service.is_serving())
     }

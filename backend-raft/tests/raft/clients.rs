@@ -288,3 +288,17 @@ fn a_member_whose_application_is_blocked_stays_raft_leader() {
     assert_eq!(raft_leader_terms(&cluster), before, "TIMING: another member became the Raft leader");
     application.block_on(member.shutdown());
 }
+
+/// Also on the host of the Raft leader, whose id is that of the member that cannot start.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_process_with_the_url_of_a_member_leads_on_every_host() {
+    let cluster = Cluster::start_secure("profile=wan");
+    let seconds = [1, 2, 3].map(|id| {
+        let config: Config = format!("{}&timeout=2s", cluster.url(id, &cluster.data(id))).parse().unwrap();
+        async move {
+            let second = soon("connected", RaftCoordinator::connect(config)).await.unwrap();
+            win(&second, &format!("e{id}")).await.check().unwrap();
+        }
+    });
+    futures::future::join_all(seconds).await;
+}

@@ -45,6 +45,9 @@ const IGNORE_EVERY_NTH_REDIRECT: u32 = 3;
 
 /// The member that runs in this process.
 pub trait LocalNode: Send + Sync {
+    /// Whether it runs. If not, another process with the same URL may have its port, and be the member.
+    fn is_running(&self) -> bool;
+
     /// Whether it is the group leader and ready to serve.
     fn is_serving(&self) -> bool;
 
@@ -280,7 +283,11 @@ impl ClusterClient {
         permit.map(Some).map_err(|_| self.error(within, CallError::Stalled(within)))
     }
 
-    /// Sends a request to one member. The local member is called directly, which also saves a TLS handshake: a
+    fn running_member(&self) -> Option<&(NodeId, Arc<dyn LocalNode>)> {
+        self.local.as_ref().filter(|(_, node)| node.is_running())
+    }
+
+    /// Sends a request to one member. A local member that runs is called directly, which also saves a TLS handshake: a
     /// process's first one takes tens of milliseconds.
     async fn attempt(
         &self,
@@ -296,7 +303,7 @@ impl ClusterClient {
         } else {
             self.attempt_timeout.min(time_left)
         };
-        let Some((_, node)) = self.local.as_ref().filter(|(own, _)| *own == target) else {
+        let Some((_, node)) = self.running_member().filter(|(own, _)| *own == target) else {
             return client.send(request, within).await;
         };
         match timeout(within, node.clone().call(request)).await.map_err(|_| CallError::Timeout(within))? {
@@ -373,10 +380,10 @@ impl ClusterClient {
     }
 
     /// Checks that all seeds belong to one cluster, since two clusters would elect two leaders in each election.
-    /// Returns when all seeds have answered, and agree. A process with a local member skips this check, because the
+    /// Returns when all seeds have answered, and agree. A process whose member runs skips this check, because the
     /// members compare their lists: on Raft when they form the cluster, on Paxos in every handshake, this client's too.
     pub(crate) async fn verify_single_cluster(&self) {
-        if self.local.is_none()
+        if self.running_member().is_none()
             && let Err(why) = self.compare_seeds().await
         {
             self.set_refusal(Some(CallError::TwoClusters(why.into())));
