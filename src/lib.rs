@@ -67,7 +67,7 @@ pub use election_core::backend::GenericCoordinator;
 pub use election_core::schedule;
 pub use election_core::session_file::SessionFile;
 pub use election_core::{
-    Candidate, CandidateId, CandidateLists, CandidateStatus, Checkpoint, Coordinator, Credential,
+    BoxError, Candidate, CandidateId, CandidateLists, CandidateStatus, Checkpoint, Coordinator, Credential,
     ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader, LeaderEvent, LeaderEvents,
     LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES,
     MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown, Timing, TlsOptions, fencing, memory,

@@ -21,7 +21,7 @@ use crate::{
 /// With ELECTION, it prints that election's checkpoint as it is stored, from anywhere.
 ///
 /// Without, it is for the COMMAND of `elect run` or `elect cron`, and loads or saves under that leadership, also while
-/// COMMAND is being stopped. Under `elect cron` the value is the job's own cursor, of up to 3 KiB.
+/// COMMAND is being stopped. Under `elect cron` the value is the job's own cursor, of up to 2 KiB.
 ///
 /// A value is printed as it was saved, without a newline; a checkpoint that was never saved is empty.
 #[derive(Debug, Args)]

@@ -8,18 +8,20 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Result, anyhow, bail};
 use clap::{Args, value_parser};
 use election::{
-    Candidate, Coordinator,
-    schedule::{self, Job, Once, Outcome, Schedule},
+    Candidate, Coordinator, Kind,
+    schedule::{self, Backoff, Job, Once, Rerun, Schedule, Tick},
 };
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     exit,
     options::{Global, duration, positive},
+    output,
     supervise::{
         duty::Duty,
+        input::{Input, OtherInputs},
         signals::Signals,
-        supervisor::{Ended, Reason, Supervision, Supervisor},
+        supervisor::{Ended, Limits, Reason, Supervision, Supervisor},
     },
 };
 
@@ -30,7 +32,7 @@ use crate::{
 /// give --at-most-once.
 ///
 /// Besides the variables of `elect run`, COMMAND finds ELECT_TICK, such as 2030-01-31T03:00:00Z, and ELECT_ATTEMPT. Use
-/// the tick as the idempotency key of what COMMAND does.
+/// the tick as the idempotency key of what COMMAND does. Every run gets the same standard input.
 #[derive(Debug, Args)]
 pub(crate) struct Cron {
     /// A cron expression, such as '0 3 * * *', with the seconds first if it has six fields; or @daily, '@every 90s'
@@ -40,15 +42,34 @@ pub(crate) struct Cron {
     time_zone: Option<String>,
     /// Runs the tick that is due, unless another machine has, and exits: for crontabs, systemd timers and CronJobs
     ///
-    /// The exit code is 0 if nothing was left to do here, and otherwise that of the last attempt.
+    /// The exit code is 0 only if the tick has finished, here or elsewhere. Otherwise it is that of the last attempt that
+    /// has failed here, 75 if it has given up waiting, or 1.
     #[arg(long)]
     once: bool,
+    /// Makes one more attempt at a tick that has failed or was skipped, such as 2030-01-31T03:00:00Z, and exits
+    ///
+    /// Add it to the job's usual command line. COMMAND runs on this machine, with that ELECT_TICK. The job's other
+    /// processes keep running, and make way between two ticks. `elect status` lists the ticks that have not finished.
+    #[arg(long, value_name = "TICK")]
+    rerun: Option<Tick>,
+    /// With --rerun: runs the tick even if it has finished, or may have
+    #[arg(long, requires = "rerun")]
+    force: bool,
     /// Never starts a tick twice: an interrupted one is skipped, and a failed one is not tried again
     #[arg(long)]
     at_most_once: bool,
     /// How often a tick is started before it has failed. After a failure, a waiting machine takes over [default: 3]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..), conflicts_with = "at_most_once")]
     attempts: Option<u32>,
+    /// The wait after a failed attempt, of up to a day [default: about 1s, doubling up to 1m]
+    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "at_most_once")]
+    retry_delay: Option<Duration>,
+    /// How long COMMAND is left alone to finish its tick, at SIGTERM or when this machine steps down
+    ///
+    /// Then it gets SIGTERM, and is interrupted whatever it exits with. Ctrl-C or a second signal ends the wait. Keep it
+    /// below the time after which systemd, Docker or Kubernetes kills elect.
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    drain: Duration,
     /// After this long COMMAND gets SIGTERM, and the attempt has failed
     #[arg(long, value_name = "DURATION", value_parser = positive)]
     timeout: Option<Duration>,
@@ -76,8 +97,8 @@ struct Attempt {
 enum Finish {
     /// A signal has asked to stop. This is its exit code.
     Stopped(u8),
-    /// The scheduler has returned. This is the exit code of the last attempt that has failed.
-    Done(u8),
+    /// The scheduler has returned. This is the exit code of the last attempt that has failed, if any.
+    Done(Option<u8>),
 }
 
 impl Cron {
@@ -85,31 +106,34 @@ impl Cron {
         // First of all: process 1 of a container ignores signals that it does not catch.
         let mut signals = Signals::catch()?;
         let job = self.job()?;
-        let one_shot = self.once.then_some("--once");
+        let one_shot = self.rerun.map(|_| "--rerun").or(self.once.then_some("--once"));
         // It does not linger: a crash meanwhile would repeat a tick that has finished.
         let mut supervisor =
             Supervisor::new(&self.supervision, global, &mut signals, one_shot, Duration::ZERO)?;
+        supervisor.input = Input::repeatable();
+        // A person waits for a rerun.
+        supervisor.is_verbose |= self.rerun.is_some();
         let url = supervisor.url.clone();
         let candidate = supervisor.candidate.clone();
-        let is_verbose = supervisor.is_verbose;
         let mut coordinator = None;
         let (to_supervisor, attempts) = mpsc::unbounded_channel();
-        let (finish, once) = tokio::join!(
+        let (finish, done) = tokio::join!(
             self.supervise(&mut supervisor, attempts),
-            self.schedule(&job, &url, candidate, &mut coordinator, to_supervisor),
+            self.schedule(&job, &url, candidate, &mut coordinator, to_supervisor, global),
         );
         supervisor.leave(coordinator).await;
-        let code = match (finish?, once?) {
-            (Finish::Stopped(code), _) => code,
-            (_, Once::Ran(_, Outcome::Finished)) => exit::SUCCESS,
-            (_, Once::AlreadyDone(tick) | Once::Skipped(tick)) => {
-                if is_verbose {
-                    let election = self.supervision.election.as_str();
-                    tracing::info!(event = "skipped", election, %tick, "nothing is left to run");
+        let code = match (finish?, done) {
+            (Finish::Stopped(code), Ok(())) if one_shot.is_none() => code,
+            (_, Ok(())) => exit::SUCCESS,
+            (Finish::Stopped(code), Err(error)) if error.kind() == Kind::Closed => code,
+            (finish, Err(error)) if error.kind() == Kind::Refused => {
+                output::error(&anyhow!("{}: {}", self.supervision.election, error.reason()), global.json);
+                match finish {
+                    Finish::Stopped(code) | Finish::Done(Some(code)) => code,
+                    Finish::Done(None) => exit::NO,
                 }
-                exit::SUCCESS
             }
-            (Finish::Done(code), _) => code,
+            (_, Err(error)) => return Err(error.into()),
         };
         Ok(signals.finish(code))
     }
@@ -119,6 +143,10 @@ impl Cron {
             Some(zone) => Schedule::cron(&self.schedule, zone)?,
             None => self.schedule.parse()?,
         });
+        // Only the supervisor stops COMMAND, and it drains it too.
+        job = job.with_drain(Duration::ZERO).with_grace(Duration::MAX);
+        job = self.timeout.into_iter().fold(job, Job::with_timeout);
+        job = self.retry_delay.map(Backoff::constant).into_iter().fold(job, Job::with_backoff);
         if self.at_most_once {
             job = job.at_most_once();
         }
@@ -136,10 +164,11 @@ impl Cron {
         candidate: Candidate,
         coordinator: &mut Option<Arc<dyn Coordinator>>,
         supervisor: mpsc::UnboundedSender<Attempt>,
-    ) -> Result<Once> {
+        global: &Global,
+    ) -> election::Result<()> {
         let coordinator = tokio::select! {
             biased;
-            () = supervisor.closed() => return Ok(Once::Stopped),
+            () = supervisor.closed() => return Err(election::Loss::Closed.into()),
             connected = election::connect(url) => &**coordinator.insert(connected?),
         };
         let work = |run: schedule::Run| {
@@ -152,17 +181,26 @@ impl Cron {
                     return outcome;
                 }
                 // Returning only after the stop makes it count as interrupted, and not as failed.
-                bail!(run.stopped().await)
+                bail!(run.leadership().lost().await)
             }
         };
         let election = self.supervision.election.as_str();
+        let shutdown = supervisor.closed();
+        if let Some(tick) = self.rerun {
+            tracing::info!(event = "waiting", election, %tick, "waiting for a turn to run the tick again");
+            let rerun = if self.force { Rerun::of(tick).force() } else { Rerun::of(tick) };
+            return job.rerun(rerun, coordinator, election, shutdown, candidate, work).await;
+        }
         if self.once {
-            return Ok(job.run_once(coordinator, election, supervisor.closed(), candidate, work).await?);
+            let once = job.run_once(coordinator, election, shutdown, candidate, work).await?;
+            if let (Once::AlreadyDone(tick), true) = (once, global.json) {
+                tracing::info!(event = "done", election, %tick, "another process has finished the tick");
+            }
+            return Ok(());
         }
         let id = candidate.id().as_str();
         tracing::info!(event = "waiting", election, id, schedule = self.schedule, "waiting for a tick");
-        job.run_until(&*coordinator.elector(election)?, supervisor.closed(), candidate, work).await?;
-        Ok(Once::Stopped)
+        job.run_until(coordinator, election, shutdown, candidate, work).await
     }
 
     /// Runs COMMAND for each attempt.
@@ -171,7 +209,8 @@ impl Cron {
         supervisor: &mut Supervisor<'_>,
         mut attempts: mpsc::UnboundedReceiver<Attempt>,
     ) -> Result<Finish> {
-        let mut failure = exit::TRY_AGAIN;
+        let mut failure = None;
+        let mut other_inputs = OtherInputs::find();
         loop {
             let next = async {
                 loop {
@@ -187,9 +226,16 @@ impl Cron {
                 next = next => next,
             };
             let Some((Attempt { run, outcome }, grace)) = next else { return Ok(Finish::Done(failure)) };
-            let ended = supervisor.run(Duty::Tick(&run), grace, self.timeout).await?;
+            if let Err(error) =
+                supervisor.input.rewind().and_then(|()| other_inputs.check(&self.supervision.command))
+            {
+                let _ = outcome.send(Err(error));
+                continue;
+            }
+            let limits = Limits { timeout: self.timeout, drain: Some(self.drain) };
+            let ended = supervisor.run(Duty::Tick(&run), grace, limits).await?;
             let mut fail = |code, error| {
-                failure = code;
+                failure = Some(code);
                 Some(Err(error))
             };
             let result = match ended {
@@ -198,12 +244,14 @@ impl Cron {
                 Ended { asked: Some(Reason::Timeout), .. } => {
                     fail(exit::TIMED_OUT, anyhow!("the command has exceeded --timeout"))
                 }
+                Ended { code: None, .. } | Ended { is_past_deadline: true, .. } => {
+                    run.abandon();
+                    fail(exit::TRY_AGAIN, anyhow!("the command was stopped"))
+                }
                 Ended { code: Some(exit::SUCCESS), .. } => {
-                    run.complete();
-                    Some(Ok(()))
+                    Some(supervisor.input.check().map(|()| run.complete()))
                 }
                 Ended { code: Some(code), .. } => fail(code, anyhow!("the command has exited with {code}")),
-                Ended { code: None, .. } => fail(exit::TRY_AGAIN, anyhow!("the command was stopped")),
             };
             if let Some(result) = result {
                 let _ = outcome.send(result);

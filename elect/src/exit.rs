@@ -23,8 +23,9 @@ pub(crate) const NOT_FOUND: u8 = 127;
 pub(crate) const HELP: &str = "\
 Exit codes:
   0    success
-  1    the answer is no (status: no leader; check: not leading; revoke: no proof of death; others: refused)
-  75   the coordination service cannot be reached, a transfer has timed out, or COMMAND was stopped: try again
+  1    the answer is no (status: no leader, or a job in trouble; check: not leading; revoke: no proof of death;
+       cron --once: the tick has failed elsewhere, or was skipped; others: refused)
+  75   the coordination service cannot be reached, a wait has timed out, or COMMAND was stopped: try again
   76   run has given up, because another candidate leads (--wait)
   124  cron --once: COMMAND has exceeded --timeout
   125  wrong arguments, URL, credentials or resource limits: the message says what to change

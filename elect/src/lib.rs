@@ -80,6 +80,9 @@ enum Command {
     #[cfg(target_os = "linux")]
     #[command(hide = true, name = "_health")]
     Health(health::Probe),
+    #[cfg(target_os = "linux")]
+    #[command(hide = true, name = "_witness")]
+    Witness(supervise::drain::Witness),
 }
 
 impl Command {
@@ -103,6 +106,8 @@ impl Command {
             Self::Exec(exec) => exec.execute(global),
             #[cfg(target_os = "linux")]
             Self::Health(probe) => block_on(probe.execute()),
+            #[cfg(target_os = "linux")]
+            Self::Witness(witness) => block_on(witness.execute()),
             Self::Observe(observe) => with_service(observe.execute(global)),
             Self::Status(status) => with_service(status.execute(global)),
             Self::Serve(serve) => with_service(serve.execute(global)),

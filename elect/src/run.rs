@@ -20,7 +20,7 @@ use crate::{
         duty::Duty,
         grace::Grace,
         signals::Signals,
-        supervisor::{Supervision, Supervisor},
+        supervisor::{Limits, Supervision, Supervisor},
         watchdog::until,
     },
 };
@@ -102,7 +102,7 @@ impl Run {
                 Turn::Leading(leadership, grace) => (leadership, grace),
                 Turn::Exit(code) => return Ok(code),
             };
-            let ended = supervisor.run(Duty::Leadership(&leadership), grace, None).await?;
+            let ended = supervisor.run(Duty::Leadership(&leadership), grace, Limits::default()).await?;
             if ended.asked.is_none() || ended.signal.or(ended.late_signal).is_some() {
                 return Ok(ended.code.unwrap_or(exit::TRY_AGAIN));
             }

@@ -32,7 +32,7 @@ Paths:
   /leader/ELECTION  the same for another one
   /events           every change, as server-sent events
   /readyz           200 if this process is able to lead, whether or not it does
-  /metrics          for Prometheus")]
+  /metrics          for Prometheus, with the ticks of scheduled jobs")]
 pub(crate) struct Serve {
     /// The names of elections or, without --campaign, of shard groups
     #[arg(required = true, value_name = "ELECTION")]

@@ -6,6 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use election::{
     Coordinator, ElectionName,
+    schedule::Outcome,
     shards::{ShardGroup, group_of},
 };
 use futures::{StreamExt, TryStreamExt, stream};
@@ -28,8 +29,9 @@ const RANGES: usize = 8;
 
 /// Prints who leads and who waits, the ticks of scheduled jobs, and the shares in shard groups
 ///
-/// The exit code is 1 if an ELECTION that you name has no leader, or is a shard group with a vacant shard.
-/// This command does not campaign.
+/// The exit code is 1 if an ELECTION that you name has no leader, or is a shard group with a vacant shard. For a
+/// scheduled job it is 1 if the latest tick has failed, was interrupted or skipped, or the next is overdue; one that runs
+/// with --once needs no leader between its ticks. This command does not campaign.
 ///
 /// On PostgreSQL and Kubernetes it waits to see the leader renew: up to a third of the TTL, or all of it if the leader is
 /// dead.
@@ -47,6 +49,13 @@ struct Report<'a> {
     queue: Queue,
     #[serde(skip_serializing_if = "Option::is_none")]
     ticks: Option<Ticks>,
+}
+
+impl Report<'_> {
+    fn is_healthy(&self) -> bool {
+        let has_leader = self.queue.state.leader().is_some();
+        self.ticks.as_ref().map_or(has_leader, |ticks| ticks.is_healthy(has_leader))
+    }
 }
 
 #[derive(Serialize)]
@@ -90,9 +99,9 @@ impl Status {
         // The exit code must tell the answer even if nothing reads it.
         let printed = lines.iter().try_for_each(|line| output::print(line));
         printed.or_else(|error| error.downcast::<output::Unread>().map(drop))?;
-        let all_led = reports.iter().all(|report| report.queue.state.leader().is_some())
+        let all_well = reports.iter().all(Report::is_healthy)
             && groups.iter().all(|report| report.group.vacant.is_empty());
-        Ok(if all_led || is_listing { exit::SUCCESS } else { exit::NO })
+        Ok(if all_well || is_listing { exit::SUCCESS } else { exit::NO })
     }
 }
 
@@ -135,23 +144,30 @@ fn queues(reports: &[Report<'_>]) -> Vec<String> {
 
 /// `None` unless an election has a schedule.
 fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
-    let mut rows = vec![["ELECTION", "LAST TICK", "OUTCOME", "NEXT TICK", "SCHEDULE"].map(str::to_owned)];
+    let mut rows =
+        vec![["ELECTION", "LAST TICK", "OUTCOME", "NEXT TICK", "SO FAR", "SCHEDULE"].map(str::to_owned)];
     let mut problems = Vec::new();
     for Report { election, queue, ticks } in reports {
-        let Some(Ticks { schedule, last, next, overdue, problem, .. }) = ticks else { continue };
+        let Some(Ticks { schedule, last, next, overdue, problem, counts, gaps, .. }) = ticks else {
+            continue;
+        };
         let (tick, outcome) = match last {
             None => ("-", "-".to_owned()),
-            Some(last) if last.attempts <= 1 => (&*last.tick, last.outcome.clone()),
+            Some(last) if last.attempts <= 1 => (&*last.tick, last.outcome.to_string()),
             Some(last) => (&*last.tick, format!("{} (attempt {})", last.outcome, last.attempts)),
         };
         let next = match last {
-            Some(last) if last.outcome == "started" && queue.state.leader().is_none() => {
+            Some(last) if last.outcome == Outcome::Started && queue.state.leader().is_none() => {
                 format!("{tick} (unfinished)")
             }
             _ => format!("{}{}", next.as_deref().unwrap_or("-"), if *overdue { " (overdue)" } else { "" }),
         };
-        rows.push([election, tick, &outcome, &next, schedule].map(output::printable));
-        problems.extend(problem.iter().map(|problem| format!("{election}: {problem}")));
+        let counts =
+            counts.by_outcome().into_iter().filter(|(outcome, n)| *n > 0 || *outcome == Outcome::Finished);
+        let counts: Vec<_> = counts.map(|(outcome, count)| format!("{count} {outcome}")).collect();
+        rows.push([election, tick, &outcome, &next, &counts.join(", "), schedule].map(output::printable));
+        let lines = gaps.iter().map(|gap| &gap.message).chain(problem);
+        problems.extend(lines.map(|line| format!("{election}: {line}")));
     }
     (rows.len() > 1).then(|| [table(&rows), problems].concat())
 }

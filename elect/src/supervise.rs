@@ -6,17 +6,20 @@
 //!    └─ COMMAND        started through `elect _exec`
 //! ```
 //!
-//! `elect cron` takes the place of `elect run`, here and in the submodules, with a new watchdog for each run.
+//! `elect cron` takes the place of `elect run`, here and in the submodules, with a new watchdog for each run, and
+//! beside it the witness of [`drain`].
 
 pub(crate) mod cgroup;
 pub(crate) mod checkpoint_socket;
 pub(crate) mod children;
 pub(crate) mod dead_session;
 pub(crate) mod deadline_file;
+pub(crate) mod drain;
 pub(crate) mod duty;
 pub(crate) mod exec;
 pub(crate) mod folder;
 pub(crate) mod grace;
+pub(crate) mod input;
 pub(crate) mod signals;
 pub(crate) mod supervisor;
 pub(crate) mod watchdog;

@@ -4,19 +4,31 @@ use std::time::Duration;
 
 use election::{
     Coordinator,
-    schedule::{State, WallClock},
+    schedule::{Counts, Gap, Outcome, State, Tick, WallClock},
 };
 use election_core::backend::log_due;
+use metrics::{counter, gauge};
 use serde::Serialize;
 
 /// How late the next tick may be before it is called overdue.
 const OVERDUE: Duration = Duration::from_secs(10);
 
+/// The same if a timer or a CronJob has to start a process for it, unless the period is shorter.
+const ONE_SHOT_OVERDUE: Duration = Duration::from_secs(120);
+
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Ticks {
     pub(crate) schedule: String,
     pub(crate) last: Option<Last>,
-    last_success: Option<String>,
+    last_success: Option<Tick>,
+    pub(crate) counts: Counts,
+    /// The latest ticks that have not finished, oldest first.
+    pub(crate) gaps: Vec<Explained>,
+    /// Whether the job's processes stay between ticks.
+    resident: bool,
+    /// `None` also while the saved tick lies in the future.
+    #[serde(skip)]
+    due: Option<Tick>,
     pub(crate) next: Option<String>,
     pub(crate) overdue: bool,
     /// Why no tick runs, and the remedy.
@@ -27,11 +39,41 @@ pub(crate) struct Ticks {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Last {
     pub(crate) tick: String,
-    pub(crate) outcome: String,
+    pub(crate) outcome: Outcome,
     pub(crate) attempts: u32,
 }
 
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct Explained {
+    #[serde(flatten)]
+    gap: Gap,
+    outcome: Outcome,
+    pub(crate) message: String,
+}
+
 impl Ticks {
+    /// Whether the latest tick with an outcome has finished, and nothing holds up the next.
+    pub(crate) fn is_healthy(&self, has_leader: bool) -> bool {
+        let needs_leader =
+            self.resident || self.last.as_ref().is_some_and(|last| last.outcome == Outcome::Started);
+        let has_recovered = self.gaps.last().is_none_or(|latest| Some(latest.gap.last) < self.last_success);
+        (has_leader || !needs_leader) && has_recovered && !self.overdue && self.problem.is_none()
+    }
+
+    /// Sets the metrics that the library reports in a job's leader. `counted` has the counts of the last call.
+    pub(crate) fn export(&self, election: &str, counted: &mut Counts) {
+        let seconds = |tick: Option<Tick>| tick.map_or(0.0, |tick| tick.unix_seconds() as f64);
+        let labels = [("election", election.to_owned())];
+        gauge!("election_job_due_timestamp_seconds", &labels).set(seconds(self.due));
+        gauge!("election_job_last_success_timestamp_seconds", &labels).set(seconds(self.last_success));
+        let before = std::mem::replace(counted, self.counts);
+        // Not `absolute`, which would stand still after the service has lost the record.
+        for ((outcome, count), (_, before)) in self.counts.by_outcome().into_iter().zip(before.by_outcome()) {
+            counter!("election_job_ticks_total", "election" => election.to_owned(), "outcome" => outcome.to_string())
+                .increment(count.saturating_sub(before));
+        }
+    }
+
     /// `None` if the election has no schedule, or its checkpoint may not be read: who leads can be told without it.
     /// Fails only with retryable errors.
     pub(crate) async fn read(
@@ -50,15 +92,28 @@ impl Ticks {
         let Ok(Some(state)) = State::read(&checkpoint) else { return Ok(None) };
         let now = WallClock::system().now();
         let next = state.next_tick();
+        let period =
+            next.zip(state.last).and_then(|(next, last)| next.time().duration_since(last.tick.time()).ok());
+        let patience = if state.is_resident {
+            OVERDUE
+        } else {
+            period.unwrap_or(Duration::MAX).clamp(OVERDUE, ONE_SHOT_OVERDUE)
+        };
+        let explain =
+            |gap: &Gap| Explained { gap: *gap, outcome: gap.reason.outcome(), message: gap.to_string() };
         Ok(Some(Self {
             last: state.last.map(|last| Last {
                 tick: last.tick.to_string(),
-                outcome: last.outcome.to_string(),
+                outcome: last.outcome,
                 attempts: last.attempts,
             }),
-            last_success: state.last_success.map(|tick| tick.to_string()),
+            last_success: state.last_success,
+            counts: state.counts,
+            gaps: state.gaps.iter().map(explain).collect(),
+            resident: state.is_resident,
+            due: state.due_tick().filter(|_| state.tick_in_future(now).is_none()),
             next: next.map(|tick| tick.to_string()),
-            overdue: next.is_some_and(|tick| tick.time() + OVERDUE < now),
+            overdue: next.is_some_and(|tick| tick.time() + patience < now),
             problem: state.tick_in_future(now).map(|tick| {
                 format!(
                     "the saved tick {tick} lies in the future (it is {} here), and none runs until then: correct the \

@@ -39,7 +39,9 @@ pub mod url;
 mod yielding;
 
 pub use crate::deadline::SessionState;
-pub use crate::leadership::{check_held, depose, held_until, next_save, until_held_beyond, until_not_held};
+pub use crate::leadership::{
+    check_held, depose, held_until, next_save, until_held_beyond, until_not_held, until_step_down,
+};
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::mutex::Mutex;
 pub use crate::runtime::{runtime, try_runtime};

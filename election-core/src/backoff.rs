@@ -13,20 +13,27 @@ pub struct Backoff {
     min: Duration,
     max: Duration,
     next: Duration,
+    has_jitter: bool,
 }
 
 impl Backoff {
     /// Creates a backoff whose ceiling grows from `min` to `max`.
     #[must_use]
     pub const fn new(min: Duration, max: Duration) -> Self {
-        Self { min, max, next: min }
+        Self { min, max, next: min, has_jitter: true }
+    }
+
+    /// Creates a backoff that always waits for `delay`, or one day if that is less, without jitter.
+    #[must_use]
+    pub const fn constant(delay: Duration) -> Self {
+        Self { has_jitter: false, ..Self::new(delay, delay) }
     }
 
     /// Returns the delay before the next attempt.
     pub fn next_delay(&mut self) -> Duration {
         let ceiling = self.next.min(Duration::from_secs(24 * 60 * 60));
         self.next = (ceiling * 2).min(self.max);
-        ceiling.mul_f64(rand::rng().random_range(0.5..=1.0))
+        if self.has_jitter { ceiling.mul_f64(rand::rng().random_range(0.5..=1.0)) } else { ceiling }
     }
 
     /// Resets the ceiling to `min`. Call this after a success.

@@ -248,6 +248,13 @@ impl Candidate {
         self
     }
 
+    /// No other candidate passes or preempts it, and it preempts none.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn with_top_priority(mut self) -> Self {
+        self.preferences_mut().preempt_after = None;
+        self.with_priority(u64::MAX)
+    }
+
     /// Makes it ignore requests to yield.
     pub(crate) fn unyielding(mut self) -> Self {
         self.preferences_mut().is_unyielding = true;

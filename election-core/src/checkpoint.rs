@@ -42,6 +42,13 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
+    /// If this is the record of a scheduled job, the version of its format.
+    pub(crate) fn schedule_format(&self) -> Option<u16> {
+        let (version, _) =
+            self.value.strip_prefix(b"schedule/")?.utf8_chunks().next()?.valid().split_once(" {")?;
+        version.parse().ok()
+    }
+
     /// Creates a saved checkpoint, for backends and tests. The default is one that was never saved.
     #[must_use]
     pub fn new(value: impl Into<Bytes>, token: FencingToken) -> Self {

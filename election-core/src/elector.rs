@@ -246,7 +246,7 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// Dropping the future ends the transfer, as the timeout does.
     async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader>;
 
-    /// Tells the owner of a shard, once and without confirmation, that a candidate waits for it.
+    /// Tells the owner of a shard or the leader of a job, once and without confirmation, that a candidate waits for it.
     #[doc(hidden)]
     async fn request_rebalance(&self, name: &str) -> Result<()>;
 

@@ -1,12 +1,10 @@
 //! [`ElectorExt`]: helpers that campaign, run the leader's work and resign, in the safe order.
 
-use std::any::Any;
-use std::fmt;
-use std::future::{pending, poll_fn};
+use std::future::{pending, poll_fn, ready};
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use tracing::Instrument;
 
 use crate::backoff::Backoff;
@@ -14,6 +12,7 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
 use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, Kind, Operation, Result};
+use crate::failure::{BoxError, Failure};
 use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::log_throttle::log_due;
@@ -133,68 +132,26 @@ pub trait ElectorExt: Elector {
     /// The non-retryable errors of [`campaign`](Elector::campaign). Exit the process on error; otherwise it would keep
     /// running and never lead again.
     ///
+    /// [`Kind::Unexpected`] if the work fails or panics during the shutdown, as when its last flush fails. It is no failure
+    /// to pass on the stop, as `leadership.check()?` does: an error that has that [`Loss`](crate::Loss) as a cause, or
+    /// quotes it. [`Kind::SessionLost`] if the leadership is lost before the work has shut down, as when its last save
+    /// gets no answer.
+    ///
     /// # Cancel safety
     /// As [`lead`](Self::lead).
     fn lead_until<S, W, F, E>(
         &self,
         shutdown: S,
         candidate: Candidate,
-        mut work: W,
+        work: W,
     ) -> impl Future<Output = Result<()>> + Send
     where
         S: Future + Send,
         W: FnMut(LeadershipHandle) -> F + Send,
         F: Future<Output = Result<(), E>> + Send,
-        E: fmt::Display + Send,
+        E: Into<BoxError>,
     {
-        async move {
-            let election = self.election();
-            let mut backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
-            let shutdown = shutdown.map(drop).shared();
-            loop {
-                let leadership = tokio::select! {
-                    biased;
-                    () = shutdown.clone() => return Ok(()),
-                    elected = campaign_until_elected(self, candidate.clone()) => elected?,
-                };
-                let began = tokio::time::Instant::now();
-                let handle = leadership.handle();
-                let stop = async {
-                    tokio::select! {
-                        biased;
-                        () = shutdown.clone() => {}
-                        _ = handle.step_down_requested() => {}
-                    }
-                };
-                let done = work_and_resign(self, leadership, &mut work, stop).await;
-                match done {
-                    Err(panic) => {
-                        tracing::error!(%election, panic = message_of(&*panic), "the leader's work panicked")
-                    }
-                    Ok(_) if shutdown.peek().is_some() => return Ok(()),
-                    Ok(Err(error)) if error.is_retryable() => continue,
-                    Ok(Err(error)) => return Err(error),
-                    Ok(Ok(returned)) if handle.step_down().is_some() => {
-                        // No failure, because it is often the error of a check. But it may be that of the last save.
-                        if let Err(error) = returned {
-                            tracing::info!(%election, error = format!("{error:#}"), "the work has stopped");
-                        }
-                        continue;
-                    }
-                    Ok(Ok(Ok(()))) => backoff.reset(),
-                    Ok(Ok(Err(error))) => {
-                        tracing::error!(%election, error = format!("{error:#}"), "the leader's work failed");
-                    }
-                }
-                if began.elapsed() > MAX_BACKOFF {
-                    backoff.reset();
-                }
-                tokio::select! {
-                    () = shutdown.clone() => return Ok(()),
-                    () = tokio::time::sleep(backoff.next_delay()) => {}
-                }
-            }
-        }
+        lead_and_drain(self, shutdown, candidate, work, |_| ready(()))
     }
 
     /// Returns the current leader, or `None` if there is none.
@@ -224,8 +181,78 @@ pub trait ElectorExt: Elector {
 
 impl<E: Elector + ?Sized> ElectorExt for E {}
 
-pub(crate) fn message_of(panic: &(dyn Any + Send)) -> Option<&str> {
-    panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+/// As [`ElectorExt::lead_until`], but each time the work is to be stopped, `drain` is awaited first.
+pub(crate) async fn lead_and_drain<L, F, E, D>(
+    elector: &L,
+    shutdown: impl Future + Send,
+    candidate: Candidate,
+    mut work: impl FnMut(LeadershipHandle) -> F + Send,
+    drain: impl Fn(LeadershipHandle) -> D + Send + Sync,
+) -> Result<()>
+where
+    L: Elector + ?Sized,
+    F: Future<Output = Result<(), E>> + Send,
+    E: Into<BoxError>,
+    D: Future<Output = ()> + Send,
+{
+    let election = elector.election();
+    let mut backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
+    let shutdown = shutdown.map(drop).shared();
+    loop {
+        let leadership = tokio::select! {
+            biased;
+            () = shutdown.clone() => return Ok(()),
+            elected = campaign_until_elected(elector, candidate.clone()) => elected?,
+        };
+        let began = tokio::time::Instant::now();
+        let handle = leadership.handle();
+        let stop = async {
+            tokio::select! {
+                biased;
+                () = shutdown.clone() => {}
+                _ = handle.until_step_down() => {}
+            }
+            tokio::select! {
+                () = drain(handle.clone()) => {}
+                // A signal may cut the drain short, and is seen only if this is polled.
+                () = shutdown.clone().then(|()| pending()) => {}
+            }
+        };
+        let work = |leadership| work(leadership).map_err(Failure::new);
+        let done = work_and_resign(elector, leadership, work, stop).await;
+        let was_shutting_down = shutdown.peek().is_some();
+        // Polled, because work that watches the same signal returns before `stop` has seen it.
+        let is_shutdown = tokio::task::unconstrained(shutdown.clone()).now_or_never().is_some();
+        let is_stopping = is_shutdown || handle.step_down().is_some();
+        let failure = match done {
+            Err(panic) => Some(Failure::of_panic(&*panic)),
+            Ok(Ok(returned)) => returned.err().filter(|error| !(is_stopping && error.is_stop())),
+            Ok(Err(loss)) if was_shutting_down && loss.is_retryable() => {
+                return Err(loss.with_message("the leadership was lost before the work had shut down"));
+            }
+            Ok(Err(loss)) if is_shutdown || loss.is_retryable() => continue,
+            Ok(Err(loss)) => return Err(loss),
+        };
+        match failure {
+            None if is_stopping => continue,
+            None => backoff.reset(),
+            Some(error) => {
+                tracing::error!(%election, %error, "the leader's work failed");
+                if is_shutdown {
+                    return Err(Error::new(Kind::Unexpected, Operation::Lead)
+                        .with_election(election)
+                        .with_message(format!("the work failed during the shutdown: {error}")));
+                }
+            }
+        }
+        if began.elapsed() > MAX_BACKOFF {
+            backoff.reset();
+        }
+        tokio::select! {
+            () = shutdown.clone() => return Ok(()),
+            () = tokio::time::sleep(backoff.next_delay()) => {}
+        }
+    }
 }
 
 async fn campaign_until_elected<E: Elector + ?Sized>(

@@ -76,6 +76,8 @@ struct Shared {
     session: Arc<SessionState>,
     /// 0 while active, [`STOPPING`] during a graceful shutdown, otherwise the code of the [`Loss`].
     ended: AtomicU8,
+    /// Whether a call has told its caller that the leadership ends, or should.
+    is_reported: AtomicBool,
     /// When the watchdog ends the leadership, in nanoseconds on the session's clock, or [`NEVER`].
     watchdog: AtomicU64,
     /// What `watchdog` is computed from. A check does not take this lock.
@@ -100,6 +102,10 @@ struct Extras {
     step_down: tokio::sync::OnceCell<StepDown>,
     /// Whether a shard group answers the requests to step down, in place of the work.
     is_shard: AtomicBool,
+    /// Whether a candidate has asked for its turn. The leader of a job grants that between two ticks.
+    is_awaited: AtomicBool,
+    /// Whether the checkpoint is known to be a job's record, which only its scheduler may save.
+    is_reserved: AtomicBool,
 }
 
 impl Shared {
@@ -136,7 +142,14 @@ impl Shared {
     /// Like `valid`, but fails during a graceful shutdown.
     #[inline]
     fn may_act(&self) -> Result<Instant, Loss> {
-        self.deadline(false)
+        self.deadline(false).map_err(|loss| self.report(loss))
+    }
+
+    /// Notes that the work is told `why` it should stop.
+    #[cold]
+    fn report<T>(&self, why: T) -> T {
+        self.is_reported.store(true, Ordering::SeqCst);
+        why
     }
 
     #[inline]
@@ -393,7 +406,7 @@ impl LeadershipHandle {
 
     /// Returns the backend's record, as long as the leadership is [`still_valid`](Self::still_valid).
     pub(crate) fn record(&self) -> Result<Arc<dyn Any + Send + Sync>, Loss> {
-        self.still_valid()?;
+        self.still_valid().map_err(|loss| self.0.report(loss))?;
         self.0.record.lock().as_ref().map(|record| record.as_any()).ok_or(Loss::Closed)
     }
 
@@ -578,7 +591,11 @@ impl LeadershipHandle {
     /// Cancel safe: it only reads.
     pub async fn load_checkpoint(&self) -> Result<Checkpoint> {
         let load = self.request(Operation::Checkpoint, |record| record.load_checkpoint());
-        self.while_held(Operation::Checkpoint, load).await
+        let checkpoint = self.while_held(Operation::Checkpoint, load).await?;
+        if checkpoint.schedule_format().is_some() {
+            self.reserve_checkpoint();
+        }
+        Ok(checkpoint)
     }
 
     /// Saves the election's [`Checkpoint`], and returns when the service has committed it. That is one request, which is
@@ -590,6 +607,7 @@ impl LeadershipHandle {
     /// # Errors
     /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
     ///   [`PermissionDenied`](Kind::PermissionDenied) if a right is missing. The checkpoint is unchanged.
+    /// - [`Refused`](Kind::Refused) in the work of a scheduled job, or if this leadership has loaded a job's record.
     /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
     /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
     ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.
@@ -599,10 +617,35 @@ impl LeadershipHandle {
     /// # Cancel safety
     /// Dropping the future is like a timeout.
     pub async fn save_checkpoint(&self, value: impl Into<Bytes>) -> Result<()> {
-        let value = value.into();
+        self.refuse_if_reserved()?;
+        self.save_even_if_reserved(value.into()).await
+    }
+
+    /// Keeps the application from overwriting a job's record.
+    pub(crate) fn reserve_checkpoint(&self) {
+        self.0.extras().is_reserved.store(true, Ordering::SeqCst);
+    }
+
+    fn refuse_if_reserved(&self) -> Result<()> {
+        if !self.0.extras().is_reserved.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Refused, Operation::Checkpoint).with_election(self.election()).with_message(
+            "the checkpoint is the record of a scheduled job, and is left unchanged: give other work an election of its \
+             own; the job itself saves with `Run::save_cursor`",
+        ))
+    }
+
+    fn next_sequence(&self, value: &[u8]) -> Result<u64> {
+        let held = self.still_valid().map_err(|loss| not_leader(self.0.report(loss), Operation::Checkpoint));
+        held.and_then(|_| check_size(value)).map_err(|error| error.with_election(self.election()))?;
+        Ok(self.0.extras().saves.fetch_add(1, Ordering::SeqCst) + 1)
+    }
+
+    pub(crate) async fn save_even_if_reserved(&self, value: Bytes) -> Result<()> {
         let save = async {
             let _saving = self.0.extras().saving.lock().await;
-            let sequence = next_save(self, &value)?;
+            let sequence = self.next_sequence(&value)?;
             let save =
                 |record: &dyn LeaderRecord| record.save_checkpoint(self.token(), sequence, value.clone());
             self.request(Operation::Checkpoint, save).await
@@ -621,6 +664,11 @@ impl LeadershipHandle {
     /// Dropping the future loses the request that it is checking with the service. That is repeated, but a future that
     /// never lives for two round trips never completes: in a loop with `select!`, create and pin it before the loop.
     pub async fn step_down_requested(&self) -> StepDown {
+        self.0.report(self.until_step_down().await)
+    }
+
+    /// The same, for the library: the work has not heard of it.
+    pub(crate) async fn until_step_down(&self) -> StepDown {
         if self.0.extras().is_shard.load(Ordering::Relaxed) {
             self.lost().await;
             let Some(why) = self.step_down() else { return pending().await };
@@ -634,8 +682,10 @@ impl LeadershipHandle {
                         tracing::warn!(election = %self.election(), reason, "unfit to lead");
                         return StepDown::Unfit;
                     }
-                    // Only a shard group can decide on that.
-                    why = self.next_request() => if why != StepDown::Rebalanced { return why },
+                    why = self.next_request() => match why {
+                        StepDown::Rebalanced => self.0.extras().is_awaited.store(true, Ordering::Relaxed),
+                        why => return why,
+                    },
                 }
             }
         };
@@ -653,6 +703,18 @@ impl LeadershipHandle {
     /// Returns what [`step_down_requested`](Self::step_down_requested) has returned.
     pub(crate) fn step_down(&self) -> Option<StepDown> {
         self.0.step_down()
+    }
+
+    /// Returns the end of the leadership if a call on any handle has reported it, or a request to step down.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn reported(&self) -> Option<Loss> {
+        self.0.is_reported.load(Ordering::SeqCst).then(|| self.0.valid().err().unwrap_or(Loss::Closed))
+    }
+
+    /// Returns whether a candidate has [asked for its turn](crate::Coordinator::request_rebalance).
+    #[cfg(feature = "schedule")]
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.0.extras().is_awaited.load(Ordering::Relaxed)
     }
 
     /// Leaves the requests to step down to [`rebalance_requested`](Self::rebalance_requested).
@@ -674,7 +736,7 @@ impl LeadershipHandle {
     async fn while_held<T>(&self, operation: Operation, step: impl Future<Output = Result<T>>) -> Result<T> {
         let done = tokio::select! {
             biased;
-            loss = self.ended() => Err(not_leader(loss, operation)),
+            loss = self.ended() => Err(not_leader(self.0.report(loss), operation)),
             done = step => done,
         };
         done.map_err(|error| error.during(operation).with_election(self.election()))
@@ -686,7 +748,7 @@ impl LeadershipHandle {
         operation: Operation,
         attempt: impl Fn(&dyn LeaderRecord) -> BoxFuture<'static, Result<T>>,
     ) -> Result<T> {
-        let ended = |loss| not_leader(loss, operation);
+        let ended = |loss| not_leader(self.0.report(loss), operation);
         let until = self.0.valid().map_err(ended)?;
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
         let mut last = Error::new(Kind::Timeout, operation);
@@ -801,6 +863,14 @@ pub async fn until_not_held(leadership: &LeadershipHandle) -> Loss {
     leadership.ended().await
 }
 
+/// Like [`step_down_requested`](LeadershipHandle::step_down_requested), for a supervisor: the work has not heard of it.
+///
+/// # Cancel safety
+/// The same.
+pub async fn until_step_down(leadership: &LeadershipHandle) -> StepDown {
+    leadership.until_step_down().await
+}
+
 /// Waits until a renewal has moved [`held_until`] beyond `deadline`. If the leadership ends first, it never completes.
 ///
 /// # Cancel safety
@@ -820,11 +890,10 @@ pub async fn until_held_beyond(leadership: &LeadershipHandle, deadline: Instant)
 ///
 /// # Errors
 /// [`Kind::InvalidConfig`] if `value` is too large. [`Kind::NotLeader`] if the leadership has ended; a graceful shutdown
-/// does not count.
+/// does not count. [`Kind::Refused`] if the checkpoint is a scheduled job's.
 pub fn next_save(leadership: &LeadershipHandle, value: &[u8]) -> Result<u64> {
-    let held = leadership.still_valid().map_err(|loss| not_leader(loss, Operation::Checkpoint));
-    held.and_then(|_| check_size(value)).map_err(|error| error.with_election(leadership.election()))?;
-    Ok(leadership.0.extras().saves.fetch_add(1, Ordering::SeqCst) + 1)
+    leadership.refuse_if_reserved()?;
+    leadership.next_sequence(value)
 }
 
 /// Ends a leadership with [`Loss::Deposed`], because the service no longer has its record. If the leadership or its
@@ -872,6 +941,7 @@ impl Leadership {
             token,
             session,
             ended: AtomicU8::new(0),
+            is_reported: AtomicBool::new(false),
             watchdog: AtomicU64::new(NEVER),
             countdown: Mutex::default(),
             changed: Notify::new(),

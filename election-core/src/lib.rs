@@ -31,6 +31,7 @@ mod deadline;
 mod elector;
 mod elector_ext;
 mod error;
+mod failure;
 pub mod fencing;
 mod health;
 mod leader;
@@ -49,6 +50,8 @@ pub mod shards;
 mod shutdown;
 mod step_down;
 #[cfg(test)]
+mod test_log;
+#[cfg(test)]
 mod tests;
 mod timer_slots;
 mod timing;
@@ -61,6 +64,7 @@ pub use deadline::Loss;
 pub use elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvent, LeaderEvents};
 pub use elector_ext::ElectorExt;
 pub use error::{Error, Kind, Operation, Result};
+pub use failure::BoxError;
 pub use fencing::FencingToken;
 pub use health::Health;
 pub use leader::Leader;

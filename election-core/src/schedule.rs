@@ -5,9 +5,8 @@
 //! # use election_core::{Candidate, Coordinator, Result};
 //! # async fn send_report(idempotency_key: Tick) -> std::io::Result<()> { Ok(()) }
 //! # async fn run(coordinator: &dyn Coordinator, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
-//! let elector = coordinator.elector("report")?;
 //! let job = Job::new(Schedule::cron("0 3 * * *", "Europe/Berlin")?);
-//! job.run_until(&*elector, shutdown, Candidate::new("worker-1")?, |run| send_report(run.tick())).await
+//! job.run_until(coordinator, "report", shutdown, Candidate::new("worker-1")?, |run| send_report(run.tick())).await
 //! # }
 //! ```
 //!
@@ -17,6 +16,8 @@
 //!
 //! - **Wall clocks decide when a tick runs, never whether it runs again.** Ticks only go forward. A saved tick that lies in
 //!   the future is logged as an error; [`rewind`] mends it.
+//! - **Every tick is accounted for.** One that does not finish is in the log, the metrics and the [`State`], with its
+//!   [`Reason`]. [`Job::rerun`] runs it again.
 //! - **Nothing gives exactly once at a third party**, unless it takes an idempotency key: give it the tick. The work of a
 //!   paused leader can overlap its successor's, as any leader's work can: see [`fencing`](crate::fencing).
 //! - **Each job has an election of its own**, and every candidate of that election must run the job. A process runs several
@@ -29,14 +30,19 @@
 //! | --- | --- |
 //! | `election_job_due_timestamp_seconds` | the tick that runs, or else the next one. It is overdue when this is long past |
 //! | `election_job_last_success_timestamp_seconds` | the latest tick that has finished |
-//! | `election_job_ticks_total` | ticks, by `outcome`: `finished`, `failed`, `interrupted` |
+//! | `election_job_ticks_total` | ticks, by `outcome`: `finished`, `failed`, `interrupted`, `skipped` |
 //! | `election_job_tick_in_future_total` | how often a leader has resigned because the saved tick lies in the future |
 
 mod clock;
 mod expression;
 mod job;
+mod outcome;
+mod plan;
+mod repair;
+mod report;
 mod run;
 mod runner;
+mod start;
 mod state;
 mod store;
 #[cfg(test)]
@@ -46,9 +52,16 @@ mod tick;
 pub use clock::WallClock;
 pub use expression::Schedule;
 pub use job::Job;
+pub use outcome::{Counts, Gap, Outcome, Reason};
+pub use repair::{Rerun, Rewound, rewind};
 pub use run::{Run, Stop};
-pub use runner::{Once, Rewound, rewind};
-pub use state::{LastTick, MAX_CURSOR_BYTES, Outcome, State};
+pub use start::Once;
+pub use state::{LastTick, MAX_CURSOR_BYTES, State};
 pub use tick::Tick;
 
 pub use crate::backoff::Backoff;
+use crate::error::{Error, Kind, Operation};
+
+fn refused(why: String) -> Error {
+    Error::new(Kind::Refused, Operation::Lead).with_message(why)
+}

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle, clock};
+use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle, clock, schedule::Counts};
 use election_core::backend::{check_held, log_due};
 use futures::{FutureExt, StreamExt, TryStreamExt, future::OptionFuture};
 use serde::Serialize;
@@ -77,6 +77,9 @@ pub(super) struct Report {
     changes: VecDeque<Change>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ticks: Option<Ticks>,
+    /// For a job: whether `elect status` would exit with 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    healthy: Option<bool>,
     /// Present if the name is that of a shard group, and `null` while its shares are unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<Option<Shares>>,
@@ -200,11 +203,15 @@ impl Tracker {
         let token = |known: &Known| known.read.state.leader().map(|leader| leader.token);
         let mut changes = self.known.subscribe();
         let mut pause = refresh;
+        let mut counted = Counts::default();
         loop {
             let leader = token(&self.known.borrow());
             let read = Ticks::read(coordinator, self.election()).await;
             if !matches!(read, Ok(None)) {
                 pause = refresh;
+            }
+            if let Ok(Some(ticks)) = &read {
+                ticks.export(self.election(), &mut counted);
             }
             self.update(|known| known.ticks = read.ok().flatten());
             let changed = changes.wait_for(|known| token(known) != leader).map(drop);
@@ -313,7 +320,9 @@ impl Tracker {
         let read = known.fresh_read();
         let waiting = if state == read.state { read.waiting.clone() } else { Vec::new() };
         let is_group = known.is_group && read.state.leader().is_none() && read.waiting.is_empty();
+        let ticks = known.ticks.clone().filter(|_| read.state != State::Unknown);
         Report {
+            healthy: ticks.as_ref().map(|ticks| ticks.is_healthy(leader.is_some())),
             election: self.election.to_string(),
             backend: known.backend,
             confirming: state == State::Unknown && read.state.leader().is_some() && !known.is_confirmed,
@@ -321,7 +330,7 @@ impl Tracker {
             leading: left.is_some(),
             since,
             changes: known.changes.clone(),
-            ticks: known.ticks.clone().filter(|_| read.state != State::Unknown),
+            ticks,
             group: is_group.then(|| known.shares.clone().filter(|_| read.is_empty())),
         }
     }

@@ -53,9 +53,15 @@ impl<'a> Duty<'a> {
         }
     }
 
-    pub(super) async fn save(self, value: Vec<u8>) -> Result<()> {
+    pub(super) async fn save(self, value: Vec<u8>, has_loaded: bool) -> Result<()> {
         match self {
-            Self::Leadership(leadership) => leadership.save_checkpoint(value).await,
+            Self::Leadership(leadership) => {
+                // After a load, the library refuses to overwrite the record of a job.
+                if !has_loaded {
+                    leadership.load_checkpoint().await?;
+                }
+                leadership.save_checkpoint(value).await
+            }
             Self::Tick(run) => run.save_cursor(value).await,
         }
     }

@@ -1,6 +1,15 @@
 //! [`Signals`]: the signals that a supervisor passes on to its command.
 
-use std::{collections::HashSet, fmt::Display, fs, future::pending, os::unix::net, process};
+use std::{
+    collections::HashSet,
+    fmt::Display,
+    fs,
+    future::poll_fn,
+    os::unix::net,
+    pin::pin,
+    process,
+    task::{Poll, ready},
+};
 
 use anyhow::Result;
 use rustix::process::{DumpableBehavior, Pid, Signal, getpgid, kill_process, set_dumpable_behavior};
@@ -55,16 +64,19 @@ impl Signals {
         Some(Received { number: info.si_signo, group: if to_group { process_group("self") } else { None } })
     }
 
-    /// Cancel safe.
+    /// Cancel safe. Every poll looks for one, so in a biased `select!` a signal comes before what it has caused.
     pub(crate) async fn next(&mut self) -> Received {
-        loop {
-            if let Some(received) = self.try_next() {
-                return received;
+        poll_fn(|context| {
+            loop {
+                if let Some(received) = self.try_next() {
+                    return Poll::Ready(received);
+                }
+                if ready!(pin!(self.delivery.get_read_mut().read_u8()).poll(context)).is_err() {
+                    return Poll::Pending;
+                }
             }
-            if self.delivery.get_read_mut().read_u8().await.is_err() {
-                return pending().await;
-            }
-        }
+        })
+        .await
     }
 
     /// Waits for a signal that [asks to stop](Received::asks_to_stop), and drops the others. Cancel safe.
@@ -121,7 +133,7 @@ impl Received {
         STOPPING.map(Signal::as_raw).contains(&self.number)
     }
 
-    fn is_interrupt(self) -> bool {
+    pub(super) fn is_interrupt(self) -> bool {
         self.number == Signal::INT.as_raw()
     }
 

@@ -13,16 +13,18 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, StepDown, clock::Instant};
-use election_core::backend::{held_until, log_due, until_held_beyond, until_not_held, url};
+use election_core::backend::{held_until, log_due, until_held_beyond, until_not_held, until_step_down, url};
 use rustix::process::{Pid, Signal};
 use tokio::time::{sleep, timeout};
 
 use super::{
     checkpoint_socket::{self, CheckpointSocket},
     children::{Children, exit_code},
+    drain::Drain,
     duty::Duty,
     folder::Folder,
     grace::{self, Grace},
+    input::Input,
     signals::{Received, Signals},
     watchdog::{Order, Orders, Watchdog, until},
 };
@@ -56,7 +58,7 @@ pub(crate) struct Supervision {
     pub(crate) election: ElectionName,
     /// The program and its arguments
     #[arg(last = true, required = true)]
-    command: Vec<OsString>,
+    pub(crate) command: Vec<OsString>,
 }
 
 impl Supervision {
@@ -101,6 +103,7 @@ pub(crate) struct Supervisor<'a> {
     folder: Folder,
     /// Set while a watchdog waits for the next run.
     next: Option<Channels>,
+    pub(crate) input: Input,
     /// Whether routine events are logged.
     pub(crate) is_verbose: bool,
 }
@@ -120,8 +123,19 @@ pub(crate) struct Ended {
     pub(crate) asked: Option<Reason>,
     /// The signal by which this process was told to stop meanwhile. COMMAND has got it too.
     pub(crate) signal: Option<Received>,
-    /// One that came after COMMAND's end, while its last processes were stopped.
+    /// One that COMMAND has not got, because it had ended before, or did within the drain time.
     pub(crate) late_signal: Option<Received>,
+    /// Whether the end was seen only after the deadline, when `elect check` may already have failed.
+    pub(crate) is_past_deadline: bool,
+}
+
+/// When COMMAND is asked to end.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Limits {
+    /// This long after its start.
+    pub(crate) timeout: Option<Duration>,
+    /// This long after SIGTERM or a request to step down. `None` if COMMAND has no tick to finish.
+    pub(crate) drain: Option<Duration>,
 }
 
 /// Why the supervisor asks COMMAND to end.
@@ -154,8 +168,8 @@ impl<'a> Supervisor<'a> {
         let (url, session_file) = options.complete_url(global.url()?, folder.path().join("session"))?;
         if let Some(option) = one_shot.filter(|_| parameter(&url, "node").is_some()) {
             tracing::warn!(
-                "with {option} this member leaves its group, and without a majority the leader's COMMAND is stopped: \
-                 keep the members running as a service, and remove node= from this URL"
+                "with {option} a member leaves its group, and without a majority the leader's COMMAND is stopped: keep \
+                 the members running as a service, and remove node=, and any data= and listen=, from this URL"
             );
         }
         Ok(Self {
@@ -169,6 +183,7 @@ impl<'a> Supervisor<'a> {
             children,
             folder,
             next: None,
+            input: Input::Inherited,
             // cron mails all output.
             is_verbose: global.json || one_shot.is_none(),
         })
@@ -214,20 +229,17 @@ impl<'a> Supervisor<'a> {
             Ok(socket) => watchdog.env(checkpoint_socket::VARIABLE, socket.address()),
             Err(_) => watchdog.env_remove(checkpoint_socket::VARIABLE),
         };
+        self.input.connect(&mut watchdog).context("cannot open a pipe")?;
         self.children.start(&mut watchdog).context("cannot start the watchdog")?;
         self.children.keep_main_running();
         Ok(Channels { orders, checkpoint: checkpoint.ok() })
     }
 
-    /// Runs COMMAND, for at most `limit`. Whatever it returns, no process of COMMAND is left.
-    pub(crate) async fn run(
-        &mut self,
-        duty: Duty<'_>,
-        grace: Grace,
-        limit: Option<Duration>,
-    ) -> Result<Ended> {
+    /// Runs COMMAND. Whatever it returns, no process of COMMAND is left.
+    pub(crate) async fn run(&mut self, duty: Duty<'_>, grace: Grace, limits: Limits) -> Result<Ended> {
         let Channels { orders, checkpoint } = self.channels()?;
-        let Self { options, signals, linger, children, folder, is_verbose, .. } = self;
+        let mut drain = Drain::new(limits.drain, self.global);
+        let Self { options, signals, linger, children, folder, input, is_verbose, .. } = self;
         let leadership = duty.leadership();
         let election = options.election.as_str();
         let ttl = leadership.timing().ttl;
@@ -248,6 +260,7 @@ impl<'a> Supervisor<'a> {
             variables: duty.variables(),
             stop: grace.before(deadline),
             deadline_file: folder.deadline_file(),
+            is_fed: matches!(input, Input::Stream(_)),
         });
         let mut saves = pin!(async {
             match &checkpoint {
@@ -255,7 +268,8 @@ impl<'a> Supervisor<'a> {
                 None => pending().await,
             }
         });
-        let mut asked = pin!(reason_to_end(leadership, limit));
+        let mut asked = pin!(reason_to_end(leadership, limits));
+        let mut feed = pin!(input.feed(&orders));
         let mut ended = Ended::default();
         // Once COMMAND has been asked to end, renewals move its deadline only up to this.
         let mut last_deadline = None;
@@ -269,25 +283,35 @@ impl<'a> Supervisor<'a> {
                     if signal.asks_to_stop() && !noted.is_some_and(Received::is_final) {
                         *noted = Some(signal);
                     }
-                    orders.send(&Order::PassOn(signal));
+                    if !(is_running && drain.holds_back(signal)) {
+                        orders.send(&Order::PassOn(signal));
+                    }
                 }
                 status = children.main_ended() => break Some(status),
                 // No grace time: the record was deleted, so the successor may already lead.
                 _ = until_not_held(leadership) => break None,
                 // In case the watchdog hangs.
                 () = until(grace.before(deadline).kill_at()) => break None,
-                () = orders.command_ended(), if is_running => is_running = false,
+                () = orders.command_ended(), if is_running => {
+                    is_running = false;
+                    drain.command_ended().await;
+                }
+                () = drain.expired(), if is_running => {
+                    tracing::warn!(event = "stopping", election, reason = "--drain is over", "asking the command to end");
+                    orders.send(&Order::PassOn(Received::TERM));
+                }
                 reason = &mut asked, if is_running && ended.asked.is_none() => {
                     tracing::warn!(event = "stopping", election, %reason, "asking the command to end");
                     ended.asked = Some(reason);
                     last_deadline = Some(grace.deadline_after(Instant::now() + options.stop_timeout));
                     // Many programs abort at a second signal.
-                    if !ended.signal.is_some_and(Received::is_final) {
+                    if drain.end() || !ended.signal.is_some_and(Received::is_final) {
                         orders.send(&Order::PassOn(Received::TERM));
                     }
                 }
                 () = until_held_beyond(leadership, held) => {}
                 never = &mut saves => match never {},
+                never = &mut feed => match never {},
             }
             show_progress();
             held = held_until(leadership).map_or(held, |now| now.max(held));
@@ -303,6 +327,7 @@ impl<'a> Supervisor<'a> {
         // A signal that COMMAND has survived was a reload, or a request for a thread dump.
         ended.signal =
             ended.signal.filter(|signal| signal.is_final() || ended.code == Some(signal.exit_code()));
+        ended.is_past_deadline = Instant::now() >= deadline;
         let was_late = Instant::now() >= grace.before(deadline).terminate_at();
         if ended.code.is_none() {
             let why = if was_late { "the grace time is over" } else { "there is no grace time" };
@@ -334,6 +359,7 @@ impl<'a> Supervisor<'a> {
                 tracing::warn!(event = "lost", election, reason, "the command was stopped");
             }
         }
+        drain.correct(&mut ended).await;
         if !linger.is_zero() {
             sleep(*linger).await;
         }
@@ -357,13 +383,16 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-async fn reason_to_end(leadership: &LeadershipHandle, limit: Option<Duration>) -> Reason {
-    match limit {
-        None => Reason::StepDown(leadership.step_down_requested().await),
-        Some(limit) => {
-            timeout(limit, leadership.step_down_requested()).await.map_or(Reason::Timeout, Reason::StepDown)
+async fn reason_to_end(leadership: &LeadershipHandle, limits: Limits) -> Reason {
+    let step_down = async {
+        let why = until_step_down(leadership).await;
+        if let Some(drain) = limits.drain.filter(|drain| !drain.is_zero()) {
+            tracing::info!(event = "draining", ?drain, "{why}: waiting for the command to finish its tick");
+            sleep(drain).await;
         }
-    }
+        Reason::StepDown(why)
+    };
+    timeout(limits.timeout.unwrap_or(Duration::MAX), step_down).await.unwrap_or(Reason::Timeout)
 }
 
 /// The value of a parameter of the URL. As in the backends, the last one counts.

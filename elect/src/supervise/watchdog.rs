@@ -84,7 +84,10 @@ pub(crate) enum Order {
         variables: Vec<(String, String)>,
         stop: Stop,
         deadline_file: PathBuf,
+        /// Whether the standard input is a pipe from the parent, which ends with `EndOfInput`.
+        is_fed: bool,
     },
+    EndOfInput,
     /// Later after a renewal, or earlier for a COMMAND that was asked to end.
     Move(Stop),
     PassOn(Received),
@@ -183,8 +186,13 @@ impl Watchdog {
         let report = report.context("cannot open the pipe to `elect run`")?;
 
         let mut file = None;
+        let mut input;
         let end = match next(&mut orders).await {
-            Some(Order::Start { variables, stop, deadline_file }) if Instant::now() < stop.terminate_at() => {
+            Some(Order::Start { variables, stop, deadline_file, is_fed })
+                if Instant::now() < stop.terminate_at() =>
+            {
+                input =
+                    is_fed.then(|| fs::File::options().write(true).open("/proc/self/fd/0")).transpose()?;
                 let mut command = Exec::command(&self.command, global);
                 children.start(command.envs(variables).env(deadline_file::VARIABLE, &deadline_file))?;
                 file = Some(deadline_file);
@@ -194,7 +202,9 @@ impl Watchdog {
                 while let Some(signal) = signals.try_next() {
                     signal.catch_up(children.main());
                 }
-                Watch { children: &mut children, orders: Some(orders), report, stop }.run().await
+                Watch { children: &mut children, orders: Some(orders), report, stop, input: &mut input }
+                    .run()
+                    .await
             }
             Some(_) => End::Deadline,
             None => End::ParentDied,
@@ -227,6 +237,8 @@ struct Watch<'a> {
     /// `None` once `elect run` has died.
     orders: Option<Lines<BufReader<pipe::Receiver>>>,
     report: pipe::Sender,
+    /// Keeps COMMAND from taking the parent's death for the end of its input.
+    input: &'a mut Option<fs::File>,
     stop: Stop,
 }
 
@@ -277,6 +289,7 @@ impl Watch<'_> {
                 order = order => match order {
                     Some(Order::Move(stop)) => self.stop = stop,
                     Some(Order::PassOn(signal)) => signal.pass_on(self.children.main()),
+                    Some(Order::EndOfInput) => *self.input = None,
                     Some(Order::Start { .. }) => {}
                     None => {
                         self.orders = None;

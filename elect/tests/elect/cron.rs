@@ -11,16 +11,16 @@ use std::{
 use anyhow::{Context, Result};
 use election::{
     Candidate,
-    schedule::{Job, WallClock},
+    schedule::{Job, Tick, WallClock},
 };
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use testkit::until;
 
 use crate::{
     run::{UNTIL_GO, wrapped},
     supervised::{child_of, ensure_dead_in_time, lines},
-    support::{ELECT, PATIENCE, Running, Site, finish, on_backends},
+    support::{ELECT, Ended, PATIENCE, Running, Site, finish, on_backends},
 };
 
 /// Its latest tick is due, and no other comes during a test.
@@ -103,7 +103,7 @@ async fn an_interrupted_tick_goes_on_from_its_cursor_unless_it_runs_at_most_once
         (&["--once", "--at-most-once"], false, ""),
     ] {
         let site = Site::any().await?;
-        let first = Running::start(&cron(&site, options, RARELY, &half))?;
+        let first = Running::start(&cron(&site, &[options, &["--drain", "100ms"]].concat(), RARELY, &half))?;
         first.prints("started").await?;
         let second = Running::start(&cron(&site, &[options, &["--id", "b"]].concat(), RARELY, rest))?;
         site.candidates(&site.election("e"), 2).await?;
@@ -130,7 +130,7 @@ async fn sighup_and_sigquit_interrupt_only_a_job_that_dies_of_them() -> Result<(
     dies.prints("started").await?;
     dies.signal(Signal::HUP)?;
     assert_eq!(dies.ended().await?.signal, Some(Signal::HUP.as_raw()));
-    let status = finish(&site.elect(&["status", &site.election("e")])).await?;
+    let status = status(&site).await?;
     assert!(status.stdout.contains("-02-29T00:00:00Z (unfinished)"), "{status:?}");
 
     let survives = start(&format!(r#"for s in HUP QUIT; do trap "echo got $s" $s; done; {UNTIL_GO}"#))?;
@@ -191,7 +191,7 @@ async fn a_job_that_fails_or_hangs_uses_up_its_attempts() -> Result<()> {
     let failed =
         finish(&cron(&site, &["--once", "--attempts", "2"], RARELY, "echo $ELECT_ATTEMPT; exit 3")).await?;
     assert_eq!((failed.code, &*failed.stdout), (Some(3), "1\n2\n"), "{failed:?}");
-    let status = finish(&site.elect(&["status", &site.election("e")])).await?;
+    let status = status(&site).await?;
     assert!(status.stdout.contains("-02-29T00:00:00Z  failed (attempt 2)  2"), "{status:?}");
 
     let site = Site::any().await?;
@@ -209,7 +209,7 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     let clock = WallClock::system();
     clock.step_forward(Duration::from_secs(86_400));
     let coordinator = election::connect(&site.url()).await?;
-    let job = Job::new("* * * * * *".parse()?).with_clock(clock);
+    let job = Job::new("* * * * * *".parse()?).with_clock(clock).with_catch_up(1000);
     let work = |_| async { Ok::<(), Infallible>(()) };
     job.run_once(&*coordinator, &election, pending::<()>(), Candidate::new("early")?, work).await?;
 
@@ -257,11 +257,190 @@ async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
         assert!(ended.code == Some(125) && ended.stderr.contains(says), "{ended:?}");
     }
     let skipped = finish(&cron(&site, &["--once", "--max-lateness", "1s"], RARELY, "touch ran")).await?;
-    assert!(skipped.code == Some(0) && !fs::exists(site.folder.path().join("ran"))?, "{skipped:?}");
+    assert!(skipped.code == Some(1) && !fs::exists(site.folder.path().join("ran"))?, "{skipped:?}");
 
     let site = Site::any().await?;
     let tokyo =
         finish(&cron(&site, &["--once", "--time-zone", "Asia/Tokyo"], RARELY, "echo $ELECT_TICK")).await?;
     assert!(tokyo.stdout.ends_with("-02-28T15:00:00Z\n"), "{tokyo:?}");
+    Ok(())
+}
+
+async fn status(site: &Site) -> Result<Ended> {
+    finish(&site.elect(&["status", &site.election("e")])).await
+}
+
+#[tokio::test]
+async fn sigterm_lets_the_tick_finish_unless_it_reaches_the_command() -> Result<()> {
+    let script = format!("trap 'exit 0' TERM; {UNTIL_GO}");
+    for how in ["once", "transfer", "twice", "ctrl-c", "to the group"] {
+        let site = Site::any().await?;
+        let start = |id| {
+            let host = cron(&site, &["--once", "--drain", "1h", "--id", id], RARELY, &script);
+            Running::start(&wrapped(&["--default-signal", "setsid"], &host))
+        };
+        let host = start("a")?;
+        host.prints("started").await?;
+        let mut others = Vec::new();
+        match how {
+            "ctrl-c" => host.interrupt()?,
+            "to the group" => {
+                kill_process_group(Pid::from_raw(host.id().cast_signed()).context("pid 0")?, Signal::TERM)?
+            }
+            "transfer" => {
+                others.push(start("b")?);
+                site.candidates(&site.election("e"), 2).await?;
+                others.push(Running::start(&site.elect(&["transfer", &site.election("e")]))?);
+            }
+            _ => host.signal(Signal::TERM)?,
+        }
+        let finishes = ["once", "transfer"].contains(&how);
+        if finishes {
+            host.logs("draining").await?;
+            fs::write(site.folder.path().join("go"), "")?;
+        } else if how == "twice" {
+            host.logs("draining").await?;
+            host.signal(Signal::TERM)?;
+        }
+        let ended = host.ended().await?;
+        let last = &ticks(&site).await?["last"];
+        let found = (ended.code == Some(0), last["outcome"] == "finished", last["attempts"] == 1);
+        assert_eq!(found, (finishes, finishes, true), "{how}: {last} {ended:?}");
+    }
+    Ok(())
+}
+
+on_backends!(a_success_during_an_outage_is_recorded_afterwards);
+async fn a_success_during_an_outage_is_recorded_afterwards(site: Site) -> Result<()> {
+    let (link, url) = site.proxied().await?;
+    let host = Running::start(&cron(&site, &["--once", "--attempts", "1", "--url", &url], RARELY, UNTIL_GO))?;
+    host.prints("started").await?;
+    link.sever();
+    fs::write(site.folder.path().join("go"), "")?;
+    host.logs("leadership was lost").await?;
+    link.heal().await?;
+    let ended = host.ended().await?;
+    assert!(!ended.stderr.contains("the command was stopped"), "TIMING: it did not end in time: {ended:?}");
+    assert_eq!((ended.code, &*ended.stdout), (Some(0), "started\n"), "{ended:?}");
+    assert_eq!(ticks(&site).await?["last"]["outcome"], "finished");
+    Ok(())
+}
+
+#[tokio::test]
+async fn every_attempt_gets_the_whole_input_or_does_not_start() -> Result<()> {
+    // The first attempt reads a part, and the others all.
+    let script = "[ $ELECT_ATTEMPT = 1 ] && head -c 5 || wc -c; [ $ELECT_ATTEMPT = 3 ]";
+    for (shell, script, code, expected) in [
+        (r#"yes abcd | head -c 900000 | "$@""#, script, 0, "abcd\n900000\n900000\n"),
+        (r#"printf 'skip\nabcd\nef' > in; { read _; "$@"; } < in"#, script, 0, "abcd\n7\n7\n"),
+        (r#"echo unread | { "$@"; cat; }"#, "true", 0, "unread\n"),
+        (r#""$@" <(sleep 0.3; echo bad)"#, "! grep bad $0", 1, "bad\n"),
+        (r#"echo bad > in; "$@" 3< in"#, "! grep bad <&3", 1, "bad\n"),
+        (r#"mkfifo silent; "$@" <> silent"#, "echo ran", 0, "ran\n"),
+        (r#"head -c 68000000 /dev/zero | "$@""#, "wc -c; exit 3", 3, "68000000\n"),
+    ] {
+        let site = Site::any().await?;
+        let host = cron(&site, &["--once", "--retry-delay", "0s"], RARELY, script);
+        let ended = finish(&wrapped(&["bash", "-c", shell, "bash"], &host)).await?;
+        assert_eq!((ended.code, &*ended.stdout), (Some(code), expected), "{ended:?}");
+    }
+    Ok(())
+}
+
+on_backends!(a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job);
+async fn a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job(site: Site) -> Result<()> {
+    let failed =
+        finish(&cron(&site, &["--once", "--attempts", "1"], RARELY, "echo $ELECT_TICK; exit 3")).await?;
+    let restarted = finish(&cron(&site, &["--once"], RARELY, "echo ran")).await?;
+    assert_eq!((failed.code, restarted.code, &*restarted.stdout), (Some(3), Some(1), ""), "{restarted:?}");
+    let tick = failed.stdout.trim();
+    assert!(restarted.stderr.contains(&format!("(--rerun {tick})")), "{restarted:?}");
+
+    let resident = Running::start(&cron(&site, &[], RARELY, "echo ran"))?;
+    site.candidates(&site.election("e"), 1).await?;
+    let red = status(&site).await?;
+    assert!(red.code == Some(1) && red.stdout.contains(&format!("{tick} has failed")), "{red:?}");
+    let rerun = cron(&site, &["--once", "--rerun", tick], RARELY, "echo $ELECT_TICK");
+    let (first, second) = (finish(&rerun).await?, finish(&rerun).await?);
+    assert_eq!((first.code, first.stdout.trim()), (Some(0), tick), "{first:?}");
+    assert!(second.code == Some(1) && second.stderr.contains("has finished"), "{second:?}");
+    until("a healthy job", PATIENCE, || async { Ok((status(&site).await?.code == Some(0)).then_some(())) })
+        .await?;
+    assert_eq!(resident.stdout(), "");
+    Ok(())
+}
+
+on_backends!(a_one_shot_gives_up_behind_a_tick_that_hangs);
+async fn a_one_shot_gives_up_behind_a_tick_that_hangs(site: Site) -> Result<()> {
+    let hangs = Running::start(&cron(&site, &[], "* * * * * *", UNTIL_GO))?;
+    hangs.logs("the tick still runs").await?;
+    let later = finish(&cron(&site, &["--once"], "* * * * * *", "echo ran")).await?;
+    assert!(later.code == Some(75) && later.stderr.contains("is still at the tick"), "{later:?}");
+    Ok(())
+}
+
+on_backends!(elect_run_cannot_destroy_the_record_and_the_job_names_it);
+async fn elect_run_cannot_destroy_the_record_and_the_job_names_it(site: Site) -> Result<()> {
+    finish(&cron(&site, &["--once"], RARELY, "true")).await?;
+    assert_eq!(status(&site).await?.code, Some(0), "a one-shot job needs no leader");
+    let script = format!(r#""$0" checkpoint --save 7; {UNTIL_GO}"#);
+    let (election, url) = (site.election("e"), site.lasting_url());
+    let worker = Running::start(
+        &site.elect(&["run", "--url", &url, "--id", "w", &election, "--", "sh", "-c", &script, ELECT]),
+    )?;
+    worker.logs("is the record of a scheduled job").await?;
+    Running::start(&cron(&site, &[], RARELY, "true"))?.logs("\"w\", runs no scheduled job").await?;
+    assert_eq!(ticks(&site).await?["last"]["outcome"], "finished");
+    Ok(())
+}
+
+#[tokio::test]
+async fn serve_has_the_metrics_of_a_job_whose_processes_have_gone() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    finish(&cron(&site, &["--once", "--attempts", "1"], RARELY, "false")).await?;
+    let next: Tick = serde_json::from_value(ticks(&site).await?["next"].take())?;
+    let serve = Running::start(&site.elect(&["serve", "--listen", "127.0.0.1:0", &election]))?;
+    let url =
+        format!("{}/metrics", serve.logs("listening on").await?.rsplit(' ').next().context("no address")?);
+    let client = reqwest::Client::builder().no_proxy().build()?;
+    for line in [
+        format!("election_job_due_timestamp_seconds{{election=\"{election}\"}} {}\n", next.unix_seconds()),
+        format!("election_job_ticks_total{{election=\"{election}\",outcome=\"failed\"}} 1\n"),
+    ] {
+        let has_line =
+            || async { Ok(client.get(&url).send().await?.text().await?.contains(&line).then_some(())) };
+        until(&line, PATIENCE, has_line).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_death_of_elect_is_not_the_end_of_the_input() -> Result<()> {
+    let site = Site::any().await?;
+    let host = cron(&site, &["--once"], RARELY, "trap '' TERM; echo started; cat; echo committed");
+    let host = Running::start(&wrapped(&["sh", "-c", r#"mkfifo slow; exec "$@" <> slow"#, "sh"], &host))?;
+    host.prints("started").await?;
+    host.signal(Signal::KILL)?;
+    site.candidates(&site.election("e"), 0).await?;
+    assert_eq!(host.stdout(), "started\n");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_failure_during_the_drain_is_a_failure() -> Result<()> {
+    let site = Site::any().await?;
+    let start = |id| {
+        let options = ["--once", "--attempts", "1", "--drain", "1h", "--id", id];
+        Running::start(&cron(&site, &options, RARELY, &format!("{UNTIL_GO}; exit 3")))
+    };
+    let first = start("a")?;
+    first.prints("started").await?;
+    let second = start("b")?;
+    site.candidates(&site.election("e"), 2).await?;
+    let _transfer = Running::start(&site.elect(&["transfer", &site.election("e")]))?;
+    first.logs("draining").await?;
+    fs::write(site.folder.path().join("go"), "")?;
+    assert_eq!((first.ended().await?.code, second.ended().await?.code), (Some(3), Some(1)));
     Ok(())
 }

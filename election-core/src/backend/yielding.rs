@@ -34,7 +34,7 @@ pub(super) enum Request<'a> {
     StepDown(&'a str),
     /// To the target of a transfer: ask those before you to yield.
     Advance,
-    /// To the owner of a shard.
+    /// To the owner of a shard, or the leader of a job: a candidate waits for its turn.
     Rebalance,
 }
 

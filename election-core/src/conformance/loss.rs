@@ -172,9 +172,10 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
     // On ZooKeeper this uses up the watch on the record.
     leadership.set_value("draining").await.expect("confirmed");
     fixture.delete_record(&election, leadership.token()).await;
-    within(fixture.prompt(), "the end of a shutdown whose record was deleted", worker)
+    let error = within(fixture.prompt(), "the end of a shutdown whose record was deleted", worker)
         .await
-        .expect("no error");
+        .expect_err("the work has not shut down");
+    assert_eq!(error.kind(), Kind::SessionLost, "{error}");
     assert_eq!(leadership.check(), Err(Loss::Deposed));
 }
 

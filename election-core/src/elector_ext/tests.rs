@@ -346,7 +346,10 @@ async fn lead_resigns_after_its_guards_and_then_passes_a_panic_on() {
     sleep(SECOND).await;
     assert!(!leading.is_finished());
     hands_over_after(guard, &*second.elector("e").unwrap()).await;
-    assert_eq!(message_of(&*leading.await.unwrap_err().into_panic()), Some("a bug in the work"));
+    assert_eq!(
+        Failure::of_panic(&*leading.await.unwrap_err().into_panic()).to_string(),
+        "it panicked: a bug in the work"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -383,4 +386,42 @@ async fn a_status_recognises_its_own_record_and_its_own_value() {
     let own = elector.lead(candidate("a").with_value("here").unwrap(), work).await.unwrap();
     assert!(status.is_self(&own) && status.is_self(&stranger("here")));
     assert!(!status.is_self(&stranger("there")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_during_the_shutdown_is_logged_and_returned_but_the_stop_itself_is_none() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("cannot go on")]
+    struct Wrapped(#[source] BoxError);
+
+    for (end, says) in [
+        ("stop", None),
+        ("flush", Some("cannot go on: disk full")),
+        ("outage", Some("leadership was lost")),
+        ("panic", Some("a bug")),
+    ] {
+        crate::test_log::start();
+        let service = &Service::builder().clock(TokioClock::new()).build().unwrap();
+        let elector = service.connect().elector("e").unwrap();
+        let work = |leadership: LeadershipHandle| async move {
+            match (leadership.lost().await, end) {
+                (loss, "stop") => Err(Wrapped(loss.into())),
+                (_, "outage") => {
+                    service.stop();
+                    leadership.save_checkpoint("last").await.map_err(|error| Wrapped(error.into()))
+                }
+                (_, "flush") => Err(Wrapped("disk full".into())),
+                _ => panic!("a bug"),
+            }
+        };
+        let shutdown = sleep(SECOND);
+        let led = elector.lead_until(shutdown, Candidate::new("a").unwrap(), work).await;
+        match says {
+            None => led.unwrap(),
+            Some(says) => {
+                assert!(led.unwrap_err().to_string().contains(says));
+                crate::test_log::assert_logged(says);
+            }
+        }
+    }
 }

@@ -141,12 +141,30 @@ impl Schedule {
         (next > time).then_some(next)
     }
 
+    /// The ticks after `from` and up to `until`.
+    pub(super) fn ticks(&self, from: Tick, until: Tick) -> impl Iterator<Item = Tick> {
+        successors(self.after(from), |tick| self.after(*tick)).take_while(move |tick| *tick <= until)
+    }
+
+    /// The last of those.
+    pub(super) fn latest(&self, from: Tick, until: Tick) -> Option<Tick> {
+        self.oldest_of_latest(1, from, until)
+    }
+
+    pub(super) fn names(&self, tick: Tick) -> bool {
+        self.after(tick.minus(1)) == Some(tick)
+    }
+
+    /// Stands for the schedule where its text would not fit.
+    pub(super) fn checksum(&self) -> u32 {
+        crc32fast::hash(self.text.as_bytes())
+    }
+
     /// Of the latest `count` ticks after `from` and up to `until`, returns the oldest.
     ///
     /// It bisects, because years of missed ticks are too many to walk through.
     pub(super) fn oldest_of_latest(&self, count: u32, mut from: Tick, until: Tick) -> Option<Tick> {
-        let ticks =
-            |from| successors(self.after(from), |tick| self.after(*tick)).take_while(|tick| *tick <= until);
+        let ticks = |from| self.ticks(from, until);
         let too_many =
             |from| until.seconds_since(from) > count.into() && ticks(from).nth(count as usize).is_some();
         if too_many(from) {

@@ -1,11 +1,9 @@
-//! [`Job`]: the settings of a scheduled job, and which tick they make due.
+//! [`Job`]: the settings of a scheduled job.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use super::clock::WallClock;
 use super::expression::Schedule;
-use super::state::{LastTick, Outcome, State};
-use super::tick::Tick;
 use crate::backoff::Backoff;
 
 /// A [`Schedule`], and how its ticks are run. Start it with [`run_until`](Self::run_until) or
@@ -18,13 +16,14 @@ use crate::backoff::Backoff;
 pub struct Job {
     pub(super) schedule: Schedule,
     pub(super) is_at_most_once: bool,
-    attempts: u32,
-    backoff: Backoff,
+    pub(super) attempts: u32,
+    pub(super) backoff: Backoff,
     pub(super) timeout: Duration,
     pub(super) grace: Duration,
-    max_lateness: Duration,
-    catch_up: u32,
-    tolerance: Duration,
+    pub(super) drain: Duration,
+    pub(super) max_lateness: Duration,
+    pub(super) catch_up: u32,
+    pub(super) tolerance: Duration,
     pub(super) clock: WallClock,
 }
 
@@ -38,6 +37,7 @@ impl Job {
             backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(60)),
             timeout: Duration::MAX,
             grace: Duration::from_secs(10),
+            drain: Duration::from_secs(10),
             max_lateness: Duration::MAX,
             catch_up: 1,
             tolerance: Duration::from_secs(10),
@@ -46,14 +46,16 @@ impl Job {
     }
 
     /// Never starts a tick twice: one that fails or is interrupted is not repeated. If the checkpoint
-    /// [may be stale](crate::Checkpoint::may_be_stale), the ticks that are already due are skipped too.
+    /// [may be stale](crate::Checkpoint::may_be_stale), the ticks that an earlier leader can have run are skipped too:
+    /// those up to the [start of the epoch](crate::Checkpoint::epoch_age) plus the [tolerance](Self::with_tolerance).
     pub fn at_most_once(self) -> Self {
         Self { is_at_most_once: true, ..self }
     }
 
     /// Sets after how many attempts a tick has failed, and the schedule goes on. The default is 3, and 0 counts as 1.
     ///
-    /// An error, a panic, a timeout, a crash and a lost leadership each use up an attempt. A shutdown or a transfer does not.
+    /// An error, a panic, a timeout, a crash and a lost leadership each use up an attempt. A shutdown or a transfer does not,
+    /// but the tick also fails when five attempts in a row are stopped without changing the [cursor](super::Run::cursor).
     ///
     /// After a failed attempt the leader waits out the backoff, resigns and campaigns again. So a waiting process makes the
     /// next attempt, or runs the next tick, and one broken host does not fail every tick.
@@ -66,8 +68,10 @@ impl Job {
         Self { backoff, ..self }
     }
 
-    /// Sets after how long an attempt is [told to stop](super::Run::stopped), and has failed. By default there is no limit,
-    /// so work that hangs holds up all later ticks.
+    /// Sets after how long an attempt is [told to stop](super::Run::stopped). If it then stops, it has failed.
+    ///
+    /// By default there is no limit, so work that hangs holds up all later ticks. The leader warns of work that outlasts
+    /// the schedule's period or, without a timeout, an hour.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -76,6 +80,15 @@ impl Job {
     /// blocks its thread cannot be dropped, and loses the leadership a little later.
     pub fn with_grace(self, grace: Duration) -> Self {
         Self { grace, ..self }
+    }
+
+    /// Sets how long running work is left alone at a shutdown or when the leader steps down, before it is
+    /// [told to stop](super::Run::stopped). The default is 10 s: keep it well below the time after which systemd, Docker or
+    /// Kubernetes kills the process.
+    ///
+    /// With [`shutdown_signal`](crate::shutdown_signal), Ctrl-C or a second signal ends this wait.
+    pub fn with_drain(self, drain: Duration) -> Self {
+        Self { drain, ..self }
     }
 
     /// Sets how long after its tick an attempt may start, in whole seconds. A later tick is skipped, and one that has
@@ -91,7 +104,7 @@ impl Job {
     }
 
     /// Sets how far the clocks of the processes may differ, in whole seconds. The default is 10 s. A saved tick that lies
-    /// further [in the future](State::tick_in_future) is an error, and [`run_once`](Self::run_once) may be called that early.
+    /// further [in the future](super::State::tick_in_future) is an error, and [`run_once`](Self::run_once) may be called that early.
     pub fn with_tolerance(self, tolerance: Duration) -> Self {
         Self { tolerance, ..self }
     }
@@ -99,86 +112,5 @@ impl Job {
     /// Sets the wall clock, for tests.
     pub fn with_clock(self, clock: WallClock) -> Self {
         Self { clock, ..self }
-    }
-
-    /// The tick for which a one-shot process was started: the latest, or the next if that is nearer and within the
-    /// tolerance.
-    pub(super) fn tick_at(&self, now: SystemTime) -> Option<Tick> {
-        let latest = self.schedule.oldest_of_latest(1, Tick::EPOCH, Tick::floor(now));
-        let late = latest.and_then(|tick| now.duration_since(tick.time()).ok()).unwrap_or(Duration::MAX);
-        let is_near = |tick: &Tick| {
-            tick.time().duration_since(now).is_ok_and(|early| early <= self.tolerance && early < late)
-        };
-        self.schedule.next_after(now).filter(is_near).or(latest)
-    }
-
-    /// Warns if a one-shot process that runs `tick` seems to have been started for the next one.
-    pub(super) fn warn_if_out_of_step(&self, tick: Tick) {
-        /// No two time zones are closer.
-        const QUARTER_HOUR: u64 = 15 * 60;
-        let now = Tick::floor(self.clock.now());
-        let late = now.seconds_since(tick);
-        if let Some(next) = self.schedule.after(now)
-            && late >= QUARTER_HOUR
-            && late > 3 * next.seconds_since(now)
-        {
-            tracing::warn!(
-                %tick, %next, schedule = %self.schedule,
-                "the tick that is due is long past, and the next is near: if a crontab or a timer has started this \
-                 process, give both the same schedule and time zone (--time-zone)"
-            );
-        }
-    }
-
-    /// Makes a loaded state this job's. A new or changed schedule has no ticks of its own up to `origin`.
-    pub(super) fn adopt(&self, loaded: Option<State>, origin: Tick) -> State {
-        let mut state = loaded.unwrap_or_else(|| State::new(&self.schedule, origin));
-        let schedule = self.schedule.to_string();
-        if state.schedule != schedule {
-            tracing::warn!(
-                from = state.schedule,
-                to = schedule,
-                "the schedule has changed: all hosts must have the same schedule and time zone, or the job runs at \
-                 the ticks of each"
-            );
-            // A missed tick that both schedules name is not invented, and stays due.
-            let old = state.schedule.parse::<Schedule>().ok();
-            let missed = self.schedule.oldest_of_latest(1, state.handled, origin);
-            let kept = missed.filter(|tick| old.is_some_and(|old| old.after(tick.minus(1)) == Some(*tick)));
-            state.handled = state.handled.max(kept.map_or(origin, |tick| tick.minus(1)));
-            state.schedule = schedule;
-        }
-        state.tolerance = self.tolerance.as_secs();
-        state
-    }
-
-    /// The tick to start next, of those after `handled` and up to `until`.
-    pub(super) fn due(&self, handled: Tick, until: Tick, now: Tick) -> Option<Tick> {
-        self.schedule.oldest_of_latest(self.catch_up, handled.max(self.too_late(now)), until)
-    }
-
-    /// The latest instant whose tick may not be attempted at `now`.
-    fn too_late(&self, now: Tick) -> Tick {
-        now.minus(self.max_lateness.as_secs()).minus(1)
-    }
-
-    /// The wait after the failed attempt `last`. It grows with the tick's attempts, whichever processes have made them.
-    pub(super) fn pause_after(&self, last: LastTick) -> Duration {
-        let mut backoff = self.backoff.clone();
-        backoff.reset();
-        // After 64 doublings, every backoff is at its maximum.
-        let failures = last.attempts.saturating_sub(last.stopped).min(64);
-        (0..failures).fold(Duration::ZERO, |_, _| backoff.next_delay())
-    }
-
-    /// The outcome of a tick whose latest attempt has failed or was cut short: `Started` if it gets another, after
-    /// `pause`.
-    pub(super) fn verdict(&self, last: LastTick, has_failed: bool, pause: Duration) -> Outcome {
-        match self.is_at_most_once || last.tick <= self.too_late(Tick::floor(self.clock.now() + pause)) {
-            true if has_failed => Outcome::Failed,
-            true => Outcome::Interrupted,
-            false if last.attempts.saturating_sub(last.stopped) >= self.attempts => Outcome::Failed,
-            false => Outcome::Started,
-        }
     }
 }

@@ -2,21 +2,24 @@
 //!
 //! The checkpoint is [`MARK`], a line of JSON, and the job's cursor.
 
-use std::fmt;
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::expression::Schedule;
+use super::outcome::{Counts, Gap, Outcome, Reason};
 use super::tick::Tick;
 use crate::checkpoint::Checkpoint;
 use crate::error::{Error, Kind, Operation, Result};
 
-/// The maximum size of a job's [cursor](super::Run::save_cursor), in bytes (3 KiB).
-pub const MAX_CURSOR_BYTES: usize = 3072;
+/// The maximum size of a job's [cursor](super::Run::save_cursor), in bytes (2 KiB).
+pub const MAX_CURSOR_BYTES: usize = 2048;
 
-/// Names the format and its version. Unknown fields are ignored, so adding one needs no new version.
+/// How many gaps are remembered.
+const MAX_GAPS: usize = 8;
+
+/// Names the format and its version. Unknown fields are ignored, so adding an optional one needs no new version.
 const MARK: &[u8] = b"schedule/1 ";
 
 /// What a schedule's checkpoint says. Any process can [read](crate::Coordinator::checkpoint) it.
@@ -29,6 +32,13 @@ pub struct State {
     pub last: Option<LastTick>,
     /// The latest tick that has finished.
     pub last_success: Option<Tick>,
+    /// How many ticks have had each outcome.
+    pub counts: Counts,
+    /// The latest ticks that have failed, or were interrupted or skipped: at most eight gaps, oldest first. A
+    /// [rerun](super::Job::rerun) that succeeds takes its tick out.
+    pub gaps: Vec<Gap>,
+    /// Whether the latest leader stays between ticks, unlike that of [`run_once`](super::Job::run_once).
+    pub is_resident: bool,
     /// The job's own [cursor](super::Run::cursor).
     #[serde(skip)]
     pub cursor: Bytes,
@@ -36,6 +46,19 @@ pub struct State {
     pub(super) handled: Tick,
     /// In seconds. It is saved for readers that do not know the job's settings.
     pub(super) tolerance: u64,
+    /// Of the handled ticks after this instant, each has finished unless it is in a gap or still started.
+    known_after: Tick,
+    /// The service may have lost the record of ticks up to this instant.
+    pub(super) in_doubt: Tick,
+    pub(super) change: Option<Change>,
+}
+
+/// A new schedule. It replaces the saved one when no tick of that is left up to `at`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Change {
+    /// Its [checksum](Schedule::checksum).
+    pub(super) to: u32,
+    pub(super) at: Tick,
 }
 
 /// The latest tick that was started, and what has become of it.
@@ -50,32 +73,13 @@ pub struct LastTick {
     pub attempts: u32,
     /// How many of the attempts were stopped gracefully. Those do not count towards the limit.
     pub(super) stopped: u32,
+    /// How many of those in a row have left the cursor as it was.
+    pub(super) fruitless: u32,
 }
 
-/// What has become of a tick that was started.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum Outcome {
-    /// It runs, it waits for its next attempt, or its leader is gone.
-    Started,
-    /// An attempt has succeeded.
-    Finished,
-    /// Its attempts are used up, or the next would be [too late](super::Job::with_max_lateness).
-    Failed,
-    /// It was cut short, and is not repeated because the job runs at most once, or because it is
-    /// [too late](super::Job::with_max_lateness).
-    Interrupted,
-}
-
-impl fmt::Display for Outcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Started => "started",
-            Self::Finished => "finished",
-            Self::Failed => "failed",
-            Self::Interrupted => "interrupted",
-        })
+impl LastTick {
+    pub(super) fn failures(self) -> u32 {
+        self.attempts.saturating_sub(self.stopped)
     }
 }
 
@@ -90,9 +94,7 @@ impl State {
         }
         // The value is not quoted: it is another program's, and may be secret.
         Self::decode(&checkpoint.value).map(Some).ok_or_else(|| {
-            let text = String::from_utf8_lossy(&checkpoint.value);
-            let format = text.strip_prefix("schedule/").and_then(|rest| rest.split_once(' ')?.0.parse::<u16>().ok());
-            let why = match format {
+            let why = match checkpoint.schedule_format() {
                 Some(found @ 2..) => format!(
                     "the schedule's checkpoint has format {found}, and this version reads format 1: upgrade this process"
                 ),
@@ -111,7 +113,27 @@ impl State {
     /// Returns `None` if this process cannot parse the schedule, for example because it lacks the time zone.
     #[must_use]
     pub fn next_tick(&self) -> Option<Tick> {
-        self.schedule.parse::<Schedule>().ok()?.after(self.handled)
+        self.parsed_schedule()?.after(self.handled)
+    }
+
+    /// Returns the tick that was started and has no outcome yet, or else the [next](Self::next_tick).
+    #[must_use]
+    pub fn due_tick(&self) -> Option<Tick> {
+        self.unfinished().map(|last| last.tick).or_else(|| self.next_tick())
+    }
+
+    /// Returns what has become of `tick`, or `None` if the record does not tell: the tick is still to come, is not in the
+    /// schedule, or is older than the schedule or than the [gaps](Self::gaps) that are remembered.
+    #[must_use]
+    pub fn outcome(&self, tick: Tick) -> Option<Outcome> {
+        if let Some(gap) = self.gap_at(tick) {
+            return Some(gap.reason.outcome());
+        }
+        if let Some(last) = self.last.filter(|last| last.tick == tick) {
+            return Some(last.outcome);
+        }
+        let is_known = self.known_after < tick && tick <= self.handled && self.parsed_schedule()?.names(tick);
+        (is_known || self.last_success == Some(tick)).then_some(Outcome::Finished)
     }
 
     /// Returns the saved tick if it lies after `now` by more than the job's [tolerance](super::Job::with_tolerance).
@@ -125,8 +147,30 @@ impl State {
     }
 
     pub(super) fn new(schedule: &Schedule, handled: Tick) -> Self {
-        let schedule = schedule.to_string();
-        Self { schedule, last: None, last_success: None, cursor: Bytes::new(), handled, tolerance: 0 }
+        Self {
+            schedule: schedule.to_string(),
+            last: None,
+            last_success: None,
+            counts: Counts::default(),
+            gaps: Vec::new(),
+            is_resident: false,
+            cursor: Bytes::new(),
+            handled,
+            tolerance: 0,
+            known_after: handled,
+            in_doubt: Tick::EPOCH,
+            change: None,
+        }
+    }
+
+    /// Whether `schedule` is in force, or is about to be.
+    pub(super) fn follows(&self, schedule: &Schedule) -> bool {
+        self.change
+            .map_or_else(|| self.schedule == schedule.to_string(), |change| change.to == schedule.checksum())
+    }
+
+    pub(super) fn parsed_schedule(&self) -> Option<Schedule> {
+        self.schedule.parse().ok()
     }
 
     /// The tick that was started and has no outcome yet.
@@ -139,12 +183,101 @@ impl State {
         self.handled >= tick && self.unfinished().is_none_or(|last| last.tick > tick)
     }
 
+    pub(super) fn gap_at(&self, tick: Tick) -> Option<Gap> {
+        self.gaps.iter().copied().find(|gap| gap.contains(tick))
+    }
+
+    pub(super) fn next_attempt(&self, tick: Tick) -> LastTick {
+        let outcome = Outcome::Started;
+        match self.last.filter(|last| last.tick == tick) {
+            Some(last) => LastTick { outcome, attempts: last.attempts.saturating_add(1), ..last },
+            None => LastTick { tick, outcome, attempts: 1, stopped: 0, fruitless: 0 },
+        }
+    }
+
     pub(super) fn record(&mut self, last: LastTick) {
         self.last = Some(last);
         self.handled = self.handled.max(last.tick);
-        if last.outcome == Outcome::Finished {
-            self.last_success = Some(last.tick);
+    }
+
+    /// Records how the last attempt at a tick has ended. In a rerun, that need not be the latest tick.
+    pub(super) fn set_outcome(&mut self, attempt: LastTick, result: Result<(), Reason>) -> Outcome {
+        let tick = attempt.tick;
+        let outcome = result.map_or_else(Reason::outcome, |()| Outcome::Finished);
+        if self.last.is_none_or(|last| last.tick <= tick) {
+            self.last = Some(LastTick { outcome, ..attempt });
         }
+        self.remove_from_gaps(tick, tick);
+        match result {
+            Ok(()) => self.last_success = self.last_success.max(Some(tick)),
+            Err(reason) => self.add_gap(Gap::of(tick, reason)),
+        }
+        outcome
+    }
+
+    pub(super) fn add_gap(&mut self, gap: Gap) {
+        let schedule = self.parsed_schedule();
+        self.gaps.insert(self.gaps.partition_point(|other| other.first < gap.first), gap);
+        self.gaps.dedup_by(|later, earlier| {
+            // Before `known_after`, ticks of an earlier schedule may lie between them.
+            let continues = earlier.reason == later.reason
+                && earlier.last > self.known_after
+                && schedule.as_ref().and_then(|schedule| schedule.after(earlier.last)) == Some(later.first);
+            if continues {
+                earlier.last = later.last;
+            }
+            continues
+        });
+        while self.gaps.len() > MAX_GAPS {
+            self.known_after = self.known_after.max(self.gaps.remove(0).last);
+        }
+    }
+
+    /// Both ends are included.
+    fn remove_from_gaps(&mut self, from: Tick, until: Tick) {
+        let hit: Vec<_> = self.gaps.extract_if(.., |gap| gap.first <= until && from <= gap.last).collect();
+        for gap in hit {
+            let schedule = self.parsed_schedule();
+            if gap.first < from {
+                let last = schedule.as_ref().and_then(|schedule| schedule.latest(gap.first, from.minus(1)));
+                self.add_gap(Gap { last: last.unwrap_or(gap.first), ..gap });
+            }
+            if until < gap.last {
+                let first = schedule.and_then(|schedule| schedule.ticks(until, gap.last).next());
+                self.add_gap(Gap { first: first.unwrap_or(gap.last), ..gap });
+            }
+        }
+    }
+
+    /// Goes on with the ticks of `schedule` after `origin`.
+    pub(super) fn switch_to(&mut self, schedule: &Schedule, origin: Tick) {
+        self.schedule = schedule.to_string();
+        self.handled = self.handled.max(origin);
+        self.known_after = self.handled;
+        self.change = None;
+    }
+
+    /// Keeps what a load has said of lost saves, because after the next save it says so no more.
+    pub(super) fn doubt_if_stale(&mut self, loaded: &Checkpoint, now: Tick) {
+        if loaded.may_be_stale {
+            self.doubt_until(now.minus(loaded.epoch_age.as_secs()));
+        }
+    }
+
+    /// Notes that leaders whose saves are lost may have led until `time`.
+    pub(super) fn doubt_until(&mut self, time: Tick) {
+        self.in_doubt = self.in_doubt.max(time.plus(self.tolerance));
+    }
+
+    /// Forgets the ticks after `to`.
+    pub(super) fn rewind(&mut self, to: Tick) {
+        self.remove_from_gaps(to.plus(1), self.handled);
+        self.handled = to;
+        self.known_after = self.known_after.min(to);
+        self.in_doubt = self.in_doubt.min(to.plus(self.tolerance));
+        self.change = None;
+        self.last = self.last.filter(|last| last.tick <= to);
+        self.last_success = self.last_success.filter(|tick| *tick <= to);
     }
 
     pub(super) fn encode(&self) -> Result<Vec<u8>> {

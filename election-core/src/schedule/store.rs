@@ -1,10 +1,13 @@
 //! [`Store`]: a leadership's copy of the [`State`], and its saves.
 
+use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::state::State;
 use crate::backoff::Backoff;
+use crate::elector::Coordinator;
 use crate::error::Result;
+use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
 use crate::log_throttle::log_due;
 use crate::mutex::Mutex;
@@ -19,8 +22,12 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn new(leadership: LeadershipHandle, state: State) -> Self {
-        Self { leadership, state: Mutex::new(state), saving: tokio::sync::Mutex::default() }
+    /// Saves `state`, even if it is unchanged: the token of that save tells waiting processes that their leader runs the job.
+    pub(super) async fn create(leadership: LeadershipHandle, state: State) -> Result<Self> {
+        leadership.reserve_checkpoint();
+        let store = Self { leadership, state: Mutex::new(state), saving: tokio::sync::Mutex::default() };
+        store.save(|_| ()).await?;
+        Ok(store)
     }
 
     pub(super) fn state(&self) -> State {
@@ -32,8 +39,8 @@ impl Store {
         let _saving = self.saving.lock().await;
         let mut state = self.state();
         change(&mut state)?;
-        let value = state.encode()?;
-        retry(|| self.leadership.save_checkpoint(value.clone())).await?;
+        let value = Bytes::from(state.encode()?);
+        retry(|| self.leadership.save_even_if_reserved(value.clone())).await?;
         *self.state.lock() = state;
         Ok(())
     }
@@ -48,14 +55,23 @@ impl Store {
     }
 }
 
-/// Repeats a request for the checkpoint until it succeeds or fails for good.
+/// Reads the state without leading, and the token of the leadership that has saved it.
+pub(super) async fn read(
+    coordinator: &dyn Coordinator,
+    election: &str,
+) -> Result<(Option<State>, Option<FencingToken>)> {
+    let checkpoint = retry(|| coordinator.checkpoint(election)).await?;
+    Ok((State::read(&checkpoint).map_err(|error| error.with_election(election))?, checkpoint.token))
+}
+
+/// Repeats a request until it succeeds or fails for good.
 pub(super) async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
     let mut backoff = Backoff::default();
     loop {
         match request().await {
             Err(error) if error.is_retryable() => {
                 if log_due(&error.reason()) {
-                    tracing::warn!(%error, "the request for the checkpoint failed, retrying");
+                    tracing::warn!(%error, "a request of the job failed, retrying");
                 }
                 sleep(backoff.next_delay()).await;
             }

@@ -2,9 +2,13 @@
 
 mod chaos;
 mod expressions;
+mod laws;
 mod one_shot;
+mod rerun;
 mod resident;
+mod stopping;
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,12 +22,15 @@ use super::*;
 use crate::clock::TokioClock;
 use crate::memory::{MemoryCoordinator, Service};
 use crate::mutex::Mutex;
+use crate::test_log::{self, assert_logged};
 use crate::{Candidate, Coordinator, ElectorExt, Kind, Result};
 
 const ELECTION: &str = "job";
 
 /// When every test begins.
 const START: &str = "2027-01-04T00:00:00Z";
+
+const MINUTELY: &str = "* * * * *";
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -55,6 +62,13 @@ async fn take_20s(_: Run) -> Done {
     Ok(())
 }
 
+async fn check_for_20s(run: Run) -> Done {
+    for _ in (0..20).take_while(|_| run.check().is_ok()) {
+        sleep(secs(1)).await;
+    }
+    Ok(())
+}
+
 /// One call of the work.
 #[derive(Debug, Clone, Copy)]
 struct Start {
@@ -81,6 +95,7 @@ struct Host<T = ()> {
 
 impl World {
     fn new() -> Self {
+        test_log::start();
         let service = Service::builder().ttl(TTL).clock(TokioClock::new()).build().unwrap();
         Self { service, began: tokio::time::Instant::now(), starts: Arc::default() }
     }
@@ -117,25 +132,31 @@ impl World {
     where
         F: Future<Output = Done> + Send + 'static,
     {
-        let coordinator = self.service.connect();
-        let elector = coordinator.elector(ELECTION).unwrap();
-        let (shutdown, told) = oneshot::channel();
-        let clock = job.clock.clone();
         let work = self.recorded(work);
-        let task = tokio::spawn(async move { job.run_until(&*elector, told, candidate(), work).await });
-        Host { coordinator, clock, shutdown, task }
+        self.spawn(job, async move |job, own, told| {
+            job.run_until(&*own, ELECTION, told, candidate(), work).await
+        })
     }
 
     fn start_once<F>(&self, job: Job, work: impl Fn(Run) -> F + Send + 'static) -> Host<Once>
     where
         F: Future<Output = Done> + Send + 'static,
     {
+        let work = self.recorded(work);
+        self.spawn(job, async move |job, own, told| {
+            job.run_once(&*own, ELECTION, told, candidate(), work).await
+        })
+    }
+
+    fn spawn<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        job: Job,
+        main: impl FnOnce(Job, Arc<MemoryCoordinator>, oneshot::Receiver<()>) -> F,
+    ) -> Host<T> {
         let coordinator = self.service.connect();
-        let own = coordinator.clone();
         let (shutdown, told) = oneshot::channel();
         let clock = job.clock.clone();
-        let work = self.recorded(work);
-        let task = tokio::spawn(async move { job.run_once(&*own, ELECTION, told, candidate(), work).await });
+        let task = tokio::spawn(main(job, coordinator.clone(), told));
         Host { coordinator, clock, shutdown, task }
     }
 
@@ -147,8 +168,22 @@ impl World {
         self.starts.lock().iter().map(|start| start.time).collect()
     }
 
+    async fn checkpoint(&self) -> crate::Checkpoint {
+        self.service.connect().checkpoint(ELECTION).await.unwrap()
+    }
+
     async fn state(&self) -> State {
-        State::read(&self.service.connect().checkpoint(ELECTION).await.unwrap()).unwrap().unwrap()
+        State::read(&self.checkpoint().await).unwrap().unwrap()
+    }
+
+    async fn gaps(&self) -> Vec<(u64, u64, Reason)> {
+        let seconds = |tick: Tick| tick.seconds_since(at(0));
+        self.state()
+            .await
+            .gaps
+            .iter()
+            .map(|gap| (seconds(gap.first), seconds(gap.last), gap.reason))
+            .collect()
     }
 
     /// The last tick, its outcome and its attempts.
@@ -165,8 +200,17 @@ impl<T> Host<T> {
     }
 
     async fn stop(self) -> T {
+        self.try_stop().await.unwrap()
+    }
+
+    async fn try_stop(self) -> Result<T> {
         self.shutdown.send(()).ok();
-        self.task.await.unwrap().unwrap()
+        self.task.await.unwrap()
+    }
+
+    async fn fails(self, kind: Kind, words: &str) {
+        let Err(error) = self.exit().await else { panic!("it has succeeded, instead of saying {words:?}") };
+        assert!(error.kind() == kind && error.to_string().contains(words), "no {words:?} in {error}");
     }
 
     async fn exit(self) -> Result<T> {

@@ -81,7 +81,7 @@ impl FromStr for Tick {
         parsed.map(|time| Self::clamped(time.as_second())).filter(|tick| Some(tick.0) == parsed).ok_or_else(
             || {
                 Error::invalid_config(format!(
-                    "the tick {text:?} is not a whole second since 1970: write it as 2026-12-26T03:00:00Z"
+                    "the tick {text:?} is not a date and time since 1970, in whole seconds: write it as 2026-12-26T03:00:00Z"
                 ))
             },
         )

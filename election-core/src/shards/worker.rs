@@ -1,6 +1,5 @@
 //! [`ShardGroup::lead_until`]: the work on the application's runtime, and a series of members on the library's.
 
-use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +13,9 @@ use super::group::ShardGroup;
 use super::member::{Assignment, Member};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, MAX_NAME_BYTES};
-use crate::elector_ext::{message_of, work_and_resign};
+use crate::elector_ext::work_and_resign;
 use crate::error::{Error, Kind, Result};
+use crate::failure::{BoxError, Failure};
 use crate::leadership::LeadershipHandle;
 use crate::log_throttle::log_due;
 use crate::runtime::run_on;
@@ -57,7 +57,7 @@ impl ShardGroup {
         S: Future + Send,
         W: Fn(u32, LeadershipHandle) -> F + Send + Sync + 'static,
         F: Future<Output = Result<(), E>> + Send + 'static,
-        E: fmt::Display + Send + 'static,
+        E: Into<BoxError> + 'static,
     {
         let profile = self.coordinator.profile()?;
         let (assign, mut assignments) = mpsc::unbounded_channel();
@@ -98,22 +98,19 @@ async fn work_on<W, F, E>(assignment: Assignment, work: Arc<W>)
 where
     W: Fn(u32, LeadershipHandle) -> F + Send + Sync,
     F: Future<Output = Result<(), E>> + Send,
-    E: fmt::Display + Send,
+    E: Into<BoxError>,
 {
     let Assignment { shard, elector, leadership, stop, succeeded } = assignment;
     let election = elector.election();
     let work = move |leadership: LeadershipHandle| async move {
-        match work(shard, leadership.clone()).await {
+        match work(shard, leadership.clone()).await.map_err(Failure::new) {
             Ok(()) => drop(succeeded.send(())),
-            // No failure, because it is often the error of a check. But it may be that of the last save.
-            Err(error) if leadership.check().is_err() => {
-                tracing::info!(%election, error = format!("{error:#}"), "the shard's work has stopped")
-            }
-            Err(error) => tracing::error!(%election, error = format!("{error:#}"), "the shard's work failed"),
+            Err(error) if error.is_stop() && leadership.check().is_err() => {}
+            Err(error) => tracing::error!(%election, %error, "the shard's work failed"),
         }
     };
     if let Err(panic) = work_and_resign(&*elector, leadership, work, stop).await {
-        tracing::error!(%election, panic = message_of(&*panic), "the shard's work panicked");
+        tracing::error!(%election, error = %Failure::of_panic(&*panic), "the shard's work failed");
     }
 }
 

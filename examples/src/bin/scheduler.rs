@@ -13,9 +13,8 @@ async fn main() -> anyhow::Result<()> {
     let job = Job::new(schedule.parse()?).with_timeout(Duration::from_secs(60));
 
     let coordinator = election::connect(url).await?;
-    let elector = coordinator.elector("scheduler")?;
     let me = Candidate::new(format!("scheduler-{}", std::process::id()))?;
-    job.run_until(&*elector, shutdown_signal(), me, report).await?;
+    job.run_until(&*coordinator, "scheduler", shutdown_signal(), me, report).await?;
     coordinator.close().await.ok(); // if this fails, the session expires by itself
     Ok(())
 }
@@ -23,6 +22,5 @@ async fn main() -> anyhow::Result<()> {
 /// Runs for each tick, in one of the processes.
 async fn report(run: Run) -> anyhow::Result<()> {
     println!("attempt {} at the report of {}", run.attempt(), run.tick());
-    run.complete(); // the tick counts as done, even if a shutdown has begun meanwhile
     Ok(())
 }

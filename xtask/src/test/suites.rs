@@ -36,6 +36,7 @@ const ALL: &[&str] = &["*"];
 pub(crate) const FIXED_SEEDS: &[(&str, &str)] = &[
     ("PROPTEST_RNG_SEED", "1"),
     ("PROPTEST_CASES", "64"),
+    ("JOB_SEEDS", "8"),
     ("SHARD_SEEDS", "26"),
     ("YIELDING_SEEDS", "100"),
     ("SIM_SEEDS", "2"),

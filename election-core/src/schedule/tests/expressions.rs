@@ -236,8 +236,11 @@ fn schedules_and_ticks_are_parsed_as_they_are_displayed() {
 fn the_format_of_the_checkpoint_is_fixed() {
     let saved = concat!(
         r#"schedule/1 {"schedule":"@every 1m","last":{"tick":"2027-01-04T00:01:00Z","outcome":"interrupted","#,
-        r#""attempts":4000000000,"stopped":4000000000},"last_success":"2027-01-04T00:00:00Z","#,
-        r#""handled":"2027-01-04T00:01:00Z","tolerance":10}"#,
+        r#""attempts":4000000000,"stopped":4000000000,"fruitless":5},"last_success":"2027-01-04T00:00:00Z","#,
+        r#""counts":{"finished":1,"failed":2,"interrupted":3,"skipped":4},"gaps":[{"first":"2027-01-03T00:00:00Z","#,
+        r#""last":"2027-01-03T00:05:00Z","reason":"schedule_changed"}],"is_resident":false,"#,
+        r#""handled":"2027-01-04T00:01:00Z","tolerance":10,"known_after":"2027-01-02T00:00:00Z","#,
+        r#""in_doubt":"1970-01-01T00:00:00Z","change":{"to":4000000000,"at":"2027-01-04T00:09:00Z"}}"#,
         "\nrow\n7"
     );
     let checkpoint = crate::Checkpoint::new(saved, crate::FencingToken::new(1));
@@ -246,6 +249,8 @@ fn the_format_of_the_checkpoint_is_fixed() {
     assert_eq!(state.encode().unwrap(), saved.as_bytes());
     state.schedule = format!("CRON_TZ=America/Argentina/ComodRivadavia {}", "1".repeat(512));
     state.cursor = vec![0; MAX_CURSOR_BYTES].into();
+    (0..100).for_each(|n| state.add_gap(Gap::of(at(n), Reason::ScheduleChanged)));
+    state.counts.by_outcome().into_iter().for_each(|(outcome, _)| state.counts.add(outcome, u64::MAX));
     state.tolerance = u64::MAX;
     assert!(state.encode().unwrap().len() <= crate::MAX_CHECKPOINT_BYTES);
 }

@@ -1,8 +1,4 @@
-use std::future::pending;
-
 use super::*;
-
-const MINUTELY: &str = "* * * * *";
 
 /// lukas-krecan/ShedLock#6 and #870: hosts that start at different times each run a short job.
 #[tokio::test(start_paused = true)]
@@ -161,6 +157,7 @@ async fn work_that_fails_or_panics_is_retried_with_backoff_and_the_schedule_goes
     });
     world.until(100).await;
     assert_eq!((world.last().await, world.state().await.last_success), ((at(60), Outcome::Failed, 3), None));
+    assert_logged("it panicked: a bug");
     assert!(matches!(world.times()[..], [60, 62..=64, 66..=72]), "{:?}", world.times());
     world.until(120).await;
     assert_eq!(world.last().await, (at(120), Outcome::Finished, 1));
@@ -230,24 +227,12 @@ async fn stopped_work_goes_on_from_its_cursor_and_uses_up_no_attempt() {
         Ok(())
     };
     for second in [61, 70, 80, 90] {
-        let host = world.start(world.job(MINUTELY).with_attempts(1), work);
+        let host = world.start(world.job(MINUTELY).with_attempts(1).with_drain(Duration::ZERO), work);
         world.until(second).await;
         host.stop().await;
     }
     assert_eq!((world.ticks(), world.last().await), (vec![60; 3], (at(60), Outcome::Finished, 3)));
     assert_eq!(world.state().await.cursor, "+++");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_transfer_waits_for_the_work_and_the_successor_repeats_it() {
-    let world = World::new();
-    let first = world.start(world.job(MINUTELY), take_20s);
-    world.until(65).await;
-    let _second = world.start(world.job(MINUTELY), take_20s);
-    world.until(66).await;
-    first.coordinator.transfer(ELECTION, None, secs(30)).await.unwrap();
-    world.until(110).await;
-    assert_eq!((world.times(), world.last().await), (vec![60, 80], (at(60), Outcome::Finished, 2)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -278,7 +263,7 @@ async fn a_cursor_that_is_too_large_or_too_late_changes_nothing() {
         async move {
             run.save_cursor(vec![1; MAX_CURSOR_BYTES]).await.unwrap();
             let error = run.save_cursor(vec![2; MAX_CURSOR_BYTES + 1]).await.unwrap_err();
-            assert!(error.to_string().contains("the limit is 3072"), "{error}");
+            assert!(error.to_string().contains("the limit is 2048"), "{error}");
             Ok(())
         }
     });
@@ -301,8 +286,7 @@ async fn after_lost_saves_at_most_once_skips_what_is_due() {
         world.until(61).await;
         host.stop().await;
         roll_back();
-        let once = world.start_once(job.clone().at_most_once(), succeed).exit().await.unwrap();
-        assert_eq!(once, Once::Skipped(at(60)));
+        world.start_once(job.clone().at_most_once(), succeed).fails(Kind::Refused, "may have lost").await;
         roll_back();
         let _host = world.start(job, succeed);
         world.until(120).await;
@@ -415,12 +399,11 @@ async fn jobs_in_one_process_are_independent_and_have_their_own_metrics() {
     let _other_service = world.start(world.job("@daily"), succeed);
     let coordinator = world.service.connect();
     let run = async |election, seconds| {
-        let elector = coordinator.elector(election).unwrap();
         let work = move |_| async move {
             sleep(secs(seconds)).await;
             Done::Ok(())
         };
-        world.job("@every 10s").run_until(&*elector, pending::<()>(), candidate(), work).await
+        world.job("@every 10s").run_until(&*coordinator, election, pending::<()>(), candidate(), work).await
     };
     tokio::select! {
         ended = async { tokio::try_join!(run("hangs", 3600), run("works", 1)) } => panic!("{ended:?}"),
@@ -436,4 +419,106 @@ async fn jobs_in_one_process_are_independent_and_have_their_own_metrics() {
     ] {
         assert!(metrics.contains(&format!("election_job_{line}")), "no {line} in\n{metrics}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_an_edit_the_catch_up_has_every_missed_tick_that_both_schedules_name() {
+    use Reason::{Missed, ScheduleChanged};
+    for (changed, catch_up, ticks, gaps) in [
+        ("* * * * 1-5", 100, vec![60, 120, 180, 240, 300], vec![]),
+        ("*/20 * * * * *", 2, vec![240, 300], vec![(60, 180, Missed)]),
+        ("1,4 * * * *", 100, vec![60, 240], vec![(120, 180, ScheduleChanged), (300, 300, ScheduleChanged)]),
+    ] {
+        let world = World::new();
+        let old = world.start(world.job(MINUTELY), succeed);
+        world.until(1).await;
+        old.stop().await;
+        // Each process makes up one tick.
+        for second in 325..331 {
+            world.until(second).await;
+            let new = world.start(world.job(changed).with_catch_up(catch_up), |_| sleep(secs(1)).map(Ok));
+            sleep(Duration::from_millis(100)).await;
+            new.stop().await;
+        }
+        assert_eq!((world.ticks(), world.gaps().await), (ticks, gaps), "{changed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_says_that_its_leader_runs_no_job_or_another_schedule() {
+    let world = World::new();
+    let stranger = world.service.connect().elector(ELECTION).unwrap();
+    let stranger = stranger.campaign(Candidate::new("worker").unwrap()).await.unwrap();
+    let _host = world.start(world.job(MINUTELY), succeed);
+    world.until(5).await;
+    assert_logged("the leader, \"worker\", runs no scheduled job");
+    world.until(185).await;
+    stranger.resign().await.unwrap();
+    let _other = world.start(world.job("@hourly"), succeed);
+    world.until(190).await;
+    assert_logged("runs the schedule \"* * * * *\", not \"@hourly\"");
+    assert_eq!((world.ticks(), world.gaps().await), (vec![180], vec![(60, 120, Reason::Missed)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_the_work_nor_another_leader_overwrites_the_record() {
+    let world = World::new();
+    let work = async |run: Run| {
+        assert_eq!(run.leadership().save_checkpoint("7").await.unwrap_err().kind(), Kind::Refused);
+        assert_eq!(crate::backend::next_save(run.leadership(), b"7").unwrap_err().kind(), Kind::Refused);
+        Ok(())
+    };
+    world.start_once(world.job(MINUTELY), work).exit().await.unwrap();
+    let other = world.service.connect().elector(ELECTION).unwrap().campaign(candidate()).await.unwrap();
+    other.load_checkpoint().await.unwrap();
+    assert_eq!(other.save_checkpoint("7").await.unwrap_err().kind(), Kind::Refused);
+    assert_eq!(world.last().await, (at(0), Outcome::Finished, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_process_that_outlives_the_record_accounts_for_the_ticks_in_between() {
+    for (is_at_most_once, ticks, gaps) in
+        [(false, vec![60, 120], vec![]), (true, vec![60], vec![(120, 120, Reason::MayHaveRun)])]
+    {
+        let world = World::new();
+        let job = world.job(MINUTELY).with_catch_up(5);
+        let host = world.start(if is_at_most_once { job.at_most_once() } else { job }, succeed);
+        world.until(70).await;
+        host.coordinator.sever();
+        world.until(130).await;
+        world.service.connect().remove_checkpoint(ELECTION).await.unwrap();
+        host.coordinator.heal();
+        world.until(170).await;
+        assert_eq!((world.ticks(), world.gaps().await), (ticks, gaps));
+    }
+}
+
+/// That this compiles is part of the test: a boxed error easily makes a future lose `Send`.
+#[tokio::test(start_paused = true)]
+async fn a_constant_backoff_is_kept_and_the_error_is_logged() {
+    let world = World::new();
+    let job = world.job(MINUTELY).with_backoff(Backoff::constant(secs(15)));
+    let own = world.service.connect();
+    let work = async |_| Err::<(), crate::BoxError>("no paper".into());
+    tokio::spawn(async move { job.run_until(&*own, ELECTION, pending::<()>(), candidate(), work).await });
+    world.until(89).await;
+    assert_eq!(world.last().await, (at(60), Outcome::Started, 2));
+    world.until(90).await;
+    assert_logged("attempt=3 error=no paper");
+}
+
+/// As when etcd is restored from a backup, which the backend cannot know.
+#[tokio::test(start_paused = true)]
+async fn a_record_that_has_gone_back_counts_as_stale() {
+    let world = World::new();
+    let host = world.start(world.job(MINUTELY).at_most_once(), succeed);
+    world.until(1).await;
+    let backup = world.checkpoint().await.value;
+    world.until(61).await;
+    host.coordinator.sever();
+    let restore = async |leadership: crate::LeadershipHandle| leadership.save_even_if_reserved(backup).await;
+    world.service.connect().elector(ELECTION).unwrap().lead(candidate(), restore).await.unwrap().unwrap();
+    host.coordinator.heal();
+    world.until(120).await;
+    assert_eq!((world.ticks(), world.gaps().await), (vec![60, 120], vec![(60, 60, Reason::MayHaveRun)]));
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use election_core::{
-    Candidate, Coordinator,
+    Candidate, Coordinator, Kind,
     schedule::{Job, Run, Schedule},
 };
 use futures::{FutureExt, future::try_join_all};
@@ -33,16 +33,20 @@ impl Jobs<'_> {
     }
 
     async fn run(&self, guarantee: Guarantee, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
-        let elector = self.coordinator.elector(&format!("{}.{guarantee:?}", self.args.election))?;
-        let job = Job::new(Schedule::every(Duration::from_secs(1))?);
+        let election = format!("{}.{guarantee:?}", self.args.election);
+        // All workers have one clock.
+        let job = Job::new(Schedule::every(Duration::from_secs(1))?).with_tolerance(Duration::from_secs(1));
         let job = match guarantee {
             Guarantee::AtMostOnce => job.at_most_once(),
             Guarantee::AtLeastOnce => job.with_attempts(u32::MAX).with_catch_up(u32::MAX),
         };
         let work = |run| work(self.recorder.clone(), guarantee, run);
-        job.run_until(&*elector, shutdown, Candidate::new(&self.args.id)?, work)
-            .await
-            .context("a scheduled job")
+        match job.run_until(self.coordinator, &election, shutdown, Candidate::new(&self.args.id)?, work).await
+        {
+            // A fault has met the shutdown.
+            Err(error) if error.kind() == Kind::SessionLost => Ok(()),
+            ended => ended.context("a scheduled job"),
+        }
     }
 }
 

@@ -1,0 +1,48 @@
+//! [`Failure`]: an error or a panic of the application's work.
+
+use std::any::Any;
+use std::error::Error;
+use std::fmt;
+use std::iter::successors;
+
+use crate::deadline::Loss;
+
+/// What the error of a leader's work converts into. Every [`Error`] that is `Send` and `Sync` does, and so do strings and
+/// `anyhow::Error`.
+pub type BoxError = Box<dyn Error + Send + Sync>;
+
+/// It is displayed in one line, with its causes.
+#[derive(Debug)]
+pub(crate) struct Failure(BoxError);
+
+impl Failure {
+    pub(crate) fn new(error: impl Into<BoxError>) -> Self {
+        Self(error.into())
+    }
+
+    pub(crate) fn of_panic(panic: &(dyn Any + Send)) -> Self {
+        let message = panic.downcast_ref::<&str>().copied();
+        let message = message.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+        Self::new(format!("it panicked: {}", message.unwrap_or("no message")))
+    }
+
+    /// Whether the work has only passed on that it was told to stop, as `leadership.check()?` does.
+    ///
+    /// This compares text, because `anyhow`, `io::Error` and transparent wrappers hide the type of what they wrap.
+    pub(crate) fn is_stop(&self) -> bool {
+        self.to_string().contains(&Loss::Closed.to_string())
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut line = self.0.to_string();
+        for cause in successors(self.0.source(), |cause| (*cause).source()).map(ToString::to_string) {
+            // Many errors quote their cause themselves.
+            if !line.contains(&cause) {
+                line = format!("{line}: {cause}");
+            }
+        }
+        f.write_str(&line)
+    }
+}

@@ -1,0 +1,333 @@
+//! What a job's process does while it leads.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::Instrument;
+
+use super::{Goal, Runner, STARTING};
+use crate::clock::rounded;
+use crate::error::{Kind, Result};
+use crate::failure::Failure;
+use crate::leadership::LeadershipHandle;
+use crate::schedule::outcome::{Gap, Reason};
+use crate::schedule::plan::Plan;
+use crate::schedule::repair::Rerun;
+use crate::schedule::run::{Ending, Run, Stop};
+use crate::schedule::state::{LastTick, State};
+use crate::schedule::store::{Store, retry};
+use crate::schedule::tick::Tick;
+use crate::schedule::{refused, report};
+
+/// How often a wait reads the wall clock, which may have been stepped.
+const READ_CLOCK_EVERY: Duration = Duration::from_secs(1);
+
+/// With two TTLs, how long the scheduler may hang before the watchdog passes the leadership on.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A wait for the next attempt is logged from this length on.
+const WORTH_A_LINE: Duration = Duration::from_secs(10);
+
+impl Runner<'_> {
+    /// The work of one leadership. After an error the process campaigns again, with backoff.
+    pub(super) async fn lead(&self, leadership: LeadershipHandle) -> Result<()> {
+        let _leading = Leading::announce(&self.is_leading);
+        let led = async {
+            let store = Arc::new(self.load(leadership.clone()).await?);
+            match self.goal {
+                Goal::Again(rerun) => self.run_again(&store, rerun).await?,
+                Goal::Every | Goal::One(_) => self.run_ticks(&store).await?,
+            }
+            Result::<_>::Ok(store.state())
+        };
+        match (led.await, self.goal) {
+            (Ok(_), Goal::Every) if leadership.check().is_err() => {}
+            // Resigning gives a process with a better clock its turn, or `rewind`.
+            (Ok(state), Goal::Every) => return self.refuse_future(&state),
+            (Ok(state), Goal::One(tick)) => {
+                if let Some(end) = self.result(&state, tick) {
+                    self.finish(end);
+                }
+            }
+            (Ok(_), Goal::Again(_)) => self.finish(Ok(())),
+            (Err(error), _)
+                if error.is_retryable() || matches!(error.kind(), Kind::NotLeader | Kind::Closed) => {}
+            (Err(error), _) => self.finish(Err(error)),
+        }
+        Ok(())
+    }
+
+    /// Loads the state, and makes it this leadership's.
+    async fn load(&self, leadership: LeadershipHandle) -> Result<Store> {
+        expect_progress(&leadership, Duration::ZERO);
+        let checkpoint = retry(|| leadership.load_checkpoint()).await?;
+        let loaded = State::read(&checkpoint)?;
+        let now = self.job.now();
+        let mut state = match self.goal {
+            Goal::Every => self.adopt(loaded, now),
+            Goal::One(tick) => self.adopt(loaded, tick.minus(1)),
+            Goal::Again(rerun) => self.permit(rerun, loaded)?,
+        };
+        state.doubt_if_stale(&checkpoint, now);
+        Store::create(leadership, state).await
+    }
+
+    /// A new or changed schedule begins after `origin`, but a new one has the ticks for which this process has waited.
+    fn adopt(&self, loaded: Option<State>, origin: Tick) -> State {
+        let job = self.job;
+        let is_absent = loaded.is_none();
+        // A tick in the future may have been rewound.
+        let seen = self.handled.lock().filter(|seen| *seen <= job.now().plus(job.tolerance.as_secs()));
+        let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
+        let mut state =
+            loaded.unwrap_or_else(|| State::new(&job.schedule, seen.unwrap_or(started).min(origin)));
+        job.adopt(self.election, &mut state, origin);
+        state.is_resident = self.goal == Goal::Every;
+        if let Some(seen) = seen.filter(|seen| is_absent || state.handled < *seen) {
+            tracing::warn!(election = self.election, %seen, "the job's record is gone, or older than this process has seen it");
+            state.doubt_until(job.now());
+        }
+        state
+    }
+
+    /// Runs ticks until the leadership ends, which is an error, or until this process should resign.
+    async fn run_ticks(&self, store: &Arc<Store>) -> Result<()> {
+        let leadership = &store.leadership;
+        // After a failure, which may be this host's fault, another gets its turn.
+        let mut has_failed = false;
+        if let Some(run) = self.unsaved() {
+            if store.state().unfinished() == Some(run.started()) {
+                has_failed = self.settle(store, &run).await?;
+            } else if run.ending() == Some(Ending::Finished) {
+                self.correct(store, run.started()).await?;
+            }
+            run.mark_settled();
+        }
+        loop {
+            expect_progress(leadership, Duration::ZERO);
+            let state = store.state();
+            if state.tick_in_future(self.job.clock.now()).is_some() {
+                return Ok(());
+            }
+            *self.handled.lock() = Some(state.handled);
+            report::progress(self.election, state.due_tick(), state.last_success);
+            let is_done = match self.goal {
+                Goal::One(tick) => state.is_done_with(tick),
+                // A rerun waits for its turn.
+                _ => leadership.is_awaited() && state.unfinished().is_none(),
+            };
+            if is_done || has_failed {
+                return Ok(());
+            }
+            leadership.check()?;
+            if let Some(started) = self.start_next(store, state).await? {
+                let run = self.attempt(store, started).await;
+                has_failed = self.settle(store, &run).await?;
+            }
+        }
+    }
+
+    /// Saves that the next attempt has started, and returns it. If none is due, it saves what it has given up, or waits.
+    async fn start_next(&self, store: &Store, mut state: State) -> Result<Option<LastTick>> {
+        let job = self.job;
+        let now = job.now();
+        let plan = match (state.unfinished(), self.goal) {
+            (Some(last), _) => match job.verdict(last, false, Duration::ZERO) {
+                None => Plan { due: Some(last.tick), ..Plan::default() },
+                Some(reason) => return self.conclude(store, last, Err(reason)).await.map(|()| None),
+            },
+            (None, Goal::One(tick)) if self.began.elapsed() < STARTING => job.plan(&mut state, tick, tick),
+            (None, Goal::One(tick)) => job.plan(&mut state, tick, tick.max(now)),
+            (None, _) => job.plan(&mut state, now, now),
+        };
+        let started = plan.due.map(|tick| state.next_attempt(tick));
+        if started.is_none() && state == store.state() {
+            let next = job.schedule.after(state.handled);
+            let left = next.map(|next| next.time().duration_since(job.clock.now()).unwrap_or_default());
+            store.leadership.sleep(left.unwrap_or(Duration::MAX).min(READ_CLOCK_EVERY)).await?;
+            return Ok(None);
+        }
+        // In one save, or on a slow service each tick could be missed while the skip of the last is saved.
+        let mut next = state.clone();
+        if let Some(started) = started {
+            next.record(started);
+        }
+        store.save(|saved| *saved = next).await?;
+        plan.skipped.into_iter().for_each(|(gap, ticks)| report::gap(self.election, gap, ticks));
+        report::progress(self.election, store.state().due_tick(), state.last_success);
+        undo_if_stopping(store, state).await?;
+        *self.handled.lock() = Some(store.state().handled);
+        Ok(started)
+    }
+
+    /// Runs the work, and notes in the [`Run`] how it has ended.
+    async fn attempt(&self, store: &Arc<Store>, started: LastTick) -> Run {
+        let (job, election) = (self.job, self.election);
+        let LastTick { tick, attempts: attempt, .. } = started;
+        let run = Run::new(store.clone(), started, job.timeout);
+        *self.latest.lock() = Some(run.clone());
+        let cursor = run.cursor();
+        let limit = job.timeout.saturating_add(job.grace);
+        expect_progress(&store.leadership, limit);
+        let work = async {
+            let work = (self.work.lock())(run.clone());
+            work.await
+        };
+        let work = timeout(limit, AssertUnwindSafe(work).catch_unwind());
+        let returned = tokio::select! {
+            biased;
+            returned = work.instrument(tracing::info_span!("job", %tick, attempt)) => returned,
+            never = report::long_run(election, job, tick) => match never {},
+        };
+        expect_progress(&store.leadership, Duration::ZERO);
+        if returned.is_err() {
+            // The work was dropped, perhaps just after a check.
+            sleep(store.leadership.timing().margin).await;
+        }
+
+        let failed = |error: Failure| {
+            tracing::warn!(election, %tick, attempt, %error, "the attempt has failed");
+            Ending::Failed
+        };
+        run.end(match (returned, run.heard()) {
+            (Ok(Ok(Ok(()))), None) => Ending::Finished,
+            (Ok(Ok(Ok(()))) | Err(_), _) if run.ending() == Some(Ending::Finished) => Ending::Finished,
+            (Ok(Err(panic)), _) => failed(Failure::of_panic(&*panic)),
+            (Ok(Ok(returned)), Some(Stop::Leadership(_))) => {
+                let error = returned.err().filter(|error| !error.is_stop()).map(tracing::field::display);
+                tracing::warn!(election, %tick, attempt, error, "the attempt was stopped");
+                Ending::Stopped { has_advanced: run.cursor() != cursor }
+            }
+            (Ok(Ok(Err(error))), _) => failed(error),
+            _ => failed(Failure::new(Stop::TimedOut)),
+        });
+        run
+    }
+
+    /// Saves what has become of an attempt, which may be an earlier leadership's. Returns whether it has failed.
+    async fn settle(&self, store: &Store, run: &Run) -> Result<bool> {
+        let mut last = run.started();
+        match run.ending() {
+            // It is treated like any attempt that is found started.
+            None | Some(Ending::Abandoned) => {}
+            Some(Ending::Finished) => self.conclude(store, last, Ok(())).await?,
+            Some(Ending::Stopped { has_advanced }) => {
+                last.stopped += 1;
+                last.fruitless = if has_advanced { 0 } else { last.fruitless + 1 };
+                match self.job.verdict(last, false, Duration::ZERO) {
+                    None => store.save(|state| state.record(last)).await?,
+                    Some(reason) => self.conclude(store, last, Err(reason)).await?,
+                }
+            }
+            Some(Ending::Failed) => {
+                let pause = self.job.pause_after(last);
+                match self.job.verdict(last, true, pause) {
+                    None => {
+                        run.mark_settled();
+                        if pause >= WORTH_A_LINE {
+                            tracing::warn!(election = self.election, tick = %last.tick, "the next attempt is in {:?}", rounded(pause));
+                        }
+                        // It waits as the leader, because a successor would start at once.
+                        store.leadership.sleep(pause).await?;
+                    }
+                    Some(reason) => self.conclude(store, last, Err(reason)).await?,
+                }
+            }
+        }
+        run.mark_settled();
+        Ok(matches!(run.ending(), Some(Ending::Failed | Ending::Abandoned)))
+    }
+
+    /// Saves the success of an attempt that another leader has meanwhile taken for the tick's last, and for cut short.
+    async fn correct(&self, store: &Store, own: LastTick) -> Result<()> {
+        let state = store.state();
+        let has_no_repeat = self.job.is_at_most_once || own.failures() >= self.job.attempts;
+        if has_no_repeat && state.gap_at(own.tick).is_some_and(|gap| gap.reason.is_in_doubt()) {
+            store.save(|state| _ = state.set_outcome(own, Ok(()))).await?;
+            tracing::warn!(election = self.election, tick = %own.tick, "the tick had succeeded after all");
+        }
+        Ok(())
+    }
+
+    /// Saves, logs and counts the outcome of a tick.
+    async fn conclude(&self, store: &Store, last: LastTick, result: Result<(), Reason>) -> Result<()> {
+        let save = store.save(|state| {
+            let outcome = state.set_outcome(last, result);
+            state.counts.add(outcome, 1);
+        });
+        save.await?;
+        match result {
+            Ok(()) => report::finished(self.election, last.tick, last.attempts),
+            Err(reason) => report::gap(self.election, Gap::of(last.tick, reason), 1),
+        }
+        Ok(())
+    }
+
+    /// Returns the state if it allows the rerun. Once the attempt is made, only its outcome is left to save.
+    pub(super) fn permit(&self, rerun: Rerun, state: Option<State>) -> Result<State> {
+        if self.unsaved().is_some() { rerun.force() } else { rerun }.check(state, &self.job.schedule)
+    }
+
+    /// Makes the one attempt of a rerun, unless an earlier leadership has, and saves its outcome.
+    async fn run_again(&self, store: &Arc<Store>, Rerun { tick, .. }: Rerun) -> Result<()> {
+        let run = match self.unsaved() {
+            Some(run) => run,
+            None => {
+                let before = store.state();
+                if let Some(other) = before.unfinished().filter(|_| !before.cursor.is_empty()) {
+                    return Err(refused(format!(
+                        "the tick {} is half done, and a rerun would share its cursor: let the job end that tick first",
+                        other.tick
+                    )));
+                }
+                let started = before.next_attempt(tick);
+                store.save(|state| _ = state.set_outcome(started, Err(Reason::Rerun))).await?;
+                undo_if_stopping(store, before).await?;
+                self.attempt(store, started).await
+            }
+        };
+        let result = match run.ending() {
+            Some(Ending::Finished) => Ok(()),
+            Some(Ending::Failed) => Err(Reason::Error),
+            _ => return Err(refused(format!("the rerun of {tick} was cut short, and is not repeated"))),
+        };
+        // Unless a forced rerun has overtaken this one during an outage.
+        if store.state().gap_at(tick).is_some_and(|gap| gap.reason == Reason::Rerun) {
+            store.save(|state| _ = state.set_outcome(run.started(), result)).await?;
+        }
+        run.mark_settled();
+        result.map_err(|_| refused(format!("the rerun of {tick} has failed")))
+    }
+}
+
+/// If the stop began while a start was saved, the work must not run, and the successor may start it.
+async fn undo_if_stopping(store: &Store, before: State) -> Result<()> {
+    let Err(loss) = store.leadership.check() else { return Ok(()) };
+    store.save(|state| *state = before).await?;
+    Err(loss.into())
+}
+
+/// Lets the watchdog end the leadership if the scheduler hangs for much longer than `wait`.
+fn expect_progress(leadership: &LeadershipHandle, wait: Duration) {
+    leadership.restart_watchdog(wait.saturating_add(leadership.timing().ttl * 2 + PATIENCE));
+}
+
+/// Sets a flag until it is dropped.
+struct Leading<'a>(&'a watch::Sender<bool>);
+
+impl<'a> Leading<'a> {
+    fn announce(flag: &'a watch::Sender<bool>) -> Self {
+        flag.send_replace(true);
+        Self(flag)
+    }
+}
+
+impl Drop for Leading<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(false);
+    }
+}

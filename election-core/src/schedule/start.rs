@@ -1,0 +1,146 @@
+//! The three ways to start a [`Job`]: for every tick, for the one that is due, and for an earlier one again.
+
+use super::job::Job;
+use super::repair::Rerun;
+use super::run::Run;
+use super::runner::{Goal, Runner};
+use super::tick::Tick;
+use crate::candidate::Candidate;
+use crate::elector::Coordinator;
+use crate::error::{Error, Result};
+use crate::failure::BoxError;
+#[cfg(doc)]
+use crate::{ElectorExt, Kind};
+
+/// Where the tick of [`Job::run_once`] has finished.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Once {
+    /// In this process.
+    Ran(Tick),
+    /// In another.
+    AlreadyDone(Tick),
+}
+
+impl Job {
+    /// Campaigns in `election`, and runs `work` for each tick while this process leads, until `shutdown` completes. In a
+    /// new election, the first tick is the next one.
+    ///
+    /// The requirements on the work are those of [`lead`](ElectorExt::lead). At a shutdown or a transfer it gets the
+    /// [drain time](Self::with_drain), is then [told to stop](Run::stopped), and is waited for. If the leadership is lost,
+    /// it is dropped. While this process waits, it looks once a minute whether the leader runs this job, and warns if not.
+    ///
+    /// # Errors
+    /// The non-retryable errors of [`campaign`](crate::Elector::campaign); [`Refused`](Kind::Refused) if the election's
+    /// checkpoint is not a schedule's; [`PermissionDenied`](Kind::PermissionDenied) if it may not be saved;
+    /// [`SessionLost`](Kind::SessionLost) if the leadership is lost during the shutdown. Exit the process on error.
+    /// Errors of the work are logged, not returned.
+    ///
+    /// # Cancel safety
+    /// As [`lead`](ElectorExt::lead). A running attempt counts as one that has crashed.
+    pub async fn run_until<S, W, F, E>(
+        &self,
+        coordinator: &dyn Coordinator,
+        election: &str,
+        shutdown: S,
+        candidate: Candidate,
+        work: W,
+    ) -> Result<()>
+    where
+        S: Future + Send,
+        W: FnMut(Run) -> F + Send,
+        F: Future<Output = Result<(), E>> + Send,
+        E: Into<BoxError>,
+    {
+        Runner::new(self, Goal::Every, coordinator, election, candidate, work).run(shutdown).await
+    }
+
+    /// Runs the tick that is due, unless another process has. Returns `Ok` only if that tick has finished, here or
+    /// elsewhere. This is for processes that system cron, systemd timers or CronJobs start on several hosts.
+    ///
+    /// The tick is the latest one, also in a new election; or the next one, if that is nearer and within the
+    /// [tolerance](Self::with_tolerance). The process waits in the queue until that tick is done or it leads itself. `work`
+    /// may be called several times: for earlier ticks that were interrupted or missed, and after a failed attempt.
+    ///
+    /// So that waiting processes do not pile up, it gives up when its tick is [too late](Self::with_max_lateness), outside
+    /// the [catch-up](Self::with_catch_up), or three ticks old. It does so only behind a leader that it has seen alive,
+    /// after two TTLs without the service, or while it is [unfit](Candidate::with_health).
+    ///
+    /// # Errors
+    /// - [`Refused`](Kind::Refused) if the tick has failed, was interrupted or skipped, or has an unknown outcome; or if the
+    ///   saved tick lies [in the future](super::State::tick_in_future). [`State::outcome`](super::State::outcome) tells which.
+    /// - [`Timeout`](Kind::Timeout) if it has given up waiting, and [`Closed`](Kind::Closed) if the shutdown came first.
+    /// - Those of [`run_until`](Self::run_until).
+    ///
+    /// # Cancel safety
+    /// As [`run_until`](Self::run_until).
+    pub async fn run_once<S, W, F, E>(
+        &self,
+        coordinator: &dyn Coordinator,
+        election: &str,
+        shutdown: S,
+        candidate: Candidate,
+        work: W,
+    ) -> Result<Once>
+    where
+        S: Future + Send,
+        W: FnMut(Run) -> F + Send,
+        F: Future<Output = Result<(), E>> + Send,
+        E: Into<BoxError>,
+    {
+        let tick = self.tick_at(self.clock.now()).ok_or_else(|| {
+            Error::invalid_config(format!(
+                "the schedule \"{}\" has had no tick yet: set the clock",
+                self.schedule
+            ))
+        })?;
+        self.warn_if_out_of_step(tick);
+        let runner = Runner::new(self, Goal::One(tick), coordinator, election, candidate, work);
+        runner.run(shutdown).await?;
+        Ok(if runner.has_finished(tick) { Once::Ran(tick) } else { Once::AlreadyDone(tick) })
+    }
+
+    /// Makes one more attempt, in this process, at a tick that has failed or was skipped. Returns `Ok` if it succeeds.
+    ///
+    /// This is the operator's exception to "once". The work gets the same [tick](Run::tick), and the job's present
+    /// [cursor](Run::cursor). It runs as the election's leader, and so never beside another run: the job's processes make
+    /// way between two ticks. Ticks that come meanwhile are missed ticks. The schedule is neither changed nor moved back.
+    ///
+    /// ```no_run
+    /// # use election_core::schedule::{Job, Rerun, Run};
+    /// # use election_core::{Candidate, Coordinator, Result, shutdown_signal};
+    /// # async fn report(_: Run) -> std::io::Result<()> { Ok(()) }
+    /// # async fn run(job: Job, coordinator: &dyn Coordinator) -> Result<()> {
+    /// let tick = Rerun::of("2027-01-05T03:00:00Z".parse()?);
+    /// job.rerun(tick, coordinator, "report", shutdown_signal(), Candidate::new("operator")?, report).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`Refused`](Kind::Refused) if the attempt fails or is cut short, or if the schedule is not done with the tick
+    ///   yet, or has left another half done with a cursor.
+    ///   Also, unless it is [forced](Rerun::force), if the tick has finished or may have, or is not in the schedule.
+    /// - [`Closed`](Kind::Closed) if the shutdown came first.
+    /// - Those of [`run_until`](Self::run_until).
+    ///
+    /// # Cancel safety
+    /// As [`run_until`](Self::run_until). No process repeats an attempt that is cut short.
+    pub async fn rerun<S, W, F, E>(
+        &self,
+        tick: Rerun,
+        coordinator: &dyn Coordinator,
+        election: &str,
+        shutdown: S,
+        candidate: Candidate,
+        work: W,
+    ) -> Result<()>
+    where
+        S: Future + Send,
+        W: FnMut(Run) -> F + Send,
+        F: Future<Output = Result<(), E>> + Send,
+        E: Into<BoxError>,
+    {
+        // Otherwise the job's processes could pass it in the queue, or preempt it.
+        let candidate = candidate.with_top_priority();
+        Runner::new(self, Goal::Again(tick), coordinator, election, candidate, work).run(shutdown).await
+    }
+}
