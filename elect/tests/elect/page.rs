@@ -9,9 +9,10 @@ use testkit::{process::LineProcess, proxy::Proxy};
 use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
+    cron::{RARELY, cron},
     serve::Server,
     shards::join,
-    support::{PATIENCE, Site},
+    support::{PATIENCE, Site, finish},
 };
 
 /// Chromium's DevTools protocol, with a line for each message. Chromium ends with its input.
@@ -107,6 +108,22 @@ async fn the_page_is_live_escapes_values_fits_a_phone_and_names_no_leader_when_c
         link.heal().await?;
         assert_eq!(browser.shows(&["Live", "Leading since", "early."]).await?, id);
     }
+    browser.process.end_input();
+    browser.process.ended(PATIENCE).await
+}
+
+#[tokio::test]
+#[ignore = "needs chromium: cargo xtask test page"]
+async fn a_one_shot_job_raises_the_alarm_by_its_ticks_and_not_by_its_leader() -> Result<()> {
+    let site = Site::any().await?;
+    let tick =
+        finish(&cron(&site, &["--once", "--attempts", "1"], RARELY, "echo $ELECT_TICK; false")).await?.stdout;
+    let server = Server::start(&site, &[&site.election("e")]).await?;
+    let mut browser = Browser::open(&site, &server.address).await?;
+    browser.shows(&["Unfinished ticks in", "has failed"]).await?;
+    finish(&cron(&site, &["--rerun", tick.trim()], RARELY, "true")).await?;
+    browser.shows(&[", finished", "Not running"]).await?;
+    assert_eq!(browser.evaluate("document.title").await?, "Elections");
     browser.process.end_input();
     browser.process.ended(PATIENCE).await
 }
