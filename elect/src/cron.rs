@@ -125,7 +125,11 @@ impl Cron {
         let code = match (finish?, done) {
             (Finish::Stopped(code), Ok(())) if one_shot.is_none() => code,
             (_, Ok(())) => exit::SUCCESS,
-            (Finish::Stopped(code), Err(error)) if error.kind() == Kind::Closed => code,
+            (Finish::Stopped(code), Err(error))
+                if matches!(error.kind(), Kind::Closed | Kind::SessionLost) =>
+            {
+                code
+            }
             (finish, Err(error)) if error.kind() == Kind::Refused => {
                 output::error(&anyhow!("{}: {}", self.supervision.election, error.reason()), global.json);
                 match finish {

@@ -165,11 +165,20 @@ pub(crate) struct OtherInputs {
 }
 
 /// It changes when COMMAND reads.
-#[derive(PartialEq)]
 enum Position {
     Offset(u64),
     /// The bytes that wait in a pipe.
     Unread(u64),
+}
+
+impl Position {
+    fn is_past(&self, first: &Self) -> bool {
+        match (self, first) {
+            (Self::Offset(now), Self::Offset(first)) => now > first,
+            (Self::Unread(now), Self::Unread(first)) => now < first,
+            _ => false,
+        }
+    }
 }
 
 impl OtherInputs {
@@ -190,7 +199,7 @@ impl OtherInputs {
             let names_it =
                 |argument: &OsString| argument.to_string_lossy().ends_with(&format!("/fd/{number}"));
             let is_named_pipe = matches!(first, Position::Unread(_)) && command.iter().any(names_it);
-            if is_named_pipe || position(*number).is_some_and(|now| now != *first) {
+            if is_named_pipe || position(*number).is_some_and(|now| now.is_past(first)) {
                 bail!(
                     "an earlier run has used up the input on descriptor {number}: give it as the standard input or as \
                      a file's name, or open it inside COMMAND"

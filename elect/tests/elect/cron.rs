@@ -352,6 +352,7 @@ async fn a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job(si
     let failed =
         finish(&cron(&site, &["--once", "--attempts", "1"], RARELY, "echo $ELECT_TICK; exit 3")).await?;
     let restarted = finish(&cron(&site, &["--once"], RARELY, "echo ran")).await?;
+    site.assert_no_stall();
     assert_eq!((failed.code, restarted.code, &*restarted.stdout), (Some(3), Some(1), ""), "{restarted:?}");
     let tick = failed.stdout.trim();
     assert!(restarted.stderr.contains(&format!("(--rerun {tick})")), "{restarted:?}");
@@ -362,6 +363,7 @@ async fn a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job(si
     assert!(red.code == Some(1) && red.stdout.contains(&format!("{tick} has failed")), "{red:?}");
     let rerun = cron(&site, &["--once", "--rerun", tick], RARELY, "echo $ELECT_TICK");
     let (first, second) = (finish(&rerun).await?, finish(&rerun).await?);
+    site.assert_no_stall();
     assert_eq!((first.code, first.stdout.trim()), (Some(0), tick), "{first:?}");
     assert!(second.code == Some(1) && second.stderr.contains("has finished"), "{second:?}");
     until("a healthy job", PATIENCE, || async { Ok((status(&site).await?.code == Some(0)).then_some(())) })
@@ -375,6 +377,7 @@ async fn a_one_shot_gives_up_behind_a_tick_that_hangs(site: Site) -> Result<()> 
     let hangs = Running::start(&cron(&site, &[], "* * * * * *", UNTIL_GO))?;
     hangs.logs("the tick still runs").await?;
     let later = finish(&cron(&site, &["--once"], "* * * * * *", "echo ran")).await?;
+    site.assert_no_stall();
     assert!(later.code == Some(75) && later.stderr.contains("is still at the tick"), "{later:?}");
     Ok(())
 }

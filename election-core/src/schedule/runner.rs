@@ -50,8 +50,8 @@ pub(super) struct Runner<'a> {
     began: Instant,
     /// This process's latest attempt. It is kept, because its leadership may end before its outcome is saved.
     latest: Mutex<Option<Run>>,
-    /// [`State::handled`], as last seen, in case the service loses the record.
-    handled: Mutex<Option<Tick>>,
+    /// [`State::concluded`], as last seen, in case the service loses the record.
+    concluded: Mutex<Option<Tick>>,
     is_leading: watch::Sender<bool>,
     /// Why it campaigns no more: its goal is reached or out of reach, or an error that no retry mends.
     end: Mutex<Option<Result<()>>>,
@@ -80,7 +80,7 @@ impl<'a> Runner<'a> {
             work: Mutex::new(Box::new(move |run| work(run).map_err(Failure::new).boxed())),
             began: Instant::now(),
             latest: Mutex::default(),
-            handled: Mutex::default(),
+            concluded: Mutex::default(),
             is_leading: watch::Sender::default(),
             end: Mutex::default(),
             ended: Notify::new(),
@@ -155,7 +155,7 @@ impl<'a> Runner<'a> {
         state.is_done_with(tick).then(|| {
             match state.gap_at(tick) {
                 // It may be another job, whose success is not this one's.
-                _ if !state.follows(&self.job.schedule) => Err(refused(format!(
+                _ if !state.follows(&self.job.schedule, tick) => Err(refused(format!(
                     "the tick {tick} was left to a leader that {}", self.mismatch(state)
                 ))),
                 Some(Gap { reason, .. }) => Err(refused(format!(

@@ -63,7 +63,7 @@ impl Job {
     ///
     /// So that waiting processes do not pile up, it gives up when its tick is [too late](Self::with_max_lateness), outside
     /// the [catch-up](Self::with_catch_up), or three ticks old. It does so only behind a leader that it has seen alive,
-    /// after two TTLs without the service, or while it is [unfit](Candidate::with_health).
+    /// after two TTLs without the service or a place in the queue, or while it is [unfit](Candidate::with_health).
     ///
     /// # Errors
     /// - [`Refused`](Kind::Refused) if the tick has failed, was interrupted or skipped, or has an unknown outcome; or if the

@@ -163,10 +163,10 @@ impl State {
         }
     }
 
-    /// Whether `schedule` is in force, or is about to be.
-    pub(super) fn follows(&self, schedule: &Schedule) -> bool {
-        self.change
-            .map_or_else(|| self.schedule == schedule.to_string(), |change| change.to == schedule.checksum())
+    /// Whether `schedule` is the saved one, or a new one that makes up the ticks that were missed up to `tick`.
+    pub(super) fn follows(&self, schedule: &Schedule, tick: Tick) -> bool {
+        self.schedule == schedule.to_string()
+            || self.change.is_some_and(|change| change.to == schedule.checksum() && tick <= change.at)
     }
 
     pub(super) fn parsed_schedule(&self) -> Option<Schedule> {
@@ -176,6 +176,11 @@ impl State {
     /// The tick that was started and has no outcome yet.
     pub(super) fn unfinished(&self) -> Option<LastTick> {
         self.last.filter(|last| last.outcome == Outcome::Started)
+    }
+
+    /// Every tick up to this instant has an outcome.
+    pub(super) fn concluded(&self) -> Tick {
+        self.unfinished().map_or(self.handled, |last| last.tick.minus(1))
     }
 
     /// Whether nothing is left to do for `tick`.

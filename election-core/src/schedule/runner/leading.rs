@@ -81,10 +81,12 @@ impl Runner<'_> {
         let job = self.job;
         let is_absent = loaded.is_none();
         // A tick in the future may have been rewound.
-        let seen = self.handled.lock().filter(|seen| *seen <= job.now().plus(job.tolerance.as_secs()));
+        let is_past = |tick: &Tick| *tick <= job.now().plus(job.tolerance.as_secs());
+        let concluded = self.concluded.lock().filter(is_past);
+        let seen = concluded.max(self.latest.lock().as_ref().map(Run::tick).filter(is_past));
         let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
         let mut state =
-            loaded.unwrap_or_else(|| State::new(&job.schedule, seen.unwrap_or(started).min(origin)));
+            loaded.unwrap_or_else(|| State::new(&job.schedule, concluded.unwrap_or(started).min(origin)));
         job.adopt(self.election, &mut state, origin);
         state.is_resident = self.goal == Goal::Every;
         if let Some(seen) = seen.filter(|seen| is_absent || state.handled < *seen) {
@@ -113,7 +115,7 @@ impl Runner<'_> {
             if state.tick_in_future(self.job.clock.now()).is_some() {
                 return Ok(());
             }
-            *self.handled.lock() = Some(state.handled);
+            *self.concluded.lock() = Some(state.concluded());
             report::progress(self.election, state.due_tick(), state.last_success);
             let is_done = match self.goal {
                 Goal::One(tick) => state.is_done_with(tick),
@@ -160,7 +162,6 @@ impl Runner<'_> {
         plan.skipped.into_iter().for_each(|(gap, ticks)| report::gap(self.election, gap, ticks));
         report::progress(self.election, store.state().due_tick(), state.last_success);
         undo_if_stopping(store, state).await?;
-        *self.handled.lock() = Some(store.state().handled);
         Ok(started)
     }
 

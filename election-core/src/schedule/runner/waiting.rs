@@ -144,11 +144,11 @@ impl Runner<'_> {
                 "the leader, {id:?}, runs no scheduled job, so no tick runs: give the job an election of its own"
             )));
         };
-        *self.handled.lock() = Some(state.handled);
+        *self.concluded.lock() = Some(state.concluded());
         let running = state.unfinished().map(|last| last.tick);
         Ok(match self.goal {
             Goal::Again(_) => running.map(|running| still_runs(id, running)),
-            _ if !state.follows(&self.job.schedule) => {
+            _ if !state.follows(&self.job.schedule, state.handled) => {
                 Some(format!("the leader, {id:?}, {}", self.mismatch(&state)))
             }
             Goal::One(tick) => {

@@ -73,7 +73,10 @@ async fn run_with_faults(seed: u64, configure: impl Fn(Job) -> Job) -> History {
         let host = leader.unwrap_or(random.random_range(0..HOSTS));
         match random.random_range(0..6) {
             0 => std::mem::replace(&mut hosts[host], start(host)).crash(),
-            1 => std::mem::replace(&mut hosts[host], start(host)).stop().await,
+            1 => {
+                let stopped = std::mem::replace(&mut hosts[host], start(host)).try_stop().await;
+                assert!(stopped.as_ref().err().is_none_or(|error| error.is_retryable()), "{stopped:?}");
+            }
             2 => {
                 // It may end its work before it learns of this.
                 history.lock().is_cut_off[host] = true;

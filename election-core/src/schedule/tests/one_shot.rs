@@ -163,4 +163,13 @@ async fn the_success_of_another_schedule_is_not_its_own() {
     let _other_job = world.start(world.job(MINUTELY), succeed);
     world.until(120).await;
     world.start_once(world.job("@every 2m"), succeed).fails(Kind::Refused, "an election of its own").await;
+
+    // Behind a one-shot process it gets to lead.
+    let world = World::new();
+    let _other_job = world.start_once(world.job(MINUTELY), take_20s);
+    world.until(1).await;
+    let hosts = ["@every 2m", MINUTELY].map(|schedule| world.start_once(world.job(schedule), succeed));
+    let [own, other] = hosts;
+    own.fails(Kind::Refused, "an election of its own").await;
+    assert_eq!(other.exit().await.unwrap(), Once::AlreadyDone(at(0)));
 }

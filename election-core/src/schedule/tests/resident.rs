@@ -478,11 +478,11 @@ async fn neither_the_work_nor_another_leader_overwrites_the_record() {
 #[tokio::test(start_paused = true)]
 async fn a_process_that_outlives_the_record_accounts_for_the_ticks_in_between() {
     for (is_at_most_once, ticks, gaps) in
-        [(false, vec![60, 120], vec![]), (true, vec![60], vec![(120, 120, Reason::MayHaveRun)])]
+        [(false, vec![60, 60, 120], vec![]), (true, vec![60], vec![(60, 120, Reason::MayHaveRun)])]
     {
         let world = World::new();
         let job = world.job(MINUTELY).with_catch_up(5);
-        let host = world.start(if is_at_most_once { job.at_most_once() } else { job }, succeed);
+        let host = world.start(if is_at_most_once { job.at_most_once() } else { job }, take_20s);
         world.until(70).await;
         host.coordinator.sever();
         world.until(130).await;
