@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use election::{
     Coordinator,
-    schedule::{Counts, Gap, Outcome, State, Tick, WallClock},
+    schedule::{Counts, Gap, Outcome, State, Tick, WallClock, report},
 };
 use election_core::backend::log_due;
-use metrics::{counter, gauge};
 use serde::Serialize;
 
 /// How late the next tick may be before it is called overdue.
@@ -62,15 +61,11 @@ impl Ticks {
 
     /// Sets the metrics that the library reports in a job's leader. `counted` has the counts of the last call.
     pub(crate) fn export(&self, election: &str, counted: &mut Counts) {
-        let seconds = |tick: Option<Tick>| tick.map_or(0.0, |tick| tick.unix_seconds() as f64);
-        let labels = [("election", election.to_owned())];
-        gauge!("election_job_due_timestamp_seconds", &labels).set(seconds(self.due));
-        gauge!("election_job_last_success_timestamp_seconds", &labels).set(seconds(self.last_success));
+        report::progress(election, self.due, self.last_success);
         let before = std::mem::replace(counted, self.counts);
         // Not `absolute`, which would stand still after the service has lost the record.
         for ((outcome, count), (_, before)) in self.counts.by_outcome().into_iter().zip(before.by_outcome()) {
-            counter!("election_job_ticks_total", "election" => election.to_owned(), "outcome" => outcome.to_string())
-                .increment(count.saturating_sub(before));
+            report::count(election, outcome, count.saturating_sub(before));
         }
     }
 

@@ -39,7 +39,8 @@ mod job;
 mod outcome;
 mod plan;
 mod repair;
-mod report;
+#[doc(hidden)]
+pub mod report;
 mod run;
 mod runner;
 mod start;

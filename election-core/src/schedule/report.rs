@@ -1,4 +1,4 @@
-//! What a job's leader tells the log and the metrics.
+//! What a job's leader tells the log and the metrics. `elect serve` sets the same metrics from the record.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use super::job::Job;
 use super::outcome::{Counts, Gap, Outcome};
 use super::tick::Tick;
 
-pub(super) fn progress(election: &str, due: Option<Tick>, last_success: Option<Tick>) {
+/// Sets the gauges.
+pub fn progress(election: &str, due: Option<Tick>, last_success: Option<Tick>) {
     let seconds = |tick: Option<Tick>| tick.map_or(0.0, |tick| tick.unix_seconds() as f64);
     let labels = [("election", election.to_owned())];
     gauge!("election_job_due_timestamp_seconds", &labels).set(seconds(due));
@@ -61,7 +62,8 @@ pub(super) async fn long_run(election: &str, job: &Job, tick: Tick) -> Infallibl
     }
 }
 
-fn count(election: &str, outcome: Outcome, ticks: u64) {
+/// Adds to the counter of ticks.
+pub fn count(election: &str, outcome: Outcome, ticks: u64) {
     counter!("election_job_ticks_total", "election" => election.to_owned(), "outcome" => outcome.to_string())
         .increment(ticks);
 }

@@ -116,7 +116,7 @@ impl Runner<'_> {
                 return Ok(());
             }
             *self.concluded.lock() = Some(state.concluded());
-            report::progress(self.election, state.due_tick(), state.last_success);
+            self.report_progress(&state);
             let is_done = match self.goal {
                 Goal::One(tick) => state.is_done_with(tick),
                 // A rerun waits for its turn.
@@ -131,6 +131,15 @@ impl Runner<'_> {
                 has_failed = self.settle(store, &run).await?;
             }
         }
+    }
+
+    fn report_progress(&self, state: &State) {
+        let due = match (state.unfinished(), state.change) {
+            // An idle leader comes here every second, and need not parse its own schedule.
+            (None, None) => self.job.schedule.after(state.handled),
+            _ => state.due_tick(),
+        };
+        report::progress(self.election, due, state.last_success);
     }
 
     /// Saves that the next attempt has started, and returns it. If none is due, it saves what it has given up, or waits.
@@ -160,7 +169,7 @@ impl Runner<'_> {
         }
         store.save(|saved| *saved = next).await?;
         plan.skipped.into_iter().for_each(|(gap, ticks)| report::gap(self.election, gap, ticks));
-        report::progress(self.election, store.state().due_tick(), state.last_success);
+        self.report_progress(&store.state());
         undo_if_stopping(store, state).await?;
         Ok(started)
     }
