@@ -25,6 +25,7 @@
 //! - [`ElectorExt::lead_until`] runs your work whenever this process is the leader.
 //! - [`LeadershipHandle::check`] tells whether it still is, and returns the token for [`fencing`].
 //! - [`Elector::observe`] tells any process which candidate leads.
+//! - [`CoordinatorExt`] runs work in the same way once per tick of a schedule, or for each shard.
 //! - [`shards`] spreads many leaderships evenly over the processes.
 //! - [`Checkpoint`] is a value that a leader saves for its successors.
 //! - [`Coordinator::transfer`] moves the leadership to another candidate.
@@ -67,11 +68,11 @@ pub use election_core::backend::GenericCoordinator;
 pub use election_core::schedule;
 pub use election_core::session_file::SessionFile;
 pub use election_core::{
-    BoxError, Candidate, CandidateId, CandidateLists, CandidateStatus, Checkpoint, Coordinator, Credential,
-    ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader, LeaderEvent, LeaderEvents,
-    LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES,
-    MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown, Timing, TlsOptions, fencing, memory,
-    shards, shutdown_signal,
+    BoxError, Candidate, CandidateId, CandidateLists, CandidateStatus, Checkpoint, Coordinator,
+    CoordinatorExt, Credential, ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader,
+    LeaderEvent, LeaderEvents, LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss,
+    MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown,
+    Timing, TlsOptions, fencing, memory, shards, shutdown_signal,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;

@@ -15,7 +15,7 @@ use bench::{
     suite::{Figure, Goal, Held, LazyEnvironment, Pace, Suite, run},
     takeover::GOLDEN,
 };
-use election::{Candidate, Coordinator, LeadershipHandle, shards::ShardGroup};
+use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle, shards::ShardGroup};
 use futures::future::try_join_all;
 use peak_alloc::PeakAlloc;
 use testkit::{Backend, READY_WITHIN, Tuning, until};
@@ -47,7 +47,7 @@ fn main() -> Result<()> {
 
 async fn be_member(url: &str, name: &str) -> Result<()> {
     bind_to_parent();
-    let group = ShardGroup::find(election::connect(url).await?, name).await?.context("there is no group")?;
+    let group = election::connect(url).await?.find_shard_group(name).await?.context("there is no group")?;
     let group = group.with_settling_time(Duration::ZERO);
     let work = |_, _| pending::<election::Result<()>>();
     Ok(group.lead_until(pending::<()>(), Candidate::new("victim")?, work).await?)
@@ -286,7 +286,7 @@ impl Group {
             let elector = coordinator.elector("first")?;
             let cycle = async || elector.campaign(Candidate::new("bench")?).await?.resign().await;
             until("a first leadership", READY_WITHIN, || async { Ok(cycle().await.ok()) }).await?;
-            handles.push(ShardGroup::new(coordinator, &name, size.shards)?);
+            handles.push(coordinator.shard_group(&name, size.shards)?);
         }
         let shares = vec![0; handles.len()];
         let owners = Owners { shares, stopped: vec![0; size.shards as usize], ..Owners::default() };

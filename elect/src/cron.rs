@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Result, anyhow, bail};
 use clap::{Args, value_parser};
 use election::{
-    Candidate, Coordinator, Kind,
+    Candidate, Coordinator, CoordinatorExt, Kind,
     schedule::{self, Backoff, Job, Once, Rerun, Schedule, Tick},
 };
 use tokio::sync::{mpsc, oneshot};
@@ -105,7 +105,10 @@ impl Cron {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         // First of all: process 1 of a container ignores signals that it does not catch.
         let mut signals = Signals::catch()?;
-        let job = self.job()?;
+        let schedule = match &self.time_zone {
+            Some(zone) => Schedule::cron(&self.schedule, zone)?,
+            None => self.schedule.parse()?,
+        };
         let one_shot = self.rerun.map(|_| "--rerun").or(self.once.then_some("--once"));
         // It does not linger: a crash meanwhile would repeat a tick that has finished.
         let mut supervisor =
@@ -119,7 +122,7 @@ impl Cron {
         let (to_supervisor, attempts) = mpsc::unbounded_channel();
         let (finish, done) = tokio::join!(
             self.supervise(&mut supervisor, attempts),
-            self.schedule(&job, &url, candidate, &mut coordinator, to_supervisor, global),
+            self.schedule(schedule, &url, candidate, &mut coordinator, to_supervisor, global),
         );
         supervisor.leave(coordinator).await;
         let code = match (finish?, done) {
@@ -142,11 +145,8 @@ impl Cron {
         Ok(signals.finish(code))
     }
 
-    fn job(&self) -> Result<Job> {
-        let mut job = Job::new(match &self.time_zone {
-            Some(zone) => Schedule::cron(&self.schedule, zone)?,
-            None => self.schedule.parse()?,
-        });
+    fn job(&self, coordinator: &dyn Coordinator, schedule: Schedule) -> election::Result<Job> {
+        let mut job = coordinator.job(self.supervision.election.as_str(), schedule)?;
         // Only the supervisor stops COMMAND, and it drains it too.
         job = job.with_drain(Duration::ZERO).with_grace(Duration::MAX);
         job = self.timeout.into_iter().fold(job, Job::with_timeout);
@@ -163,7 +163,7 @@ impl Cron {
     /// Connects and runs the scheduler. It shuts down when the supervisor takes no more attempts.
     async fn schedule(
         &self,
-        job: &Job,
+        schedule: Schedule,
         url: &str,
         candidate: Candidate,
         coordinator: &mut Option<Arc<dyn Coordinator>>,
@@ -175,9 +175,10 @@ impl Cron {
             () = supervisor.closed() => return Err(election::Loss::Closed.into()),
             connected = election::connect(url) => &**coordinator.insert(connected?),
         };
+        let job = self.job(coordinator, schedule)?;
         let work = |run: schedule::Run| {
             // A supervisor that still waits for the death of an earlier COMMAND must not hold the election.
-            run.leadership().restart_watchdog(run.leadership().timing().ttl * 2);
+            run.restart_watchdog(run.leadership().timing().ttl * 2);
             let (outcome, ended) = oneshot::channel();
             let _ = supervisor.send(Attempt { run: run.clone(), outcome });
             async move {
@@ -193,10 +194,10 @@ impl Cron {
         if let Some(tick) = self.rerun {
             tracing::info!(event = "waiting", election, %tick, "waiting for a turn to run the tick again");
             let rerun = if self.force { Rerun::of(tick).force() } else { Rerun::of(tick) };
-            return job.rerun(rerun, coordinator, election, shutdown, candidate, work).await;
+            return job.rerun(rerun, shutdown, candidate, work).await;
         }
         if self.once {
-            let once = job.run_once(coordinator, election, shutdown, candidate, work).await?;
+            let once = job.run_once(shutdown, candidate, work).await?;
             if let (Once::AlreadyDone(tick), true) = (once, global.json) {
                 tracing::info!(event = "done", election, %tick, "another process has finished the tick");
             }
@@ -204,7 +205,7 @@ impl Cron {
         }
         let id = candidate.id().as_str();
         tracing::info!(event = "waiting", election, id, schedule = self.schedule, "waiting for a tick");
-        job.run_until(coordinator, election, shutdown, candidate, work).await
+        job.lead_until(shutdown, candidate, work).await
     }
 
     /// Runs COMMAND for each attempt.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use election::{
-    Coordinator,
+    Coordinator, CoordinatorExt,
     shards::{MemberState, ShardGroup},
 };
 use serde::Serialize;
@@ -55,7 +55,7 @@ pub(crate) async fn find_group(
     coordinator: &Arc<dyn Coordinator>,
     name: &str,
 ) -> election::Result<Option<ShardGroup>> {
-    match ShardGroup::find(coordinator.clone(), name).await {
+    match coordinator.find_shard_group(name).await {
         Err(error) if !error.is_retryable() => {
             tracing::debug!(%error, name, "not shown as a shard group");
             Ok(None)

@@ -39,6 +39,9 @@ pub enum Loss {
     /// This process is the child of a `fork`. Leaderships and coordinators stay with the parent.
     #[error("this is the child of a fork, and the session is the parent's: connect again in the child")]
     Forked,
+    /// An attempt of a scheduled job has exceeded its timeout. Only its `Run` reports this: the leadership goes on.
+    #[error("the attempt has exceeded its timeout")]
+    TimedOut,
 }
 
 impl Loss {
@@ -56,6 +59,7 @@ impl Loss {
             Self::Closed => 4,
             Self::Stalled => 5,
             Self::Forked => 6,
+            Self::TimedOut => 7,
         }
     }
 
@@ -68,6 +72,7 @@ impl Loss {
             Self::Closed => "resigned",
             Self::Stalled => "stalled",
             Self::Forked => "forked",
+            Self::TimedOut => "timed_out",
         }
     }
 
@@ -79,6 +84,7 @@ impl Loss {
             4 => Some(Self::Closed),
             5 => Some(Self::Stalled),
             6 => Some(Self::Forked),
+            7 => Some(Self::TimedOut),
             _ => None,
         }
     }
@@ -89,6 +95,7 @@ impl From<Loss> for Kind {
         match loss {
             Loss::SessionExpired | Loss::Deposed | Loss::Unproven | Loss::Stalled => Self::SessionLost,
             Loss::Closed | Loss::Forked => Self::Closed,
+            Loss::TimedOut => Self::Timeout,
         }
     }
 }
@@ -97,9 +104,10 @@ impl From<Loss> for Kind {
 /// returns for this loss.
 impl From<Loss> for Error {
     fn from(loss: Loss) -> Self {
-        Self::new(loss.into(), Operation::Lead)
-            .with_message("the leadership has ended: campaign again to lead")
-            .with_source(loss)
+        loss.during(Operation::Lead).with_message(match loss {
+            Loss::TimedOut => "the work is too slow: shorten it, or raise the job's timeout",
+            _ => "the leadership has ended: campaign again to lead",
+        })
     }
 }
 

@@ -128,8 +128,13 @@ pub trait Elector: fmt::Debug + Send + Sync {
 /// Sessions are renewed on a [dedicated thread](crate::backend::runtime), so work that blocks the application's runtime
 /// does not cost the leadership unless a [watchdog](crate::LeadershipHandle::restart_watchdog) fires. The memory
 /// backend, and clients that the application created itself, run on the application's runtime.
+///
+/// [`CoordinatorExt`](crate::CoordinatorExt) adds scheduled jobs and shard groups.
+///
+/// This trait is sealed. To add a service, implement [`Backend`](crate::backend::Backend). In tests, use the
+/// [`memory`](crate::memory) backend in place of a mock.
 #[async_trait]
-pub trait Coordinator: fmt::Debug + Send + Sync {
+pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// Returns the name of the backend, such as `postgres`, `raft` or `memory`.
     fn backend_name(&self) -> &'static str;
 
@@ -246,14 +251,6 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     /// Dropping the future ends the transfer, as the timeout does.
     async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader>;
 
-    /// Tells the owner of a shard or the leader of a job, once and without confirmation, that a candidate waits for it.
-    #[doc(hidden)]
-    async fn request_rebalance(&self, name: &str) -> Result<()>;
-
-    /// Returns what a shard group needs to know of the backend. Fails in the child of a `fork`.
-    #[doc(hidden)]
-    fn profile(&self) -> Result<Profile>;
-
     /// Immediately ends all leaderships of this coordinator, then removes its records and its session from the service.
     ///
     /// If a leadership was still held, or has just been lost, its work may be in the middle of an action. The removal
@@ -271,7 +268,23 @@ pub trait Coordinator: fmt::Debug + Send + Sync {
     async fn close(&self) -> Result<()>;
 }
 
-/// What [`Coordinator::profile`] returns. Opaque outside this crate.
+/// What jobs and shard groups need of a [`Coordinator`]. It is not exported, so no other crate can implement either.
+#[async_trait]
+pub trait Sealed {
+    /// Returns another handle to the same connection and session.
+    #[doc(hidden)]
+    fn clone_arc(&self) -> Arc<dyn Coordinator>;
+
+    /// Tells the owner of a shard or the leader of a job, once and without confirmation, that a candidate waits for it.
+    #[doc(hidden)]
+    async fn request_rebalance(&self, name: &str) -> Result<()>;
+
+    /// Returns what they need to know of the backend. Fails in the child of a `fork`.
+    #[doc(hidden)]
+    fn profile(&self) -> Result<Profile>;
+}
+
+/// What [`Sealed::profile`] returns. Opaque outside this crate.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Profile {

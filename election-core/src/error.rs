@@ -14,7 +14,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Kind {
     /// The coordination service cannot be reached, or has no quorum. Retryable.
     Unavailable,
-    /// The service did not answer in time. The operation may or may not have taken effect. Retryable.
+    /// The service did not answer in time, or a job has run out of time. The operation may or may not have taken
+    /// effect. Retryable.
     Timeout,
     /// The session or the candidate's own record is gone. Retryable: campaign again.
     SessionLost,

@@ -711,7 +711,7 @@ impl LeadershipHandle {
         self.0.is_reported.load(Ordering::SeqCst).then(|| self.0.valid().err().unwrap_or(Loss::Closed))
     }
 
-    /// Returns whether a candidate has [asked for its turn](crate::Coordinator::request_rebalance).
+    /// Returns whether a candidate has [asked for its turn](crate::elector::Sealed::request_rebalance).
     #[cfg(feature = "schedule")]
     pub(crate) fn is_awaited(&self) -> bool {
         self.0.extras().is_awaited.load(Ordering::Relaxed)

@@ -26,6 +26,7 @@ mod checkpoint;
 pub mod clock;
 #[cfg(feature = "conformance")]
 pub mod conformance;
+mod coordinator_ext;
 mod credential;
 mod deadline;
 mod elector;
@@ -59,6 +60,7 @@ mod timing;
 pub use backoff::Backoff;
 pub use candidate::{Candidate, CandidateId, ElectionName, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 pub use checkpoint::{Checkpoint, MAX_CHECKPOINT_BYTES};
+pub use coordinator_ext::CoordinatorExt;
 pub use credential::{Credential, TlsOptions};
 pub use deadline::Loss;
 pub use elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvent, LeaderEvents};

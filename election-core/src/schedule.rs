@@ -1,12 +1,12 @@
 //! Scheduled jobs that run once per tick, on one of several processes.
 //!
 //! ```no_run
-//! # use election_core::schedule::{Job, Schedule, Tick};
-//! # use election_core::{Candidate, Coordinator, Result};
+//! # use election_core::schedule::{Schedule, Tick};
+//! # use election_core::{Candidate, Coordinator, CoordinatorExt, Result};
 //! # async fn send_report(idempotency_key: Tick) -> std::io::Result<()> { Ok(()) }
 //! # async fn run(coordinator: &dyn Coordinator, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
-//! let job = Job::new(Schedule::cron("0 3 * * *", "Europe/Berlin")?);
-//! job.run_until(coordinator, "report", shutdown, Candidate::new("worker-1")?, |run| send_report(run.tick())).await
+//! let job = coordinator.job("report", Schedule::cron("0 3 * * *", "Europe/Berlin")?)?;
+//! job.lead_until(shutdown, Candidate::new("worker-1")?, |run| send_report(run.tick())).await
 //! # }
 //! ```
 //!
@@ -55,7 +55,7 @@ pub use expression::Schedule;
 pub use job::Job;
 pub use outcome::{Counts, Gap, Outcome, Reason};
 pub use repair::{Rerun, Rewound, rewind};
-pub use run::{Run, Stop};
+pub use run::Run;
 pub use start::Once;
 pub use state::{LastTick, MAX_CURSOR_BYTES, State};
 pub use tick::Tick;

@@ -1,12 +1,11 @@
 //! Many leaders, evenly spread: `N` shards over the processes that are alive.
 //!
 //! ```
-//! use election_core::shards::ShardGroup;
-//! use election_core::{Candidate, LeadershipHandle, Result};
+//! use election_core::{Candidate, CoordinatorExt, LeadershipHandle, Result};
 //! # use std::{sync::Arc, time::Duration};
 //!
 //! async fn run(coordinator: Arc<dyn election_core::Coordinator>, shutdown: impl Future + Send) -> Result<()> {
-//!     let group = ShardGroup::new(coordinator.clone(), "billing", 64)?;
+//!     let group = coordinator.shard_group("billing", 64)?;
 //!     group.lead_until(shutdown, Candidate::new("worker-1")?, work).await?;
 //!     coordinator.close().await
 //! }

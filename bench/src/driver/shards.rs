@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use election::shards::ShardGroup;
-use election::{Candidate, Coordinator, LeadershipHandle, Loss};
+use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle, Loss};
 
 use super::args::Args;
 use super::event::{Event, Output};
@@ -19,7 +18,7 @@ pub(super) async fn run(
     output: &Output,
 ) -> Result<()> {
     let shards = args.elections.try_into().context("--elections is too large")?;
-    let group = ShardGroup::new(coordinator, &args.election, shards)?;
+    let group = coordinator.shard_group(&args.election, shards)?;
     let candidate = Candidate::new(&args.id)?.with_value(args.id.clone())?;
     output.emit(&Event::Ready { id: Some(&args.id), t: Some(clock::now_ns()) });
     let quit = async {

@@ -10,8 +10,8 @@ use std::{
 
 use anyhow::{Context, Result};
 use election::{
-    Candidate,
-    schedule::{Job, Tick, WallClock},
+    Candidate, CoordinatorExt,
+    schedule::{Tick, WallClock},
 };
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
@@ -209,9 +209,9 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     let clock = WallClock::system();
     clock.step_forward(Duration::from_secs(86_400));
     let coordinator = election::connect(&site.url()).await?;
-    let job = Job::new("* * * * * *".parse()?).with_clock(clock).with_catch_up(1000);
+    let job = coordinator.job(&election, "* * * * * *".parse()?)?.with_clock(clock).with_catch_up(1000);
     let work = |_| async { Ok::<(), Infallible>(()) };
-    job.run_once(&*coordinator, &election, pending::<()>(), Candidate::new("early")?, work).await?;
+    job.run_once(pending::<()>(), Candidate::new("early")?, work).await?;
 
     let host = Running::start(&cron(&site, &[], "* * * * * *", "echo ran"))?;
     host.logs("--rewind").await?;

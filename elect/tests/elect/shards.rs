@@ -3,7 +3,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use anyhow::Result;
-use election::{Candidate, Coordinator, LeadershipHandle, shards::ShardGroup};
+use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle};
 use serde_json::{Value, json};
 use testkit::until;
 use tokio::task::JoinSet;
@@ -29,7 +29,7 @@ fn join_on(
     id: &str,
     limit: u32,
 ) -> Result<JoinSet<election::Result<()>>> {
-    let group = ShardGroup::new(coordinator, group, 16)?;
+    let group = coordinator.shard_group(group, 16)?;
     let (group, candidate) =
         (group.with_limit(limit).with_settling_time(Duration::ZERO), Candidate::new(id)?);
     let work = |_, leadership: LeadershipHandle| async move { Err::<(), _>(leadership.lost().await) };

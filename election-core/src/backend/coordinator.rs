@@ -23,7 +23,7 @@ use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::clock::{BootClock, Clock};
-use crate::elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvents, Profile};
+use crate::elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvents, Profile, Sealed};
 use crate::elector_ext::ElectorExt;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::health::Health;
@@ -211,6 +211,17 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
         transferred.map_err(|error| error.within(B::BACKEND, Operation::Transfer, name))
     }
 
+    async fn close(&self) -> Result<()> {
+        self.0.sessions.close().await
+    }
+}
+
+#[async_trait]
+impl<B: Backend> Sealed for GenericCoordinator<B> {
+    fn clone_arc(&self) -> Arc<dyn Coordinator> {
+        Arc::new(Self(self.0.clone()))
+    }
+
     async fn request_rebalance(&self, name: &str) -> Result<()> {
         let election = Self::name(name)?;
         match &self.0.list(&election).await?[..] {
@@ -231,10 +242,6 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
             ttl: self.0.backend.options().ttl,
             shard_limit: B::SHARD_LIMIT,
         })
-    }
-
-    async fn close(&self) -> Result<()> {
-        self.0.sessions.close().await
     }
 }
 

@@ -21,6 +21,7 @@ fn each_loss_maps_to_its_error_kind() {
         (Loss::Unproven, Kind::SessionLost),
         (Loss::Stalled, Kind::SessionLost),
         (Loss::Closed, Kind::Closed),
+        (Loss::TimedOut, Kind::Timeout),
     ] {
         assert_eq!(Kind::from(loss), kind);
     }

@@ -1,19 +1,25 @@
 //! [`Job`]: the settings of a scheduled job.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::clock::WallClock;
 use super::expression::Schedule;
 use crate::backoff::Backoff;
+use crate::candidate::ElectionName;
+use crate::elector::Coordinator;
+use crate::error::Result;
 
-/// A [`Schedule`], and how its ticks are run. Start it with [`run_until`](Self::run_until) or
-/// [`run_once`](Self::run_once).
+/// A [`Schedule`], and how its ticks are run. Get it from [`job`](crate::CoordinatorExt::job), and start it with
+/// [`lead_until`](Self::lead_until) or [`run_once`](Self::run_once).
 ///
 /// A leader runs one tick at a time. Ticks that come while there is no leader, or while an earlier one still runs, are
 /// *missed*. By default the latest of them is run, however late.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct Job {
+    pub(super) coordinator: Arc<dyn Coordinator>,
+    pub(super) election: ElectionName,
     pub(super) schedule: Schedule,
     pub(super) is_at_most_once: bool,
     pub(super) attempts: u32,
@@ -28,9 +34,10 @@ pub struct Job {
 }
 
 impl Job {
-    /// Creates a job that runs each tick at least once: an attempt that fails or is interrupted is repeated.
-    pub fn new(schedule: Schedule) -> Self {
-        Self {
+    pub(crate) fn new(coordinator: Arc<dyn Coordinator>, name: &str, schedule: Schedule) -> Result<Self> {
+        Ok(Self {
+            coordinator,
+            election: ElectionName::new(name)?,
             schedule,
             is_at_most_once: false,
             attempts: 3,
@@ -42,7 +49,7 @@ impl Job {
             catch_up: 1,
             tolerance: Duration::from_secs(10),
             clock: WallClock::system(),
-        }
+        })
     }
 
     /// Never starts a tick twice: one that fails or is interrupted is not repeated. If the checkpoint
@@ -68,7 +75,7 @@ impl Job {
         Self { backoff, ..self }
     }
 
-    /// Sets after how long an attempt is [told to stop](super::Run::stopped). If it then stops, it has failed.
+    /// Sets after how long an attempt is [told to stop](super::Run::lost). If it then stops, it has failed.
     ///
     /// By default there is no limit, so work that hangs holds up all later ticks. The leader warns of work that outlasts
     /// the schedule's period or, without a timeout, an hour.
@@ -83,7 +90,7 @@ impl Job {
     }
 
     /// Sets how long running work is left alone at a shutdown or when the leader steps down, before it is
-    /// [told to stop](super::Run::stopped). The default is 10 s: keep it well below the time after which systemd, Docker or
+    /// [told to stop](super::Run::lost). The default is 10 s: keep it well below the time after which systemd, Docker or
     /// Kubernetes kills the process.
     ///
     /// With [`shutdown_signal`](crate::shutdown_signal), Ctrl-C or a second signal ends this wait.

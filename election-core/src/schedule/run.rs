@@ -24,13 +24,11 @@ use crate::leadership::LeadershipHandle;
 /// # use election_core::schedule::Run;
 /// # async fn export_page_after(cursor: &[u8]) -> Option<Vec<u8>> { None }
 /// async fn export(run: Run) -> election_core::Result<()> {
-///     while run.check().is_ok() {
-///         match export_page_after(&run.cursor()).await {
-///             Some(cursor) => run.save_cursor(cursor).await?,
-///             None => break,
-///         }
+///     loop {
+///         run.check()?; // if this fails, the next attempt goes on from the cursor
+///         let Some(cursor) = export_page_after(&run.cursor()).await else { return Ok(()) };
+///         run.save_cursor(cursor).await?;
 ///     }
-///     Ok(()) // if a check has failed, the next attempt goes on from the cursor
 /// }
 /// ```
 #[derive(Debug, Clone)]
@@ -62,18 +60,6 @@ pub(super) enum Ending {
     },
 }
 
-/// Why the work should stop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum Stop {
-    /// The attempt has exceeded its [timeout](super::Job::with_timeout).
-    #[error("the attempt has exceeded its timeout")]
-    TimedOut,
-    /// The leadership has ended, or is ending: [`Loss::Closed`] at a shutdown or a transfer.
-    #[error(transparent)]
-    Leadership(Loss),
-}
-
 impl Run {
     pub(super) fn new(store: Arc<Store>, started: LastTick, timeout: Duration) -> Self {
         let times_out = Instant::now().checked_add(timeout);
@@ -94,9 +80,9 @@ impl Run {
     }
 
     /// The stop that a call on this run or its leadership has reported.
-    pub(super) fn heard(&self) -> Option<Stop> {
-        let timeout = self.0.has_heard_timeout.load(SeqCst).then_some(Stop::TimedOut);
-        timeout.or_else(|| self.leadership().reported().map(Stop::Leadership))
+    pub(super) fn heard(&self) -> Option<Loss> {
+        let timeout = self.0.has_heard_timeout.load(SeqCst).then_some(Loss::TimedOut);
+        timeout.or_else(|| self.leadership().reported())
     }
 
     /// Makes this the last attempt of its leadership. Returns `false` if it has already ended.
@@ -125,9 +111,15 @@ impl Run {
         self.0.is_settled.store(true, SeqCst);
     }
 
-    fn report_timeout(&self) -> Stop {
+    fn report_timeout(&self) -> Loss {
         self.0.has_heard_timeout.store(true, SeqCst);
-        Stop::TimedOut
+        Loss::TimedOut
+    }
+
+    async fn timed_out(&self) -> Loss {
+        let Some(at) = self.0.times_out else { return pending().await };
+        sleep_until(at).await;
+        self.report_timeout()
     }
 
     /// Returns the tick, which is the idempotency key of the work.
@@ -143,40 +135,61 @@ impl Run {
         self.0.started.attempts
     }
 
-    /// Returns the leadership. The work may restart its watchdog, which is reset after the attempt. It cannot save the
+    /// Returns the leadership. It knows nothing of the timeout. The work cannot save the
     /// checkpoint, which is the schedule's: use [`save_cursor`](Self::save_cursor).
     #[must_use]
     pub fn leadership(&self) -> &LeadershipHandle {
         &self.0.store.leadership
     }
 
-    /// As [`LeadershipHandle::check`], but also fails after the timeout.
+    /// As [`LeadershipHandle::check`], but also fails with [`Loss::TimedOut`] after the [timeout](super::Job::with_timeout).
     ///
     /// # Errors
-    /// Why the work should stop.
-    pub fn check(&self) -> Result<FencingToken, Stop> {
+    /// Why the work should stop: [`Loss::Closed`] at a shutdown or a transfer. Work that returns this error counts as
+    /// stopped, and as failed only after the timeout.
+    pub fn check(&self) -> Result<FencingToken, Loss> {
         if self.0.times_out.is_some_and(|at| Instant::now() >= at) {
             return Err(self.report_timeout());
         }
-        self.leadership().check().map_err(Stop::Leadership)
+        self.leadership().check()
     }
 
-    /// Waits until the work should stop.
+    /// As [`LeadershipHandle::lost`], but also returns at the timeout.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
-    pub async fn stopped(&self) -> Stop {
-        let timed_out = async {
-            match self.0.times_out {
-                Some(at) => sleep_until(at).await,
-                None => pending().await,
-            }
-        };
+    pub async fn lost(&self) -> Loss {
         tokio::select! {
             biased;
-            () = timed_out => self.report_timeout(),
-            loss = self.leadership().lost() => Stop::Leadership(loss),
+            loss = self.timed_out() => loss,
+            loss = self.leadership().lost() => loss,
         }
+    }
+
+    /// As [`LeadershipHandle::sleep`], but also returns early at the timeout.
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the watchdog continues with the time that it had left.
+    pub async fn sleep(&self, duration: Duration) -> Result<(), Loss> {
+        tokio::select! {
+            biased;
+            loss = self.timed_out() => Err(loss),
+            slept = self.leadership().sleep(duration) => slept,
+        }
+    }
+
+    /// As [`LeadershipHandle::token`].
+    #[must_use]
+    pub fn token(&self) -> FencingToken {
+        self.leadership().token()
+    }
+
+    /// As [`LeadershipHandle::restart_watchdog`], until the attempt ends. All clones of a run count as one handle.
+    pub fn restart_watchdog(&self, timeout: Duration) {
+        self.leadership().restart_watchdog(timeout);
     }
 
     /// Says that the tick is done, although the work has heard that it should stop.

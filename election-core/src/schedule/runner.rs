@@ -62,8 +62,6 @@ impl<'a> Runner<'a> {
     pub(super) fn new<F, E>(
         job: &'a Job,
         goal: Goal,
-        coordinator: &'a dyn Coordinator,
-        election: &'a str,
         candidate: Candidate,
         mut work: impl FnMut(Run) -> F + Send + 'a,
     ) -> Self
@@ -74,8 +72,8 @@ impl<'a> Runner<'a> {
         Self {
             job,
             goal,
-            coordinator,
-            election,
+            coordinator: &*job.coordinator,
+            election: job.election.as_str(),
             candidate,
             work: Mutex::new(Box::new(move |run| work(run).map_err(Failure::new).boxed())),
             began: Instant::now(),
@@ -138,7 +136,7 @@ impl<'a> Runner<'a> {
     /// Delays the stop of a leadership while an attempt runs under it.
     async fn drain(&self, leadership: LeadershipHandle) {
         let (election, drain) = (self.election, self.job.drain);
-        let Some(run) = self.unsaved().filter(|run| run.leadership().token() == leadership.token()) else {
+        let Some(run) = self.unsaved().filter(|run| run.token() == leadership.token()) else {
             return;
         };
         if !drain.is_zero() && run.stop_leadership_at_end() {

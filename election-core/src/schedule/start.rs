@@ -6,7 +6,6 @@ use super::run::Run;
 use super::runner::{Goal, Runner};
 use super::tick::Tick;
 use crate::candidate::Candidate;
-use crate::elector::Coordinator;
 use crate::error::{Error, Result};
 use crate::failure::BoxError;
 #[cfg(doc)]
@@ -22,11 +21,11 @@ pub enum Once {
 }
 
 impl Job {
-    /// Campaigns in `election`, and runs `work` for each tick while this process leads, until `shutdown` completes. In a
+    /// Campaigns, and runs `work` for each tick while this process leads, until `shutdown` completes. In a
     /// new election, the first tick is the next one.
     ///
     /// The requirements on the work are those of [`lead`](ElectorExt::lead). At a shutdown or a transfer it gets the
-    /// [drain time](Self::with_drain), is then [told to stop](Run::stopped), and is waited for. If the leadership is lost,
+    /// [drain time](Self::with_drain), is then [told to stop](Run::lost), and is waited for. If the leadership is lost,
     /// it is dropped. While this process waits, it looks once a minute whether the leader runs this job, and warns if not.
     ///
     /// # Errors
@@ -37,21 +36,14 @@ impl Job {
     ///
     /// # Cancel safety
     /// As [`lead`](ElectorExt::lead). A running attempt counts as one that has crashed.
-    pub async fn run_until<S, W, F, E>(
-        &self,
-        coordinator: &dyn Coordinator,
-        election: &str,
-        shutdown: S,
-        candidate: Candidate,
-        work: W,
-    ) -> Result<()>
+    pub async fn lead_until<S, W, F, E>(&self, shutdown: S, candidate: Candidate, work: W) -> Result<()>
     where
         S: Future + Send,
         W: FnMut(Run) -> F + Send,
         F: Future<Output = Result<(), E>> + Send,
         E: Into<BoxError>,
     {
-        Runner::new(self, Goal::Every, coordinator, election, candidate, work).run(shutdown).await
+        Runner::new(self, Goal::Every, candidate, work).run(shutdown).await
     }
 
     /// Runs the tick that is due, unless another process has. Returns `Ok` only if that tick has finished, here or
@@ -69,18 +61,11 @@ impl Job {
     /// - [`Refused`](Kind::Refused) if the tick has failed, was interrupted or skipped, or has an unknown outcome; or if the
     ///   saved tick lies [in the future](super::State::tick_in_future). [`State::outcome`](super::State::outcome) tells which.
     /// - [`Timeout`](Kind::Timeout) if it has given up waiting, and [`Closed`](Kind::Closed) if the shutdown came first.
-    /// - Those of [`run_until`](Self::run_until).
+    /// - Those of [`lead_until`](Self::lead_until).
     ///
     /// # Cancel safety
-    /// As [`run_until`](Self::run_until).
-    pub async fn run_once<S, W, F, E>(
-        &self,
-        coordinator: &dyn Coordinator,
-        election: &str,
-        shutdown: S,
-        candidate: Candidate,
-        work: W,
-    ) -> Result<Once>
+    /// As [`lead_until`](Self::lead_until).
+    pub async fn run_once<S, W, F, E>(&self, shutdown: S, candidate: Candidate, work: W) -> Result<Once>
     where
         S: Future + Send,
         W: FnMut(Run) -> F + Send,
@@ -94,7 +79,7 @@ impl Job {
             ))
         })?;
         self.warn_if_out_of_step(tick);
-        let runner = Runner::new(self, Goal::One(tick), coordinator, election, candidate, work);
+        let runner = Runner::new(self, Goal::One(tick), candidate, work);
         runner.run(shutdown).await?;
         Ok(if runner.has_finished(tick) { Once::Ran(tick) } else { Once::AlreadyDone(tick) })
     }
@@ -107,11 +92,11 @@ impl Job {
     ///
     /// ```no_run
     /// # use election_core::schedule::{Job, Rerun, Run};
-    /// # use election_core::{Candidate, Coordinator, Result, shutdown_signal};
+    /// # use election_core::{Candidate, Result, shutdown_signal};
     /// # async fn report(_: Run) -> std::io::Result<()> { Ok(()) }
-    /// # async fn run(job: Job, coordinator: &dyn Coordinator) -> Result<()> {
+    /// # async fn run(job: Job) -> Result<()> {
     /// let tick = Rerun::of("2027-01-05T03:00:00Z".parse()?);
-    /// job.rerun(tick, coordinator, "report", shutdown_signal(), Candidate::new("operator")?, report).await
+    /// job.rerun(tick, shutdown_signal(), Candidate::new("operator")?, report).await
     /// # }
     /// ```
     ///
@@ -120,15 +105,13 @@ impl Job {
     ///   yet, or has left another half done with a cursor.
     ///   Also, unless it is [forced](Rerun::force), if the tick has finished or may have, or is not in the schedule.
     /// - [`Closed`](Kind::Closed) if the shutdown came first.
-    /// - Those of [`run_until`](Self::run_until).
+    /// - Those of [`lead_until`](Self::lead_until).
     ///
     /// # Cancel safety
-    /// As [`run_until`](Self::run_until). No process repeats an attempt that is cut short.
+    /// As [`lead_until`](Self::lead_until). No process repeats an attempt that is cut short.
     pub async fn rerun<S, W, F, E>(
         &self,
         tick: Rerun,
-        coordinator: &dyn Coordinator,
-        election: &str,
         shutdown: S,
         candidate: Candidate,
         work: W,
@@ -141,6 +124,6 @@ impl Job {
     {
         // Otherwise the job's processes could pass it in the queue, or preempt it.
         let candidate = candidate.with_top_priority();
-        Runner::new(self, Goal::Again(tick), coordinator, election, candidate, work).run(shutdown).await
+        Runner::new(self, Goal::Again(tick), candidate, work).run(shutdown).await
     }
 }

@@ -23,7 +23,7 @@ use crate::clock::TokioClock;
 use crate::memory::{MemoryCoordinator, Service};
 use crate::mutex::Mutex;
 use crate::test_log::{self, assert_logged};
-use crate::{Candidate, Coordinator, ElectorExt, Kind, Result};
+use crate::{Candidate, Coordinator, CoordinatorExt, ElectorExt, Kind, Loss, Result};
 
 const ELECTION: &str = "job";
 
@@ -106,7 +106,7 @@ impl World {
     }
 
     fn job(&self, schedule: &str) -> Job {
-        Job::new(schedule.parse().unwrap()).with_clock(self.clock())
+        self.service.connect().job(ELECTION, schedule.parse().unwrap()).unwrap().with_clock(self.clock())
     }
 
     /// Waits until half a second past `seconds`, so that what is due then has happened.
@@ -133,9 +133,7 @@ impl World {
         F: Future<Output = Done> + Send + 'static,
     {
         let work = self.recorded(work);
-        self.spawn(job, async move |job, own, told| {
-            job.run_until(&*own, ELECTION, told, candidate(), work).await
-        })
+        self.spawn(job, async move |job, told| job.lead_until(told, candidate(), work).await)
     }
 
     fn start_once<F>(&self, job: Job, work: impl Fn(Run) -> F + Send + 'static) -> Host<Once>
@@ -143,20 +141,19 @@ impl World {
         F: Future<Output = Done> + Send + 'static,
     {
         let work = self.recorded(work);
-        self.spawn(job, async move |job, own, told| {
-            job.run_once(&*own, ELECTION, told, candidate(), work).await
-        })
+        self.spawn(job, async move |job, told| job.run_once(told, candidate(), work).await)
     }
 
+    /// Moves the job to a new coordinator, so that its clones can run on several hosts.
     fn spawn<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         job: Job,
-        main: impl FnOnce(Job, Arc<MemoryCoordinator>, oneshot::Receiver<()>) -> F,
+        main: impl FnOnce(Job, oneshot::Receiver<()>) -> F,
     ) -> Host<T> {
         let coordinator = self.service.connect();
         let (shutdown, told) = oneshot::channel();
         let clock = job.clock.clone();
-        let task = tokio::spawn(main(job, coordinator.clone(), told));
+        let task = tokio::spawn(main(Job { coordinator: coordinator.clone(), ..job }, told));
         Host { coordinator, clock, shutdown, task }
     }
 

@@ -20,7 +20,7 @@ const SUFFIX: &str = ".shards";
 const MAX_GROUP_BYTES: usize = MAX_NAME_BYTES - ".shards.65535".len();
 
 /// Returns the name of the shard group to which an election belongs, going by its name: `billing` for `billing.shards`
-/// and `billing.shards.17`. [`ShardGroup::find`] tells whether there is such a group.
+/// and `billing.shards.17`. [`find_shard_group`](crate::CoordinatorExt::find_shard_group) tells whether there is such a group.
 #[must_use]
 pub fn group_of(election: &str) -> Option<&str> {
     let shard = election.rsplit_once('.').filter(|(_, number)| parse_shard(number).is_some());
@@ -34,7 +34,8 @@ fn parse_shard(text: &str) -> Option<u32> {
 
 /// A process's handle to a group of shards: see the [module](crate::shards).
 ///
-/// Workers call [`lead_until`](Self::lead_until). Any process can [find](Self::find) the group, and ask for the
+/// Workers get it from [`shard_group`](crate::CoordinatorExt::shard_group), and call [`lead_until`](Self::lead_until).
+/// Any process can [find](crate::CoordinatorExt::find_shard_group) the group, and ask for the
 /// [shard of a key](Self::shard_of) and its [owner](Self::owner).
 #[derive(Debug, Clone)]
 pub struct ShardGroup {
@@ -51,15 +52,7 @@ pub struct ShardGroup {
 }
 
 impl ShardGroup {
-    /// Returns a handle to the group `name`, whose shards are numbered from 0 to `shards - 1`. This sends no request.
-    ///
-    /// **The number belongs to the name for ever**, because with two numbers one key would have two owners. The first
-    /// member stores it, and a member with another is refused.
-    ///
-    /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the name is [invalid](ElectionName) or longer than 115 bytes, or
-    /// `shards` is not between 1 and [`MAX_SHARDS`].
-    pub fn new(coordinator: Arc<dyn Coordinator>, name: &str, shards: u32) -> Result<Self> {
+    pub(crate) fn new(coordinator: Arc<dyn Coordinator>, name: &str, shards: u32) -> Result<Self> {
         if !(1..=MAX_SHARDS).contains(&shards) {
             let why = format!("the shard group {name:?} has {shards} shards: use 1 to {MAX_SHARDS}");
             return Err(Error::invalid_config(why));
@@ -85,15 +78,7 @@ impl ShardGroup {
         })
     }
 
-    /// Returns a handle to the group `name` with the number of shards that its members have stored, or `None` if it has
-    /// never had a member. Use this in a process that only routes, so that it cannot have another number.
-    ///
-    /// # Errors
-    /// Those of [`new`](Self::new) and [`Coordinator::checkpoint`].
-    ///
-    /// # Cancel safety
-    /// Cancel safe: it only reads.
-    pub async fn find(coordinator: Arc<dyn Coordinator>, name: &str) -> Result<Option<Self>> {
+    pub(crate) async fn find(coordinator: Arc<dyn Coordinator>, name: &str) -> Result<Option<Self>> {
         let group = Self::new(coordinator, name, 1)?;
         let stored = group.coordinator.checkpoint(group.election.as_str()).await?;
         decode_shards(&stored.value).map(|shards| Self::new(group.coordinator, name, shards)).transpose()

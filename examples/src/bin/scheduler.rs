@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use election::schedule::{Job, Run};
-use election::{Candidate, shutdown_signal};
+use election::schedule::Run;
+use election::{Candidate, CoordinatorExt, shutdown_signal};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [url, schedule] = &args[..] else { anyhow::bail!("usage: scheduler URL SCHEDULE") };
-    let job = Job::new(schedule.parse()?).with_timeout(Duration::from_secs(60));
 
     let coordinator = election::connect(url).await?;
+    let job = coordinator.job("scheduler", schedule.parse()?)?.with_timeout(Duration::from_secs(60));
     let me = Candidate::new(format!("scheduler-{}", std::process::id()))?;
-    job.run_until(&*coordinator, "scheduler", shutdown_signal(), me, report).await?;
+    job.lead_until(shutdown_signal(), me, report).await?;
     coordinator.close().await.ok(); // if this fails, the session expires by itself
     Ok(())
 }

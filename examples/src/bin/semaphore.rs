@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::shards::ShardGroup;
-use election::{Candidate, LeadershipHandle};
+use election::{Candidate, CoordinatorExt, LeadershipHandle};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -13,7 +12,7 @@ async fn main() -> anyhow::Result<()> {
 
     let coordinator = election::connect(&url).await?;
     // Each of the three shards is a permit. A process takes at most one, as soon as one is free.
-    let permits = ShardGroup::new(coordinator.clone(), "exports", 3)?;
+    let permits = coordinator.shard_group("exports", 3)?;
     let permits = permits.with_limit(1).with_settling_time(Duration::ZERO);
 
     let (is_done, mut done) = tokio::sync::watch::channel(false);

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::shards::ShardGroup;
-use election::{Candidate, LeadershipHandle, shutdown_signal};
+use election::{Candidate, CoordinatorExt, LeadershipHandle, shutdown_signal};
 use tracing_subscriber::{filter::Targets, prelude::*};
 
 #[tokio::main]
@@ -15,7 +14,7 @@ async fn main() -> anyhow::Result<()> {
     let url = std::env::args().nth(1).context("usage: sharded_worker URL")?;
 
     let coordinator = election::connect(&url).await?;
-    let group = ShardGroup::new(coordinator.clone(), "billing", 12)?;
+    let group = coordinator.shard_group("billing", 12)?;
     let me = Candidate::new(format!("worker-{}", std::process::id()))?;
     group.lead_until(shutdown_signal(), me, work).await?;
     coordinator.close().await.ok(); // if this fails, the session expires by itself

@@ -11,13 +11,14 @@ use tracing::Instrument;
 
 use super::{Goal, Runner, STARTING};
 use crate::clock::rounded;
+use crate::deadline::Loss;
 use crate::error::{Kind, Result};
 use crate::failure::Failure;
 use crate::leadership::LeadershipHandle;
 use crate::schedule::outcome::{Gap, Reason};
 use crate::schedule::plan::Plan;
 use crate::schedule::repair::Rerun;
-use crate::schedule::run::{Ending, Run, Stop};
+use crate::schedule::run::{Ending, Run};
 use crate::schedule::state::{LastTick, State};
 use crate::schedule::store::{Store, retry};
 use crate::schedule::tick::Tick;
@@ -200,20 +201,20 @@ impl Runner<'_> {
         }
 
         let failed = |error: Failure| {
-            tracing::warn!(election, %tick, attempt, %error, "the attempt has failed");
+            tracing::error!(%election, %tick, attempt, %error, "the leader's work failed");
             Ending::Failed
         };
         run.end(match (returned, run.heard()) {
             (Ok(Ok(Ok(()))), None) => Ending::Finished,
             (Ok(Ok(Ok(()))) | Err(_), _) if run.ending() == Some(Ending::Finished) => Ending::Finished,
             (Ok(Err(panic)), _) => failed(Failure::of_panic(&*panic)),
-            (Ok(Ok(returned)), Some(Stop::Leadership(_))) => {
+            (Ok(Ok(returned)), Some(loss)) if loss != Loss::TimedOut => {
                 let error = returned.err().filter(|error| !error.is_stop()).map(tracing::field::display);
                 tracing::warn!(election, %tick, attempt, error, "the attempt was stopped");
                 Ending::Stopped { has_advanced: run.cursor() != cursor }
             }
             (Ok(Ok(Err(error))), _) => failed(error),
-            _ => failed(Failure::new(Stop::TimedOut)),
+            _ => failed(Failure::new(Loss::TimedOut)),
         });
         run
     }

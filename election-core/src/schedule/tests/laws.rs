@@ -43,7 +43,7 @@ async fn work(seed: u64, succeeded: Arc<Mutex<Vec<Tick>>>, run: Run) -> Done {
         0 => pending().await,
         1 | 2 => return Err("always"),
         3 | 4 if run.attempt() == 1 => return Err("at first"),
-        5..8 if run.leadership().sleep(secs(18)).await.is_err() => return Ok(()),
+        5..8 if run.sleep(secs(18)).await.is_err() => return Ok(()),
         8 => sleep(secs(18)).await,
         _ => sleep(secs(3)).await,
     }
@@ -79,9 +79,9 @@ impl Fleet {
         let (seed, succeeded) = (self.seed, self.succeeded.clone());
         let work = self.world.recorded(move |run| work(seed, succeeded.clone(), run));
         let job = job.with_timeout(secs(22)).with_grace(secs(2));
-        let host = self.world.spawn(job, async move |job, own, told| match tick {
-            Some(_) => job.run_once(&*own, ELECTION, told, candidate(), work).await.map(drop),
-            None => job.run_until(&*own, ELECTION, told, candidate(), work).await,
+        let host = self.world.spawn(job, async move |job, told| match tick {
+            Some(_) => job.run_once(told, candidate(), work).await.map(drop),
+            None => job.lead_until(told, candidate(), work).await,
         });
         self.hosts.push((tick, host));
     }

@@ -124,8 +124,8 @@ async fn without_the_service_or_while_unfit_it_gives_up_when_the_next_tick_is_du
     let world = World::new();
     let health = crate::Health::new(secs(1));
     health.set_unfit("no disk");
-    let unfit = world.spawn(world.job(MINUTELY), async move |job, own, told| {
-        job.run_once(&*own, ELECTION, told, candidate().with_health(health), succeed).await
+    let unfit = world.spawn(world.job(MINUTELY), async move |job, told| {
+        job.run_once(told, candidate().with_health(health), succeed).await
     });
     unfit.fails(Kind::Timeout, "no disk").await;
     world.service.stop();

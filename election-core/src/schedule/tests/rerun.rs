@@ -6,9 +6,7 @@ impl World {
         F: Future<Output = Done> + Send + 'static,
     {
         let work = self.recorded(work);
-        self.spawn(self.job(MINUTELY), async move |job, own, told| {
-            job.rerun(tick, &*own, ELECTION, told, candidate(), work).await
-        })
+        self.spawn(self.job(MINUTELY), async move |job, told| job.rerun(tick, told, candidate(), work).await)
     }
 }
 
@@ -19,8 +17,8 @@ async fn a_rerun_waits_for_the_running_tick_and_leaves_the_schedule_alone() {
     let _hosts = [0, 5, 9].map(|priority| {
         let candidate = candidate().with_priority(priority).with_preemption(secs(1));
         let work = world.recorded(work);
-        world.spawn(world.job(MINUTELY).at_most_once(), async move |job, own, told| {
-            job.run_until(&*own, ELECTION, told, candidate, work).await
+        world.spawn(world.job(MINUTELY).at_most_once(), async move |job, told| {
+            job.lead_until(told, candidate, work).await
         })
     });
     world.until(121).await;

@@ -187,7 +187,7 @@ async fn at_its_timeout_work_is_told_to_stop_and_later_dropped() {
     let world = World::new();
     let job = world.job(MINUTELY).with_timeout(secs(5)).with_grace(secs(7));
     let _host = world.start(job.with_backoff(Backoff::new(Duration::ZERO, Duration::ZERO)), async |run| {
-        assert_eq!((run.stopped().await, run.check()), (Stop::TimedOut, Err(Stop::TimedOut)));
+        assert_eq!((run.lost().await, run.check()), (Loss::TimedOut, Err(Loss::TimedOut)));
         match run.attempt() {
             1 => {}
             2 => pending().await,
@@ -204,8 +204,8 @@ async fn the_watchdog_spares_long_work_and_long_waits() {
     let world = World::new();
     let host = world.start(world.job("@every 10m"), async |run| {
         sleep(secs(200)).await;
-        run.leadership().restart_watchdog(secs(1));
-        run.leadership().sleep(secs(100)).await.map_err(|_| "stalled")
+        run.restart_watchdog(secs(1));
+        run.sleep(secs(100)).await.map_err(|_| "stalled")
     });
     world.until(1).await;
     let token = host.coordinator.candidates(ELECTION).await.unwrap()[0].token;
@@ -218,7 +218,7 @@ async fn the_watchdog_spares_long_work_and_long_waits() {
 async fn stopped_work_goes_on_from_its_cursor_and_uses_up_no_attempt() {
     let world = World::new();
     let work = async |run: Run| {
-        run.stopped().await;
+        run.lost().await;
         sleep(secs(1)).await;
         run.save_cursor([&run.cursor()[..], b"+"].concat()).await.unwrap();
         if run.cursor().len() == 3 {
@@ -403,7 +403,8 @@ async fn jobs_in_one_process_are_independent_and_have_their_own_metrics() {
             sleep(secs(seconds)).await;
             Done::Ok(())
         };
-        world.job("@every 10s").run_until(&*coordinator, election, pending::<()>(), candidate(), work).await
+        let job = coordinator.job(election, "@every 10s".parse().unwrap()).unwrap().with_clock(world.clock());
+        job.lead_until(pending::<()>(), candidate(), work).await
     };
     tokio::select! {
         ended = async { tokio::try_join!(run("hangs", 3600), run("works", 1)) } => panic!("{ended:?}"),
@@ -498,13 +499,14 @@ async fn a_process_that_outlives_the_record_accounts_for_the_ticks_in_between() 
 async fn a_constant_backoff_is_kept_and_the_error_is_logged() {
     let world = World::new();
     let job = world.job(MINUTELY).with_backoff(Backoff::constant(secs(15)));
-    let own = world.service.connect();
     let work = async |_| Err::<(), crate::BoxError>("no paper".into());
-    tokio::spawn(async move { job.run_until(&*own, ELECTION, pending::<()>(), candidate(), work).await });
+    tokio::spawn(async move { job.lead_until(pending::<()>(), candidate(), work).await });
     world.until(89).await;
     assert_eq!(world.last().await, (at(60), Outcome::Started, 2));
     world.until(90).await;
-    assert_logged("attempt=3 error=no paper");
+    let words = format!("the leader's work failed election=job tick={} attempt=3 error=no paper", at(60));
+    assert_logged(&words);
+    assert!(test_log::text().lines().any(|line| line.starts_with("ERROR") && line.contains(&words)));
 }
 
 /// As when etcd is restored from a backup, which the backend cannot know.

@@ -24,17 +24,17 @@ async fn a_tick_that_ends_within_the_drain_time_has_finished_and_is_the_last() {
 
 #[tokio::test(start_paused = true)]
 async fn work_that_succeeds_has_finished_unless_it_has_heard_the_stop() {
-    for call in ["none", "save", "complete", "check", "stopped", "valid_until", "sleep", "step_down"] {
+    for call in ["none", "save", "complete", "check", "lost", "valid_until", "sleep", "step_down"] {
         let world = World::new();
         let first = world.start(world.job(MINUTELY), move |run| async move {
             sleep(secs(20)).await;
             match call {
                 "save" => run.save_cursor("saved").await.unwrap(),
-                "complete" => run.stopped().map(|_| run.complete()).await,
+                "complete" => run.lost().map(|_| run.complete()).await,
                 "check" => _ = run.check(),
-                "stopped" => _ = run.stopped().await,
+                "lost" => _ = run.lost().await,
                 "valid_until" => _ = run.leadership().clone().valid_until(),
-                "sleep" => _ = run.leadership().sleep(secs(1)).await,
+                "sleep" => _ = run.sleep(secs(1)).await,
                 "step_down" => _ = run.leadership().step_down_requested().await,
                 _ => {}
             }
@@ -47,6 +47,37 @@ async fn work_that_succeeds_has_finished_unless_it_has_heard_the_stop() {
         world.until(110).await;
         let attempts = if ["none", "save", "complete"].contains(&call) { 1 } else { 2 };
         assert_eq!(world.last().await, (at(60), Outcome::Finished, attempts), "{call}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_that_is_passed_on_is_no_failure_but_a_timeout_is() {
+    async fn work(run: Run, checks: bool) -> Result<()> {
+        if checks {
+            sleep(secs(20)).await;
+            run.check()?;
+        } else {
+            run.sleep(secs(20)).await?;
+        }
+        Ok(())
+    }
+
+    for checks in [false, true] {
+        for (timeout, outcome) in [(30, Outcome::Started), (5, Outcome::Failed)] {
+            let world = World::new();
+            let job = world.job(MINUTELY).with_attempts(1).with_timeout(secs(timeout)).with_grace(secs(30));
+            let host = world.spawn(job, async move |job, told| {
+                job.lead_until(told, candidate(), move |run| work(run, checks)).await
+            });
+            world.until(61).await;
+            host.stop().await;
+            assert_eq!(world.last().await, (at(60), outcome, 1));
+            let log = test_log::text();
+            for words in ["the leader's work failed", "exceeded its timeout"] {
+                assert_eq!(log.contains(words), outcome == Outcome::Failed, "{log}");
+            }
+            assert!(!log.contains("campaign again"), "{log}");
+        }
     }
 }
 
@@ -129,17 +160,17 @@ async fn ctrl_c_or_a_second_signal_ends_the_drain() {
         if signal == "TERM" {
             sleep(Duration::from_millis(100)).await;
             run.check().unwrap();
-            while tokio::time::timeout(Duration::from_millis(50), run.stopped()).await.is_err() {
+            while tokio::time::timeout(Duration::from_millis(50), run.lost()).await.is_err() {
                 send();
             }
         }
-        run.stopped().await;
+        run.lost().await;
         run.complete();
         Done::Ok(())
     };
-    let job = Job::new("@yearly".parse().unwrap()).with_drain(secs(3600));
     let own = Service::builder().ttl(secs(600)).build().unwrap().connect();
-    let ran = job.run_once(&*own, ELECTION, crate::shutdown_signal(), candidate(), work);
+    let job = own.job(ELECTION, "@yearly".parse().unwrap()).unwrap().with_drain(secs(3600));
+    let ran = job.run_once(crate::shutdown_signal(), candidate(), work);
     tokio::time::timeout(secs(60), ran).await.unwrap().unwrap();
 }
 

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
-use crate::elector::Profile;
+use crate::elector::{Profile, Sealed};
 use crate::mutex::Mutex;
 use crate::{
     CandidateLists, CandidateStatus, Checkpoint, Coordinator, ElectionName, Elector, Leader, Result,
@@ -42,6 +42,7 @@ impl Network {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Lagging {
     pub(super) inner: Arc<dyn Coordinator>,
     pub(super) network: Arc<Network>,
@@ -102,15 +103,22 @@ impl Coordinator for Lagging {
         self.network.carry(self.inner.transfer(name, to, timeout)).await
     }
 
+    async fn close(&self) -> Result<()> {
+        self.inner.close().await
+    }
+}
+
+#[async_trait]
+impl Sealed for Lagging {
+    fn clone_arc(&self) -> Arc<dyn Coordinator> {
+        Arc::new(self.clone())
+    }
+
     async fn request_rebalance(&self, name: &str) -> Result<()> {
         self.network.carry(self.inner.request_rebalance(name)).await
     }
 
     fn profile(&self) -> Result<Profile> {
         self.inner.profile()
-    }
-
-    async fn close(&self) -> Result<()> {
-        self.inner.close().await
     }
 }

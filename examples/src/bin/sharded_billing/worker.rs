@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election::shards::ShardGroup;
-use election::{Candidate, Coordinator, LeadershipHandle};
+use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle};
 
 use crate::bank::{Client, Invoice};
 
@@ -14,7 +14,7 @@ pub(crate) const CUSTOMERS: u32 = 1000;
 pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) fn group(coordinator: Arc<dyn Coordinator>) -> election::Result<ShardGroup> {
-    Ok(ShardGroup::new(coordinator, "billing", 64)?.with_settling_time(SETTLING_TIME))
+    Ok(coordinator.shard_group("billing", 64)?.with_settling_time(SETTLING_TIME))
 }
 
 /// A service would pass [`election::shutdown_signal`] as `shutdown`.

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use election_core::{
-    Candidate, Coordinator, Kind,
-    schedule::{Job, Run, Schedule},
+    Candidate, Coordinator, CoordinatorExt, Kind,
+    schedule::{Run, Schedule},
 };
 use futures::{FutureExt, future::try_join_all};
 use history::{Event, Guarantee, Op, Phase, Recorder};
@@ -34,15 +34,15 @@ impl Jobs<'_> {
 
     async fn run(&self, guarantee: Guarantee, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
         let election = format!("{}.{guarantee:?}", self.args.election);
+        let job = self.coordinator.job(&election, Schedule::every(Duration::from_secs(1))?)?;
         // All workers have one clock.
-        let job = Job::new(Schedule::every(Duration::from_secs(1))?).with_tolerance(Duration::from_secs(1));
+        let job = job.with_tolerance(Duration::from_secs(1));
         let job = match guarantee {
             Guarantee::AtMostOnce => job.at_most_once(),
             Guarantee::AtLeastOnce => job.with_attempts(u32::MAX).with_catch_up(u32::MAX),
         };
         let work = |run| work(self.recorder.clone(), guarantee, run);
-        match job.run_until(self.coordinator, &election, shutdown, Candidate::new(&self.args.id)?, work).await
-        {
+        match job.lead_until(shutdown, Candidate::new(&self.args.id)?, work).await {
             // A fault has met the shutdown.
             Err(error) if error.kind() == Kind::SessionLost => Ok(()),
             ended => ended.context("a scheduled job"),
@@ -54,7 +54,7 @@ async fn work(recorder: Arc<Recorder>, guarantee: Guarantee, run: Run) -> Result
     let event = |phase| Event {
         job: Some(guarantee),
         unit: Some(run.tick().unix_seconds().unsigned_abs()),
-        token: Some(run.leadership().token().get()),
+        token: Some(run.token().get()),
         ..Event::new(Op::Tick, phase)
     };
     recorder.record(event(Phase::Invoke))?;
@@ -63,6 +63,6 @@ async fn work(recorder: Arc<Recorder>, guarantee: Guarantee, run: Run) -> Result
             run.complete();
             recorder.record(event(Phase::Ok))
         }
-        _ = run.stopped() => Ok(()),
+        _ = run.lost() => Ok(()),
     }
 }

@@ -3,7 +3,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use election_core::{Candidate, Coordinator, LeadershipHandle, shards::ShardGroup};
+use election_core::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle};
 use history::{RecordedHandle, Recorder};
 use tokio::sync::mpsc;
 
@@ -25,7 +25,7 @@ pub(super) async fn run(
     mut stop: Stop,
 ) -> Result<()> {
     let Some(shards) = args.shards else { return Ok(()) };
-    let group = ShardGroup::new(coordinator, &args.election, shards)?.with_settling_time(SETTLING_TIME);
+    let group = coordinator.shard_group(&args.election, shards)?.with_settling_time(SETTLING_TIME);
     // The group would only log a failure of the work, and start it again.
     let (fail, mut failures) = mpsc::unbounded_channel();
     let recorder = recorder.clone();
