@@ -39,6 +39,7 @@ impl Backend for Kubernetes {
 
     /// Each Lease is renewed on its own.
     const SHARD_LIMIT: u32 = 64;
+    const MAX_WAITING_VALUE_BYTES: usize = crate::session_leases::MAX_QUEUED_VALUE_BYTES;
 
     async fn new(config: Config) -> Result<Self> {
         let api = Api::new(&config)?;

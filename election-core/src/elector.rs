@@ -292,6 +292,7 @@ pub struct Profile {
     pub(crate) runtime: Handle,
     pub(crate) ttl: Duration,
     pub(crate) shard_limit: u32,
+    pub(crate) max_waiting_value_bytes: usize,
 }
 
 /// An entry of an election's queue, as returned by [`Coordinator::candidates`].

@@ -12,13 +12,16 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
 use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::failure::{BoxError, Failure};
+use crate::failure::{BoxError, Failure, lost_at_shutdown};
 use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::log_throttle::log_due;
 
 /// The maximum backoff after repeated failures of the work.
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The pauses before work that has ended by itself starts again.
+pub(crate) const WORK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
 
 /// How late the leader's task may be without a warning.
 const LATE: Duration = Duration::from_millis(300);
@@ -196,7 +199,7 @@ where
     D: Future<Output = ()> + Send,
 {
     let election = elector.election();
-    let mut backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
+    let mut backoff = WORK_BACKOFF;
     let shutdown = shutdown.map(drop).shared();
     loop {
         let leadership = tokio::select! {
@@ -227,9 +230,7 @@ where
         let failure = match done {
             Err(panic) => Some(Failure::of_panic(&*panic)),
             Ok(Ok(returned)) => returned.err().filter(|error| !(is_stopping && error.is_stop())),
-            Ok(Err(loss)) if was_shutting_down && loss.is_retryable() => {
-                return Err(loss.with_message("the leadership was lost before the work had shut down"));
-            }
+            Ok(Err(loss)) if was_shutting_down && loss.is_retryable() => return Err(lost_at_shutdown(loss)),
             Ok(Err(loss)) if is_shutdown || loss.is_retryable() => continue,
             Ok(Err(loss)) => return Err(loss),
         };
@@ -237,11 +238,9 @@ where
             None if is_stopping => continue,
             None => backoff.reset(),
             Some(error) => {
-                tracing::error!(%election, %error, "the leader's work failed");
+                error.log(election);
                 if is_shutdown {
-                    return Err(Error::new(Kind::Unexpected, Operation::Lead)
-                        .with_election(election)
-                        .with_message(format!("the work failed during the shutdown: {error}")));
+                    return Err(error.at_shutdown(election));
                 }
             }
         }

@@ -1,15 +1,16 @@
 //! [`Failure`]: an error or a panic of the application's work.
 
 use std::any::Any;
-use std::error::Error;
 use std::fmt;
 use std::iter::successors;
 
+use crate::candidate::ElectionName;
 use crate::deadline::Loss;
+use crate::error::{Error, Kind, Operation};
 
-/// What the error of a leader's work converts into. Every [`Error`] that is `Send` and `Sync` does, and so do strings and
+/// What the error of a leader's work converts into. Every error that is `Send` and `Sync` does, and so do strings and
 /// `anyhow::Error`.
-pub type BoxError = Box<dyn Error + Send + Sync>;
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// It is displayed in one line, with its causes.
 #[derive(Debug)]
@@ -32,6 +33,22 @@ impl Failure {
     pub(crate) fn is_stop(&self) -> bool {
         self.to_string().contains(&Loss::Closed.to_string())
     }
+
+    pub(crate) fn log(&self, election: &ElectionName) {
+        tracing::error!(%election, error = %self, "the leader's work failed");
+    }
+
+    /// What `lead_until` returns if this happens during the shutdown.
+    pub(crate) fn at_shutdown(&self, election: &ElectionName) -> Error {
+        Error::new(Kind::Unexpected, Operation::Lead)
+            .with_election(election)
+            .with_message(format!("the work failed during the shutdown: {self}"))
+    }
+}
+
+/// What `lead_until` returns if a leadership is lost during the shutdown.
+pub(crate) fn lost_at_shutdown(loss: Error) -> Error {
+    loss.with_message("the leadership was lost before the work had shut down")
 }
 
 impl fmt::Display for Failure {

@@ -31,18 +31,32 @@
 //! - Only a member below its quota acts. It campaigns for vacant shards. For the rest it queues behind an owner and asks
 //!   it to step down, which that does only while it is above its own quota. A balanced group sends only renewals.
 //! - A member that leaves passes its quota to the youngest newcomer, its *heir*, which settles at once.
-//! - While shards are in no member's quota, newcomers settle as soon as none has joined for a tenth of that time. So in a
-//!   cold start all settle together.
+//! - A newcomer takes at once the shards that the limits leave over.
+//! - In a cold start all settle together, as soon as none has joined for a tenth of that time.
 //!
 //! | event, with `M` members | shards moved |
 //! | --- | --- |
 //! | a member joins | ⌊N/(M+1)⌋ |
 //! | one crashes or leaves | its own |
-//! | a newcomer is in a crash loop, and the others have room for all shards | none |
-//! | a rolling deployment, in which each old process stops before its replacement has settled | each once |
-//! | a slower one | at most 2N + M |
+//! | a newcomer is in a crash loop, while no member leaves and the others have room for all shards | none |
+//! | a rolling deployment, in which each old process stops after its replacement has joined, and before that has settled | each once |
+//! | any other, also one that stops before it starts | at most 2N + M |
 //! | a cold start | each is given out once |
+//!
+//! # Work that fails
+//! A shard's work that fails is started again by the same member, after a pause that grows to 30 s. After three failures in
+//! a row the shard is [*failing*](MemberSummary::failing). It *works* again when the work returns `Ok`, or has run for twice
+//! as long as it took to fail: at least 10 s, and at most 3 minutes.
+//!
+//! - A member whose shards all fail is *suspended*, if another has room and works without failure. So a failure that all
+//!   share does not keep shards moving.
+//! - After 30 s it is on *probation*, with one shard. If that works it has its quota again. If not, it is suspended for
+//!   twice as long, up to 10 minutes.
+//! - A shard that keeps failing beside one that works is *poisoned*. It counts against no owner until it has worked again,
+//!   and is the last to move.
 
+mod announcement;
+mod breaker;
 mod group;
 mod member;
 mod membership;

@@ -241,6 +241,7 @@ impl<B: Backend> Sealed for GenericCoordinator<B> {
             runtime: self.0.runtime.clone(),
             ttl: self.0.backend.options().ttl,
             shard_limit: B::SHARD_LIMIT,
+            max_waiting_value_bytes: B::MAX_WAITING_VALUE_BYTES,
         })
     }
 }

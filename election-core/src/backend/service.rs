@@ -36,6 +36,9 @@ pub trait Backend: SessionService + Sized {
     /// How many shards of a group a process owns at most, unless the user [says otherwise](crate::shards::ShardGroup::with_limit).
     const SHARD_LIMIT: u32 = 1000;
 
+    /// The longest value to which a waiting candidacy can change. At least 256.
+    const MAX_WAITING_VALUE_BYTES: usize = crate::MAX_VALUE_BYTES;
+
     /// Validates the settings and prepares the connections. It must not wait for the service.
     ///
     /// # Errors

@@ -84,8 +84,8 @@ impl ShardGroup {
         decode_shards(&stored.value).map(|shards| Self::new(group.coordinator, name, shards)).transpose()
     }
 
-    /// Sets how many shards this process owns at most. With a limit of 1 in all members, the group is a semaphore with
-    /// as many permits as shards. With 0, the process is a member and owns nothing.
+    /// Sets how many shards this process owns at most. With a limit of 1 in all members, as many are active as there are
+    /// shards, and the rest stand by: nothing rotates. With 0, the process is a member and owns nothing.
     ///
     /// The default is what one session carries easily: 1,000, and 64 on Kubernetes. Shards that the limits leave over have
     /// no owner, and are logged.
@@ -94,11 +94,11 @@ impl ShardGroup {
         Self { limit: Some(limit), ..self }
     }
 
-    /// Sets how long this process is a member before it gets a quota: 10 s by default. A process that crashes sooner moves
-    /// no shard. In a rolling deployment, let it exceed the time for which old and new processes run side by side.
+    /// Sets how long this process is a member before it gets a quota: 10 s by default. In a rolling deployment, let it
+    /// exceed the time for which old and new processes run side by side.
     ///
-    /// While some shards are in no member's quota, as in a cold start, newcomers settle as soon as no process has joined for a
-    /// tenth of this time.
+    /// Until then it gets only the shards of a member that leaves, and those that the others' limits leave over. In a cold
+    /// start, all settle as soon as no process has joined for a tenth of this time.
     #[must_use]
     pub fn with_settling_time(self, settling_time: Duration) -> Self {
         Self { settling_time, ..self }

@@ -16,14 +16,15 @@ use metrics::{Gauge, counter, gauge};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::announcement::{Announcement, Standing};
+use super::breaker::Breaker;
 use super::group::ShardGroup;
 use super::membership::{keep_record, verify_shards};
-use super::roster::{Announcement, Roster};
+use super::roster::Roster;
 use crate::backoff::Backoff;
 use crate::candidate::Candidate;
 use crate::deadline::Loss;
-use crate::elector::{CandidateStatus, Elector};
-use crate::elector_ext::MAX_BACKOFF;
+use crate::elector::{CandidateStatus, Elector, Profile};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
@@ -32,11 +33,16 @@ use crate::log_throttle::log_due;
 /// How many requests to step down a member has in flight.
 const CONCURRENT_REQUESTS: usize = 32;
 
+/// How often a member whose work fails reviews its standing. Each change costs every member a read of the queue.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A shard that was won, for the application to work on.
 pub(super) struct Assignment {
     pub(super) shard: u32,
     pub(super) elector: Arc<dyn Elector>,
     pub(super) leadership: Leadership,
+    /// When the work starts. During the pause after a failure the shard has an owner, so that it stays where it is.
+    pub(super) start: Instant,
     /// Completes when the work should stop.
     pub(super) stop: oneshot::Receiver<()>,
     /// To be sent if the work returns `Ok`, before the resignation.
@@ -45,7 +51,6 @@ pub(super) struct Assignment {
 
 struct Owned {
     leadership: LeadershipHandle,
-    since: Instant,
     /// `None` once the work was told to stop.
     stop: Option<oneshot::Sender<()>>,
     succeeded: oneshot::Receiver<()>,
@@ -63,12 +68,8 @@ struct Waiting {
     _campaign: Cancel,
     /// Whether the last listing showed another owner, which is then asked to step down.
     is_behind: bool,
-}
-
-/// The pauses after a shard's work has returned by itself, or hung.
-struct Restarts {
-    backoff: Backoff,
-    not_before: Instant,
+    /// As its owner said when the campaign began.
+    is_poisoned: bool,
 }
 
 enum Event {
@@ -98,6 +99,7 @@ pub(super) struct Member {
     /// The candidate for shards. Its id is unique to this member.
     candidate: Candidate,
     ttl: Duration,
+    max_value_bytes: usize,
     assignments: mpsc::UnboundedSender<Assignment>,
 
     announcement: Announcement,
@@ -107,7 +109,7 @@ pub(super) struct Member {
     joined: Option<Instant>,
     /// When it last saw a new member.
     last_join: Instant,
-    /// Whether the group is known to have this number of shards. It settles only then.
+    /// Whether the group is known to have this number of shards. It has no quota before.
     is_verified: bool,
     /// While it is leaving: until when it waits for successors.
     leave_by: Option<Instant>,
@@ -117,34 +119,41 @@ pub(super) struct Member {
     /// The number of owned shards that are not stopping.
     active: u32,
     waiting: BTreeMap<u32, Waiting>,
-    restarts: BTreeMap<u32, Restarts>,
+    breaker: Breaker,
+    /// `None` while all is well.
+    review_at: Option<Instant>,
     /// `None` is an event that was cancelled.
     events: FuturesUnordered<BoxFuture<'static, Option<Event>>>,
     /// The round in progress, or the pause before it. There are rounds only while the member is below its quota.
     round: Option<Cancel>,
     pauses: Backoff,
-    /// Whether it has won a shard since the pause began.
+    /// Whether it has won a new shard since the pause began.
     has_won: bool,
 
     owned_gauge: Gauge,
     vacant_gauge: Gauge,
+    working_gauge: Gauge,
+    /// This member's part of that gauge.
+    working: usize,
 }
 
 impl Member {
     pub(super) fn new(
         group: Arc<ShardGroup>,
         candidate: Candidate,
-        limit: u32,
-        ttl: Duration,
+        profile: &Profile,
         assignments: mpsc::UnboundedSender<Assignment>,
     ) -> Self {
+        let (ttl, max_value_bytes) = (profile.ttl, profile.max_waiting_value_bytes);
+        let limit = group.limit.unwrap_or(profile.shard_limit);
         let announcement = Announcement { shards: group.shards(), limit, ..Announcement::default() };
-        let longest_pause = (ttl / 4).min(Duration::from_secs(1));
+        let longest_pause = longest_pause(ttl);
         Self {
             candidate,
             ttl,
+            max_value_bytes,
             assignments,
-            values: watch::Sender::new(announcement.encode()),
+            values: watch::Sender::new(announcement.encode(max_value_bytes)),
             announcement,
             roster: Roster::default(),
             joined: None,
@@ -154,13 +163,16 @@ impl Member {
             owned: BTreeMap::new(),
             active: 0,
             waiting: BTreeMap::new(),
-            restarts: BTreeMap::new(),
+            breaker: Breaker::default(),
+            review_at: None,
             events: FuturesUnordered::new(),
             round: None,
             pauses: Backoff::new(longest_pause.min(Duration::from_millis(20)), longest_pause),
             has_won: false,
             owned_gauge: gauge!("election_shards_owned", "group" => group.name().to_owned()),
             vacant_gauge: gauge!("election_shards_vacant", "group" => group.name().to_owned()),
+            working_gauge: gauge!("election_shards_working", "group" => group.name().to_owned()),
+            working: 0,
             group,
         }
     }
@@ -171,10 +183,11 @@ impl Member {
         self.rest();
         self.owned.values_mut().for_each(Owned::stop);
         self.active = 0;
+        self.set_working(0);
         while let Some(event) = self.events.next().await {
             match event {
                 Some(Event::Asked(shard)) => self.watch(shard),
-                Some(Event::Ended(shard, loss)) => self.ended(shard, loss),
+                Some(Event::Ended(shard, loss)) => self.ended(shard, loss)?,
                 _ => {}
             }
         }
@@ -207,9 +220,11 @@ impl Member {
                     self.is_verified = true;
                 }
                 () = until(self.leave_by.or(settle_at)) => {}
+                () = until(self.review_at) => self.review(),
                 Some(event) = self.events.next() => self.handle(event)?,
             }
             settle_at = self.settle();
+            self.set_working(self.breaker.len().saturating_sub(self.announcement.failing.len()));
             if self.active >= self.quota() {
                 self.rest();
             } else if self.round.is_none() {
@@ -225,8 +240,17 @@ impl Member {
     }
 
     fn quota(&self) -> u32 {
-        let has_settled = self.announcement.rank.is_some() && !self.announcement.is_leaving;
-        if has_settled { self.roster.quota(self.id()) } else { 0 }
+        if self.is_verified && !self.announcement.is_leaving { self.roster.quota(self.id()) } else { 0 }
+    }
+
+    fn announce(&self) {
+        let value = self.announcement.encode(self.max_value_bytes);
+        self.values.send_if_modified(|sent| std::mem::replace(sent, value.clone()) != value);
+    }
+
+    fn set_working(&mut self, shards: usize) {
+        self.working_gauge.increment(shards as f64 - self.working as f64);
+        self.working = shards;
     }
 
     /// Returns the number of shards that are in no member's quota.
@@ -284,13 +308,14 @@ impl Member {
 
     /// Announces a rank if that is due, or returns when it will be.
     fn settle(&mut self) -> Option<Instant> {
-        let joined = self.joined.filter(|_| self.is_verified && self.announcement.rank.is_none())?;
-        let mut rank = self.roster.member(self.id())?.rank;
+        let joined = self.joined.filter(|_| self.is_verified && !self.announcement.is_leaving)?;
+        // The roster must have seen this member's latest rank to correct it.
+        let own = self.roster.member(self.id()).filter(|own| own.announced.rank == self.announcement.rank)?;
+        let mut rank = own.rank;
         if rank.is_none() {
             let is_cold_start = self.roster.assigned() == 0;
             let mut due = joined.checked_add(self.group.settling_time)?;
-            // Shards without an owner are worse than shards that move twice.
-            if self.left_over() > 0 {
+            if is_cold_start {
                 due = due.min(self.last_join + self.group.settling_time / 10);
             }
             if Instant::now() < due {
@@ -300,16 +325,51 @@ impl Member {
             let last = self.roster.members.last().filter(|_| is_cold_start);
             self.announcement.last_founder = last.map(|last| last.id.clone());
         }
-        self.announcement.rank = rank;
-        self.values.send_replace(self.announcement.encode());
+        if std::mem::replace(&mut self.announcement.rank, rank) != rank {
+            self.announce();
+        }
         None
+    }
+
+    /// Announces which shards fail, and what follows for this member's quota.
+    fn review(&mut self) {
+        self.breaker.retain(|shard| self.owned.contains_key(&shard) || self.waiting.contains_key(&shard));
+        let standing = self.breaker.review(&self.roster, self.candidate.id().as_str());
+        let group = self.group.name();
+        match (std::mem::replace(&mut self.announcement.standing, standing), standing) {
+            (before, after) if before == after => {}
+            (_, Standing::Suspended) => {
+                let retry_in = self.breaker.suspension();
+                tracing::warn!(
+                    group,
+                    ?retry_in,
+                    "the work fails on all shards of this member: giving up the quota"
+                );
+            }
+            (_, Standing::Probation) => {
+                tracing::info!(group, "on probation: trying the work with one shard");
+                // The last, so that it displaces no member if there are more members than shards.
+                if self.announcement.rank.is_some() && !self.announcement.is_leaving {
+                    self.announcement.rank = Some(self.roster.next_rank(self.id()));
+                }
+            }
+            (Standing::Suspended | Standing::Probation, _) => {
+                tracing::info!(group, "taking a full quota again")
+            }
+            _ => {}
+        }
+        self.announcement.failing = self.breaker.failing();
+        self.announce();
+        let is_restarting = self.breaker.len() > self.active as usize;
+        let is_well = standing == Standing::Good && self.announcement.failing.is_empty() && !is_restarting;
+        self.review_at = (!is_well).then(|| Instant::now() + REVIEW_INTERVAL);
     }
 
     fn begin_leaving(&mut self) {
         tracing::info!(group = self.group.name(), shards = self.active, "leaving the shard group");
         self.leave_by = Some(Instant::now() + self.ttl / 3);
         self.announcement.is_leaving = true;
-        self.values.send_replace(self.announcement.encode());
+        self.announce();
     }
 
     /// A member that is leaving keeps its record until its heir has announced the rank, and keeps working until the
@@ -321,7 +381,7 @@ impl Member {
             return true;
         }
         let is_announced = self.roster.member(self.id()).is_some_and(|own| own.announced.is_leaving);
-        let awaits_heir = self.roster.members.iter().any(|it| it.rank == rank && it.announced.rank.is_none());
+        let awaits_heir = self.roster.members.iter().any(|it| it.rank == rank && it.announced.rank != rank);
         is_announced && !awaits_heir && (self.active == 0 || self.left_over() > 0)
     }
 
@@ -362,9 +422,9 @@ impl Member {
                 self.pause(pause);
             }
             Some(Event::Campaigned(shard, elector, won)) => {
-                self.waiting.remove(&shard);
+                let is_poisoned = self.waiting.remove(&shard).is_some_and(|waiting| waiting.is_poisoned);
                 match won {
-                    Ok(leadership) => self.assign(shard, elector, leadership),
+                    Ok(leadership) => self.assign(shard, elector, leadership, is_poisoned),
                     Err(error) => self.tolerate(error)?,
                 }
             }
@@ -374,7 +434,7 @@ impl Member {
                 }
                 self.watch(shard);
             }
-            Some(Event::Ended(shard, loss)) => self.ended(shard, loss),
+            Some(Event::Ended(shard, loss)) => self.ended(shard, loss)?,
         }
         Ok(())
     }
@@ -414,36 +474,34 @@ impl Member {
             let is_behind = owners[shard as usize].is_some();
             match self.waiting.get_mut(&shard) {
                 Some(waiting) => waiting.is_behind = is_behind,
-                None => {
-                    drop(self.waiting.insert(shard, Waiting { _campaign: self.campaign(shard)?, is_behind }))
-                }
+                None => self.campaign(shard, is_behind)?,
             }
         }
         Ok(())
     }
 
-    fn campaign(&self, shard: u32) -> Result<Cancel> {
+    fn campaign(&mut self, shard: u32, is_behind: bool) -> Result<()> {
         let elector = self.group.elector(shard)?;
         let candidate = self.candidate.clone();
-        let not_before = self.restarts.get(&shard).map(|restarts| restarts.not_before);
-        Ok(self.start(async move {
-            if let Some(not_before) = not_before {
-                sleep_until(not_before).await;
-            }
+        let campaign = self.start(async move {
             let won = elector.campaign(candidate).await;
             Event::Campaigned(shard, elector, won)
-        }))
+        });
+        self.waiting.insert(
+            shard,
+            Waiting { _campaign: campaign, is_behind, is_poisoned: self.roster.is_poisoned(shard) },
+        );
+        Ok(())
     }
 
-    fn assign(&mut self, shard: u32, elector: Arc<dyn Elector>, leadership: Leadership) {
+    fn assign(&mut self, shard: u32, elector: Arc<dyn Elector>, leadership: Leadership, is_poisoned: bool) {
         leadership.mark_as_shard();
         let (stop, stopped) = oneshot::channel();
         let (succeed, succeeded) = oneshot::channel();
-        let owned =
-            Owned { leadership: leadership.handle(), since: Instant::now(), stop: Some(stop), succeeded };
+        let owned = Owned { leadership: leadership.handle(), stop: Some(stop), succeeded };
         self.owned.insert(shard, owned);
         self.active += 1;
-        self.has_won = true;
+        self.has_won |= !self.breaker.contains(shard);
         self.owned_gauge.increment(1);
         self.watch(shard);
         // If the application is gone, this drops the leadership, which resigns it.
@@ -451,6 +509,7 @@ impl Member {
             shard,
             elector,
             leadership,
+            start: self.breaker.start(shard, is_poisoned),
             stop: stopped,
             succeeded: succeed,
         }));
@@ -474,26 +533,28 @@ impl Member {
             owned.leadership.grant_rebalance();
             owned.stop();
             self.active -= 1;
+            self.breaker.remove(shard);
             counter!("election_shards_moved_total", "group" => self.group.name().to_owned()).increment(1);
         }
     }
 
-    fn ended(&mut self, shard: u32, loss: Loss) {
-        let Some(mut owned) = self.owned.remove(&shard) else { return };
+    fn ended(&mut self, shard: u32, loss: Loss) -> Result<()> {
+        let Some(mut owned) = self.owned.remove(&shard) else { return Ok(()) };
         self.owned_gauge.decrement(1);
-        let restarts = self.restarts.remove(&shard);
         if owned.stop.is_none() {
-            return;
+            return Ok(());
         }
         self.active -= 1;
+        self.review_at.get_or_insert_with(|| Instant::now() + REVIEW_INTERVAL);
         if matches!(loss, Loss::Closed | Loss::Stalled) {
-            // The work has returned by itself, or hung. The pause grows while it keeps failing.
-            let has_failed = owned.succeeded.try_recv().is_err() && owned.since.elapsed() <= MAX_BACKOFF;
-            let backoff = restarts.filter(|_| has_failed).map(|restarts| restarts.backoff);
-            let mut backoff = backoff.unwrap_or(Backoff::new(Duration::from_millis(100), MAX_BACKOFF));
-            let not_before = Instant::now() + backoff.next_delay();
-            self.restarts.insert(shard, Restarts { backoff, not_before });
+            // The work has returned by itself, or hung. To take the shard again needs no listing.
+            self.breaker.record(shard, owned.succeeded.try_recv().is_ok());
+            self.campaign(shard, false)?;
+            if self.round.is_none() {
+                self.pause(longest_pause(self.ttl));
+            }
         }
+        Ok(())
     }
 }
 
@@ -502,7 +563,13 @@ impl Drop for Member {
         self.owned.values_mut().for_each(Owned::stop);
         self.owned_gauge.decrement(self.owned.len() as f64);
         self.vacant_gauge.set(0);
+        self.set_working(0);
     }
+}
+
+/// Between two rounds.
+fn longest_pause(ttl: Duration) -> Duration {
+    (ttl / 4).min(Duration::from_secs(1))
 }
 
 async fn until(instant: Option<Instant>) {

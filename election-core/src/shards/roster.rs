@@ -5,51 +5,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use bytes::Bytes;
-
+use super::announcement::{Announcement, Standing};
 use crate::elector::CandidateStatus;
-use crate::query;
-
-/// What a member says in the value of its record, as a URL's query: `shards=64&limit=1000&rank=7`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Announcement {
-    pub(super) shards: u32,
-    pub(super) limit: u32,
-    /// `None` until it has settled. The lowest ranks get the remainder of the shards.
-    pub(super) rank: Option<u64>,
-    /// It has no quota any more, and its rank goes to its heir.
-    pub(super) is_leaving: bool,
-    /// It has ended a cold start: this member and those ahead of it have settled too, even if they do not say so yet.
-    pub(super) last_founder: Option<String>,
-}
-
-impl Announcement {
-    pub(super) fn encode(&self) -> Bytes {
-        let fields = [
-            Some(format!("shards={}&limit={}", self.shards, self.limit)),
-            self.rank.map(|rank| format!("rank={rank}")),
-            self.is_leaving.then(|| "leaving=true".to_owned()),
-            self.last_founder.as_ref().map(|id| format!("last_founder={id}")),
-        ];
-        fields.into_iter().flatten().collect::<Vec<_>>().join("&").into()
-    }
-
-    /// Skips unknown fields, which a later version may add.
-    fn decode(value: &[u8]) -> Option<Self> {
-        let mut announcement = Self::default();
-        for field in query::parameters(str::from_utf8(value).ok()?) {
-            match field.ok()? {
-                ("shards", value) => announcement.shards = value.parse().ok()?,
-                ("limit", value) => announcement.limit = value.parse().ok()?,
-                ("rank", value) => announcement.rank = Some(value.parse().ok()?),
-                ("leaving", value) => announcement.is_leaving = value.parse().ok()?,
-                ("last_founder", value) => announcement.last_founder = Some(value),
-                _ => {}
-            }
-        }
-        Some(announcement)
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct Entry {
@@ -64,7 +21,7 @@ pub(super) struct Entry {
 pub(super) struct Roster {
     /// In the order of joining.
     pub(super) members: Vec<Entry>,
-    /// The ids of the members that have a rank, in its order, with their quotas.
+    /// The ids of the members that have a rank, in its order, and of the newcomers that get shards, with their quotas.
     pub(super) quotas: Vec<(String, u32)>,
 }
 
@@ -98,7 +55,28 @@ impl Roster {
         self.quotas.iter().map(|(_, quota)| quota).sum()
     }
 
-    /// Returns the rank with which the newcomer `id` settles: the last, so that no other member's quota grows.
+    /// Whether another member than `id` is in good standing and below its limit.
+    pub(super) fn has_room_beside(&self, id: &str) -> bool {
+        let mut others = self.members.iter().filter(|it| it.id != id && it.rank.is_some());
+        others.any(|it| it.announced.standing == Standing::Good && self.quota(&it.id) < it.announced.limit)
+    }
+
+    /// A member in good standing lists only poisoned shards as failing.
+    pub(super) fn is_poisoned(&self, shard: u32) -> bool {
+        self.members
+            .iter()
+            .any(|it| it.announced.standing == Standing::Good && it.announced.failing.contains(&shard))
+    }
+
+    /// Whether the probation of `id` ends because there is no shard to try it with. It lasts while any shard fails, or a
+    /// poisoned one would go round the idle members for ever.
+    pub(super) fn acquits(&self, id: &str) -> bool {
+        self.member(id).is_some_and(|it| it.announced.standing == Standing::Probation)
+            && self.quota(id) == 0
+            && self.members.iter().all(|it| it.announced.failing.is_empty())
+    }
+
+    /// Returns a new rank for `id`: the last, so that no other member's quota grows.
     pub(super) fn next_rank(&self, id: &str) -> u64 {
         let last = self.members.iter().filter_map(|member| member.rank).max();
         rank(last.map_or(0, |last| (last >> 32) + 1), id)
@@ -111,7 +89,11 @@ impl Roster {
     pub(super) fn part(&self, id: &str, owners: &[Option<&str>]) -> BTreeSet<u32> {
         let mut room: HashMap<&str, u32> = self.quotas.iter().map(|(id, quota)| (&**id, *quota)).collect();
         let mut spare = Vec::new();
-        for (shard, owner) in (0..).zip(owners) {
+        // Failing shards move last: a probation with a poisoned shard would never end.
+        let failing: BTreeSet<_> = self.members.iter().flat_map(|it| &it.announced.failing).collect();
+        let mut shards: Vec<_> = (0..).zip(owners).collect();
+        shards.sort_by_key(|(shard, _)| !failing.contains(shard));
+        for (shard, owner) in shards {
             match owner.and_then(|owner| room.get_mut(owner)) {
                 Some(room) if *room > 0 => *room -= 1,
                 _ => spare.push(shard),
@@ -150,39 +132,52 @@ fn rank_founders(members: &mut [Entry]) {
 
 /// An heir has its rank from the moment that the member is leaving, so the other quotas never change. It is the youngest
 /// newcomer, because older records may be what a crash loop has left.
+///
+/// Heirs that have read the queue at different moments may announce the same rank. The older one then gets another.
 fn rank_heirs(members: &mut [Entry]) {
     let leaving = members.iter().filter(|member| member.announced.is_leaving);
-    let mut ranks: Vec<_> = leaving.filter_map(|member| member.announced.rank).collect();
-    ranks.retain(|rank| members.iter().all(|member| member.rank != Some(*rank)));
-    for (heir, rank) in members.iter_mut().rev().filter(|member| is_newcomer(member)).zip(ranks) {
-        heir.rank = Some(rank);
+    let ranks: Vec<_> = leaving.filter_map(|member| member.announced.rank).collect();
+    let mut taken = BTreeSet::new();
+    let (duplicates, others): (Vec<_>, Vec<_>) =
+        members.iter_mut().rev().partition(|member| member.rank.is_some_and(|rank| !taken.insert(rank)));
+    for heir in duplicates.into_iter().chain(others.into_iter().filter(|member| is_newcomer(member))) {
+        let following = heir.rank.into_iter().flat_map(|rank| rank..=u64::MAX);
+        heir.rank = ranks.iter().copied().chain(following).find(|rank| taken.insert(*rank));
     }
 }
 
-/// Deals out the shards one by one in the order of rank, skipping members at their limit.
 fn quotas(shards: u32, members: &[Entry]) -> Vec<(String, u32)> {
-    let mut ranked: Vec<_> = members.iter().filter(|member| member.rank.is_some()).collect();
-    ranked.sort_by_key(|member| member.rank);
-    let mut quotas: Vec<_> = ranked.iter().map(|member| (member.id.clone(), 0)).collect();
-    let mut open: Vec<_> = (0..ranked.len()).collect();
-    let mut left = shards as usize;
-    while left > 0 && !open.is_empty() {
-        open.retain(|&index| quotas[index].1 < ranked[index].announced.limit);
-        open.truncate(left);
-        open.iter().for_each(|&index| quotas[index].1 += 1);
-        left -= open.len();
+    let mut ranked: Vec<_> = members.iter().filter(|it| it.rank.is_some()).map(|it| (it, 0)).collect();
+    ranked.sort_by_key(|(member, _)| member.rank);
+    let mut left = shards;
+    deal(&mut left, &mut ranked, |member| match member.standing {
+        Standing::Good | Standing::Suspect => member.limit,
+        Standing::Probation => member.limit.min(1),
+        Standing::Suspended => 0,
+    });
+    // Unless it is a cold start, what is left over goes to newcomers. The oldest is first, so that a join takes from none.
+    let mut newcomers = Vec::new();
+    if left < shards {
+        for member in members.iter().filter(|member| is_newcomer(member)) {
+            let quota = left.min(member.announced.limit);
+            left -= quota;
+            newcomers.extend((quota > 0).then_some((member, quota)));
+        }
     }
-    quotas
+    // An owner whose work has failed is better than none.
+    deal(&mut left, &mut ranked, |member| member.limit);
+    ranked.into_iter().chain(newcomers).map(|(member, quota)| (member.id.clone(), quota)).collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::Announcement;
-
-    #[test]
-    fn the_format_of_an_announcement_is_fixed_and_unknown_fields_are_skipped() {
-        let stored = "shards=64&limit=1000&rank=7&leaving=true&last_founder=a";
-        let announcement = Announcement::decode(format!("{stored}&zone=eu").as_bytes()).unwrap();
-        assert_eq!(announcement.encode(), stored);
+/// Deals out the shards that are `left` one by one, skipping members at their `limit`.
+fn deal(left: &mut u32, quotas: &mut [(&Entry, u32)], limit: impl Fn(&Announcement) -> u32) {
+    let mut open: Vec<_> = quotas.iter_mut().collect();
+    while !open.is_empty() {
+        open.retain(|(member, quota)| *quota < limit(&member.announced));
+        open.truncate(*left as usize);
+        for (_, quota) in &mut open {
+            *quota += 1;
+            *left -= 1;
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use super::announcement::Standing;
 use super::group::ShardGroup;
 use super::roster::Roster;
 use crate::error::Result;
@@ -38,16 +39,23 @@ pub struct MemberSummary {
     pub quota: u32,
     /// The shards that it owns, in ascending order.
     pub shards: Vec<u32>,
+    /// Those of them whose work [keeps failing](crate::shards#work-that-fails), in ascending order. On Kubernetes a member's
+    /// record has 256 bytes, so a list with dozens of gaps is cut short.
+    pub failing: Vec<u32>,
 }
 
 /// Where a member stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MemberState {
-    /// It has joined, and has no quota yet.
+    /// It has joined, and so far gets only the shards that the others' limits leave over.
     Settling,
     /// It has a quota.
     Settled,
+    /// Its work has failed on all its shards. For a time it gets only those for which no other member has room.
+    Suspended,
+    /// It was suspended, and is tried with one shard.
+    Probation,
     /// It is shutting down or unfit, and hands over its shards.
     Leaving,
     /// It owns shards without being a member: it is still stopping them, or has died and its records have not expired.
@@ -59,6 +67,8 @@ impl fmt::Display for MemberState {
         f.pad(match self {
             Self::Settling => "settling",
             Self::Settled => "settled",
+            Self::Suspended => "suspended",
+            Self::Probation => "probation",
             Self::Leaving => "leaving",
             Self::Departed => "departed",
         })
@@ -88,21 +98,30 @@ impl ShardGroup {
         }
         let mut members = Vec::new();
         for member in &roster.members {
-            let state = match member.rank {
-                Some(_) => MemberState::Settled,
-                None if member.announced.is_leaving => MemberState::Leaving,
-                None => MemberState::Settling,
+            let state = match member.announced.standing {
+                _ if member.announced.is_leaving => MemberState::Leaving,
+                _ if member.rank.is_none() => MemberState::Settling,
+                Standing::Good | Standing::Suspect => MemberState::Settled,
+                Standing::Suspended => MemberState::Suspended,
+                Standing::Probation => MemberState::Probation,
             };
             let shards = shares.remove(&*member.id).unwrap_or_default();
             members.push(MemberSummary {
                 id: member.id.clone(),
                 state,
                 quota: roster.quota(&member.id),
+                failing: shards.iter().copied().filter(|it| member.announced.failing.contains(it)).collect(),
                 shards,
             });
         }
         for (id, shards) in shares {
-            members.push(MemberSummary { id: id.to_owned(), state: MemberState::Departed, quota: 0, shards });
+            members.push(MemberSummary {
+                id: id.to_owned(),
+                state: MemberState::Departed,
+                quota: 0,
+                shards,
+                failing: Vec::new(),
+            });
         }
         Ok(Summary { members, owners })
     }

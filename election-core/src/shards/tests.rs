@@ -1,5 +1,6 @@
 //! Shard groups on the memory backend, in paused time.
 
+mod failures;
 mod lagging;
 mod reports;
 mod seeds;
@@ -13,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use self::world::{MOMENT, SETTLING, TTL, WATCHDOG, World};
 use super::{MAX_SHARDS, MemberState, ShardGroup, group_of};
+use crate::elector::Sealed;
 use crate::mutex::Mutex;
 use crate::{Candidate, Coordinator, ElectorExt, Kind, LeadershipHandle, Loss, Result, StepDown, memory};
 
@@ -48,7 +50,9 @@ async fn invalid_settings_are_rejected_with_their_limits() {
     let run = async |group: ShardGroup, id: &str| {
         group.lead_until(pending::<()>(), Candidate::new(id).unwrap(), idle).await.unwrap_err()
     };
+    let preferred = Candidate::new("a").unwrap().with_priority(9);
     for (error, says) in [
+        (longest.lead_until(pending::<()>(), preferred, idle).await.unwrap_err(), "has the priority 9, but"),
         (group("a", 0).unwrap_err(), "has 0 shards: use 1 to 65536"),
         (group("a", MAX_SHARDS + 1).unwrap_err(), "has 65537 shards"),
         (group(&"x".repeat(116), 1).unwrap_err(), "116 bytes, the limit is 115"),
@@ -105,7 +109,7 @@ async fn any_process_finds_the_group_its_owners_and_their_shares() {
     world.start_with_limit(2);
     world.start_with_limit(3);
     sleep(SETTLING).await;
-    world.start();
+    world.start_with_limit(0);
     sleep(SETTLING / 20).await;
 
     let group = find(&world).await.unwrap();
@@ -151,31 +155,40 @@ async fn the_metrics_count_shards_owned_moved_and_vacant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_metrics_count_a_shard_as_vacant_while_its_work_keeps_failing() {
+async fn the_metrics_and_the_summary_show_a_failing_shard_without_a_break() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
     let _recording = metrics::set_default_local_recorder(&recorder);
-    let group = ShardGroup::new(World::new(0, 1).service.connect(), "billing", 3).unwrap();
-    let repaired = Instant::now() + Duration::from_secs(60);
-    let work = move |shard, leadership| async move {
-        if shard == 0 && Instant::now() < repaired {
-            return Err("the database refuses");
+    let world = World::balanced(0, 4, 2).await;
+    let group = ShardGroup::new(world.service.connect(), "billing", 4).unwrap();
+    for (failing, delay) in [(vec![1], 0), (vec![], 0), (vec![2], 20), (vec![], 0)] {
+        world
+            .defects
+            .send_modify(|it| (it.shards, it.delay) = (failing.iter().copied().collect(), MOMENT * delay));
+        sleep(MOMENT * 80).await;
+        for _ in 0..60 {
+            let page = recorder.handle().render();
+            assert!(page.contains("election_shards{group=\"billing\"} 4\n"), "{page}");
+            assert!(
+                page.contains(&format!("_working{{group=\"billing\"}} {}\n", 4 - failing.len())),
+                "{page}"
+            );
+            let summary = group.summary().await.unwrap();
+            let shown = summary.members.iter().flat_map(|it| it.failing.clone()).chain(summary.vacant());
+            assert_eq!(shown.collect::<Vec<_>>(), failing);
+            sleep(MOMENT).await;
         }
-        idle(shard, leadership).await.or(Ok(()))
-    };
-    let shows = async |owned: u32, vacant: u32| {
-        let lines = [("owned", owned), ("vacant", vacant)]
-            .map(|(name, value)| format!("election_shards_{name}{{group=\"billing\"}} {value}\n"));
-        while !lines.iter().all(|line| recorder.handle().render().contains(line)) {
-            assert!(Instant::now() < repaired + Duration::from_secs(60), "never {lines:?}");
-            sleep(Duration::from_secs(1)).await;
-        }
-    };
-    let observed = async {
-        sleep(Duration::from_secs(30)).await;
-        shows(2, 1).await;
-        shows(3, 0).await;
-    };
-    group.lead_until(observed, Candidate::new("worker").unwrap(), work).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_healthy_group_logs_no_warning() {
+    crate::test_log::start();
+    let mut world = World::balanced(0, 12, 3).await;
+    world.start();
+    sleep(SETTLING + MOMENT).await;
+    world.stop(0);
+    sleep(TTL * 3).await;
+    assert_eq!(crate::test_log::text(), "");
 }
 
 #[tokio::test(start_paused = true)]
@@ -305,15 +318,32 @@ async fn a_member_withdraws_from_shards_that_are_no_longer_its_part() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_newcomer_does_not_wait_while_the_limits_leave_shards_without_an_owner() {
-    for limit in [0, 2] {
-        let mut world = World::new(0, 4);
-        world.start_with_limit(limit);
-        sleep(SETTLING).await;
-        world.start_with_limit(4 - limit);
-        sleep(SETTLING / 10 + MOMENT).await;
-        world.assert_balanced_and_silent().await;
+async fn a_newcomer_takes_at_once_what_the_limits_leave_over_and_no_more() {
+    let mut world = World::new(0, 4);
+    world.start_with_limit(3);
+    sleep(SETTLING).await;
+    world.start_with_limit(2);
+    for wait in [SETTLING / 20, SETTLING - MOMENT] {
+        sleep(wait).await;
+        assert_eq!(world.shares(), [3, 1]);
     }
+    sleep(MOMENT * 2).await;
+    world.assert_balanced_and_silent().await;
+    world.stop(0);
+    sleep(MOMENT).await;
+    world.start_with_limit(2);
+    sleep(SETTLING / 20).await;
+    assert_eq!(world.shares(), [0, 2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_with_a_limit_of_zero_does_not_delay_a_cold_start() {
+    let mut world = World::new(0, 4);
+    world.start_with_limit(0);
+    sleep(SETTLING).await;
+    world.start();
+    sleep(SETTLING / 10 + MOMENT).await;
+    world.assert_balanced_and_silent().await;
 }
 
 #[tokio::test(start_paused = true)]

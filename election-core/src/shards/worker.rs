@@ -5,19 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::FusedFuture;
+use metrics::gauge;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::group::ShardGroup;
 use super::member::{Assignment, Member};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, MAX_NAME_BYTES};
+use crate::elector::Profile;
 use crate::elector_ext::work_and_resign;
 use crate::error::{Error, Kind, Result};
-use crate::failure::{BoxError, Failure};
+use crate::failure::{BoxError, Failure, lost_at_shutdown};
 use crate::leadership::LeadershipHandle;
 use crate::log_throttle::log_due;
+use crate::mutex::Mutex;
 use crate::runtime::run_on;
 
 /// Leaves room for a member's random number.
@@ -34,10 +38,11 @@ impl ShardGroup {
     /// [`lead_until`](crate::ElectorExt::lead_until). When the shard is to move, [`check`](LeadershipHandle::check) fails,
     /// and the next owner starts once the work has returned. If the work returns, fails or panics by itself, or its
     /// [watchdog](LeadershipHandle::restart_watchdog) fires, this process resigns the shard and takes it again, after the
-    /// same delays. So if the fault is the process's, make it unfit.
+    /// same delays. If the work keeps failing on all its shards, the process
+    /// [gives them up](crate::shards#work-that-fails) to the other members.
     ///
     /// Observers see the candidate's value as that of each of its shards. While its [health](Candidate::with_health) is
-    /// unfit, the process leaves the group. Its priority has no effect, and a shard cannot be
+    /// unfit, the process leaves the group. A shard cannot be
     /// [transferred](crate::Coordinator::transfer). After the loss of its session, the process is a newcomer.
     ///
     /// # Shutdown
@@ -47,36 +52,39 @@ impl ShardGroup {
     ///
     /// # Errors
     /// [`InvalidConfig`](Kind::InvalidConfig) if the group has another number of shards, before any work has started; if
-    /// the candidate's id has more than 119 bytes; or if the watchdog's timeout is zero. The non-retryable errors of
-    /// [`campaign`](crate::Elector::campaign), after the process has stopped its shards and left the group.
+    /// the candidate has a priority or preempts, or its id has more than 119 bytes; or if the watchdog's timeout is zero.
+    /// Otherwise those of a plain [`lead_until`](crate::ElectorExt::lead_until), after the process has stopped all its shards
+    /// and left the group. Of several failures during the shutdown, the first is returned.
     ///
     /// # Cancel safety
     /// Dropping the future aborts the tasks of the work. The shards are resigned and the group is left in the background.
     pub async fn lead_until<S, W, F, E>(&self, shutdown: S, candidate: Candidate, work: W) -> Result<()>
     where
         S: Future + Send,
-        W: Fn(u32, LeadershipHandle) -> F + Send + Sync + 'static,
+        W: FnMut(u32, LeadershipHandle) -> F + Send + 'static,
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<BoxError> + 'static,
     {
         let profile = self.coordinator.profile()?;
+        let runtime = profile.runtime.clone();
         let (assign, mut assignments) = mpsc::unbounded_channel();
         let (ping, mut pings) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel::<()>();
         let supervisor = Supervisor {
             group: Arc::new(self.clone()),
             candidate,
-            limit: self.limit.unwrap_or(profile.shard_limit),
-            ttl: profile.ttl,
             watchdog: self.watchdog.unwrap_or(profile.ttl * 2),
+            profile,
             assign,
             ping,
         };
         supervisor.validate()?;
         self.set_candidate(&supervisor.candidate)?;
-        let mut supervised = pin!(run_on(&profile.runtime, supervisor.run(stopped)));
+        gauge!("election_shards", "group" => self.name().to_owned()).set(self.shards());
+        let mut supervised = pin!(run_on(&runtime, supervisor.run(stopped)));
         let mut shutdown = pin!(shutdown.map(|_| drop(stop)).fuse());
-        let work = Arc::new(work);
+        let work = Arc::new(Mutex::new(work));
+        let mut failure = None;
         let mut tasks = JoinSet::new();
         let outcome = loop {
             tokio::select! {
@@ -84,42 +92,57 @@ impl ShardGroup {
                 () = &mut shutdown => {}
                 outcome = &mut supervised => break outcome,
                 // From a task, because `block_on` polls this future even if all worker threads hang.
-                Some(ping) = pings.recv() => drop(tasks.spawn(async move { drop::<Ping>(ping) })),
+                Some(ping) = pings.recv() => drop(tasks.spawn(async move { drop::<Ping>(ping); None })),
                 Some(assignment) = assignments.recv() => drop(tasks.spawn(work_on(assignment, work.clone()))),
-                Some(_) = tasks.join_next() => {}
+                Some(ended) = tasks.join_next() => if shutdown.is_terminated() {
+                    failure = failure.or(ended.ok().flatten());
+                },
             }
         };
-        while tasks.join_next().await.is_some() {}
-        outcome
+        while let Some(ended) = tasks.join_next().await {
+            failure = failure.or(ended.ok().flatten());
+        }
+        outcome.and(failure.map_or(Ok(()), Err))
     }
 }
 
-async fn work_on<W, F, E>(assignment: Assignment, work: Arc<W>)
+/// Returns the error with which `lead_until` ends if the process is shutting down.
+async fn work_on<W, F, E>(assignment: Assignment, work: Arc<Mutex<W>>) -> Option<Error>
 where
-    W: Fn(u32, LeadershipHandle) -> F + Send + Sync,
+    W: FnMut(u32, LeadershipHandle) -> F + Send,
     F: Future<Output = Result<(), E>> + Send,
     E: Into<BoxError>,
 {
-    let Assignment { shard, elector, leadership, stop, succeeded } = assignment;
-    let election = elector.election();
-    let work = move |leadership: LeadershipHandle| async move {
-        match work(shard, leadership.clone()).await.map_err(Failure::new) {
-            Ok(()) => drop(succeeded.send(())),
-            Err(error) if error.is_stop() && leadership.check().is_err() => {}
-            Err(error) => tracing::error!(%election, %error, "the shard's work failed"),
+    let Assignment { shard, elector, leadership, start, mut stop, succeeded } = assignment;
+    if Instant::now() < start {
+        tokio::select! {
+            biased;
+            _ = &mut stop => return None,
+            () = sleep_until(start) => {}
         }
-    };
-    if let Err(panic) = work_and_resign(&*elector, leadership, work, stop).await {
-        tracing::error!(%election, error = %Failure::of_panic(&*panic), "the shard's work failed");
     }
+    let work = move |leadership: LeadershipHandle| async move {
+        let work = work.lock()(shard, leadership.clone());
+        let failure = work.await.err().map(Failure::new);
+        if failure.is_none() {
+            let _ = succeeded.send(());
+        }
+        failure.filter(|failure| !(failure.is_stop() && leadership.check().is_err()))
+    };
+    let failure = match work_and_resign(&*elector, leadership, work, stop).await {
+        Ok(Ok(failure)) => failure?,
+        Ok(Err(loss)) => return loss.is_retryable().then(|| lost_at_shutdown(loss)),
+        Err(panic) => Failure::of_panic(&*panic),
+    };
+    failure.log(elector.election());
+    Some(failure.at_shutdown(elector.election()))
 }
 
 /// Keeps the process in the group while it is fit and its runtime runs.
 struct Supervisor {
     group: Arc<ShardGroup>,
     candidate: Candidate,
-    limit: u32,
-    ttl: Duration,
+    profile: Profile,
     watchdog: Duration,
     assign: mpsc::UnboundedSender<Assignment>,
     ping: mpsc::UnboundedSender<Ping>,
@@ -132,6 +155,14 @@ impl Supervisor {
         if length > MAX_ID_BYTES {
             return Err(Error::invalid_config(format!(
                 "the candidate id has {length} bytes, the limit in a shard group is {MAX_ID_BYTES}: shorten {id:?}"
+            )));
+        }
+        let (priority, preempts) = (self.candidate.priority(), self.candidate.preempt_after().is_some());
+        if priority > 0 || preempts {
+            return Err(Error::invalid_config(format!(
+                "the candidate {id:?} has the priority {priority}{}, but the members of a shard group are equal: remove \
+                 that, and use with_limit to give a member fewer shards",
+                if preempts { " and preempts" } else { "" }
             )));
         }
         if self.watchdog.is_zero() {
@@ -184,7 +215,7 @@ impl Supervisor {
     fn member(&self) -> Result<Member> {
         let id = format!("{}.{:08x}", self.candidate.id(), rand::random::<u32>());
         let candidate = Candidate::new(id)?.with_value(self.candidate.value().clone())?;
-        Ok(Member::new(self.group.clone(), candidate, self.limit, self.ttl, self.assign.clone()))
+        Ok(Member::new(self.group.clone(), candidate, &self.profile, self.assign.clone()))
     }
 
     async fn ready(&self) {

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::world::{MOMENT, SETTLING, TTL, WATCHDOG, World};
 
-fn for_seeds(default: u64, test: impl AsyncFn(u64)) {
+pub(super) fn for_seeds(default: u64, test: impl AsyncFn(u64)) {
     let seeds = std::env::var("SHARD_SEEDS").map_or(default, |seeds| seeds.parse().expect("a number"));
     for seed in 0..seeds {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -18,7 +18,7 @@ fn for_seeds(default: u64, test: impl AsyncFn(u64)) {
 }
 
 /// Returns a balanced group of 1 to 13 shards and 2 to 5 members, and the number of members.
-async fn group(seed: u64) -> (World, u32) {
+pub(super) async fn group(seed: u64) -> (World, u32) {
     let members = 2 + (seed % 4) as u32;
     (World::balanced(seed, 1 + (seed % 13) as u32, members).await, members)
 }
@@ -89,6 +89,32 @@ fn a_rolling_deployment_moves_each_shard_once() {
         world.assert_balanced_and_silent().await;
         assert_eq!(world.take_starts(), world.shards);
         assert_eq!(world.longest_gap(), Duration::ZERO);
+    });
+}
+
+#[test]
+fn members_that_stop_at_almost_the_same_time_leave_each_heir_a_rank_of_its_own() {
+    for_seeds(200, async |seed| {
+        let mut world = World::balanced(seed, 12, 3).await;
+        for _ in 0..3 {
+            world.start();
+        }
+        sleep(MOMENT).await;
+        for old in (0..3).rev() {
+            world.stop(old);
+            sleep(world.up_to(MOMENT / 25)).await;
+        }
+        sleep(MOMENT).await;
+        world.assert_balanced_and_silent().await;
+        world.take_starts();
+        for old in world.running() {
+            world.start();
+            sleep(MOMENT).await;
+            world.stop(old);
+            sleep(MOMENT).await;
+        }
+        world.assert_balanced_and_silent().await;
+        assert_eq!(world.take_starts(), world.shards, "in the next deployment");
     });
 }
 

@@ -1,5 +1,6 @@
 //! [`World`]: processes with faults in one shard group, and a ledger of their work.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::clock::TokioClock;
 use crate::memory::{MemoryCoordinator, Service};
 use crate::mutex::Mutex;
 use crate::shards::ShardGroup;
-use crate::{Candidate, Health, LeadershipHandle, Result};
+use crate::{BoxError, Candidate, Health, LeadershipHandle, Result};
 
 pub(super) const TTL: Duration = Duration::from_secs(9);
 /// Less than the TTL, so that the record of a crashed newcomer outlasts it.
@@ -36,6 +37,15 @@ pub(super) struct Process {
     is_hung: watch::Sender<bool>,
     health: Health,
     limit: u32,
+}
+
+/// Where the work fails.
+#[derive(Default)]
+pub(super) struct Defects {
+    pub(super) processes: BTreeSet<usize>,
+    pub(super) shards: BTreeSet<u32>,
+    /// How long it takes to fail: 60 to 100% of this, depending on the shard.
+    pub(super) delay: Duration,
 }
 
 #[derive(Default)]
@@ -63,6 +73,8 @@ impl Shard {
 struct Ledger {
     shards: Vec<Shard>,
     starts: u32,
+    /// The starts in another process than the one before.
+    moves: u32,
     /// The longest time from the return of a shard's work to the start of the next.
     longest_gap: Duration,
     /// A panic in the work would only be logged.
@@ -73,6 +85,7 @@ pub(super) struct World {
     pub(super) service: Service,
     pub(super) processes: Vec<Process>,
     pub(super) shards: u32,
+    pub(super) defects: watch::Sender<Defects>,
     rng: StdRng,
     network: Arc<Network>,
     ledger: Arc<Mutex<Ledger>>,
@@ -85,6 +98,7 @@ impl World {
             service: Service::builder().ttl(TTL).clock(TokioClock::default()).build().unwrap(),
             processes: Vec::new(),
             shards,
+            defects: watch::Sender::default(),
             rng: StdRng::seed_from_u64(seed),
             network: Arc::new(Network::new(seed)),
             ledger: Arc::new(Mutex::new(ledger)),
@@ -138,7 +152,7 @@ impl World {
         let candidate = candidate.with_value(format!("10.0.0.{process}:80")).unwrap();
         let (shutdown, stopped) = oneshot::channel();
         let (is_hung, hangs) = watch::channel(false);
-        let worker = Worker { process, limit, ledger: self.ledger.clone() };
+        let worker = Worker { process, limit, ledger: self.ledger.clone(), defects: self.defects.clone() };
         let work_hangs = hangs.clone();
         let work =
             move |shard, leadership| unless_hung(work_hangs.clone(), worker.clone().work(shard, leadership));
@@ -167,8 +181,9 @@ impl World {
         &self.processes[process].health
     }
 
-    /// Ends all hangs, partitions and outages, and makes all processes fit.
+    /// Ends all hangs, partitions, outages and defects, and makes all processes fit.
     pub(super) fn recover(&self) {
+        self.defects.send_replace(Defects::default());
         self.service.start();
         for process in &self.processes {
             process.is_hung.send_replace(false);
@@ -203,9 +218,14 @@ impl World {
         shares
     }
 
-    /// Returns how often work has started since the last call: the number of moves.
+    /// Returns how often work has started since the last call.
     pub(super) fn take_starts(&self) -> u32 {
         std::mem::take(&mut self.ledger.lock().starts)
+    }
+
+    /// Like [`take_starts`](Self::take_starts), without the restarts in the same process.
+    pub(super) fn take_moves(&self) -> u32 {
+        std::mem::take(&mut self.ledger.lock().moves)
     }
 
     pub(super) fn requests(&self) -> u32 {
@@ -268,18 +288,24 @@ struct Worker {
     process: usize,
     limit: u32,
     ledger: Arc<Mutex<Ledger>>,
+    defects: watch::Sender<Defects>,
 }
 
 impl Worker {
     /// Counts one unit of work in the checkpoint when it starts, and one after it is told to stop.
-    async fn work(self, shard: u32, leadership: LeadershipHandle) -> Result<()> {
+    async fn work(self, shard: u32, leadership: LeadershipHandle) -> Result<(), BoxError> {
+        let failure = self.failure(shard);
         let shard = shard as usize;
         leadership.still_valid()?;
         self.begin(shard, &leadership);
         let loaded = leadership.load_checkpoint().await?.value;
         let count = str::from_utf8(&loaded).unwrap().parse().unwrap_or(0);
         self.count(shard, count, &leadership).await?;
-        leadership.lost().await;
+        tokio::select! {
+            biased;
+            _ = leadership.lost() => {}
+            () = failure => return Err("a defect".into()),
+        }
         let stop_time = self.ledger.lock().shards[shard].stop_time;
         if !stop_time.is_zero() {
             sleep(stop_time).await;
@@ -289,10 +315,17 @@ impl Worker {
         Ok(())
     }
 
+    async fn failure(&self, shard: u32) {
+        let applies = |it: &Defects| it.processes.contains(&self.process) || it.shards.contains(&shard);
+        let delay = self.defects.subscribe().wait_for(applies).await.unwrap().delay;
+        sleep(delay * (6 + shard % 5) / 10).await;
+    }
+
     fn begin(&self, number: usize, leadership: &LeadershipHandle) {
         let ledger = &mut *self.ledger.lock();
         ledger.starts += 1;
         let shard = &mut ledger.shards[number];
+        ledger.moves += u32::from(shard.latest.as_ref().is_some_and(|(process, _)| *process != self.process));
         if let Some((_, before)) = shard.latest.replace((self.process, leadership.clone()))
             && (before.still_valid().is_ok() || before.token() >= leadership.token())
         {

@@ -1,0 +1,108 @@
+//! [`Announcement`]: the value of a member's record.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::group::MAX_SHARDS;
+use crate::query;
+
+/// What a member's [`Breaker`](super::breaker::Breaker) has concluded.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Standing {
+    #[default]
+    Good,
+    Suspect,
+    Suspended,
+    Probation,
+}
+
+const STANDINGS: [(Standing, &str); 3] =
+    [(Standing::Suspect, "suspect"), (Standing::Suspended, "suspended"), (Standing::Probation, "probation")];
+
+/// What a member says in the value of its record, as a URL's query: `shards=64&limit=1000&rank=7`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Announcement {
+    pub(super) shards: u32,
+    pub(super) limit: u32,
+    /// `None` until it has settled. The lowest ranks get the remainder of the shards.
+    pub(super) rank: Option<u64>,
+    /// It has no quota any more, and its rank goes to its heir.
+    pub(super) is_leaving: bool,
+    /// It has ended a cold start: this member and those ahead of it have settled too, even if they do not say so yet.
+    pub(super) last_founder: Option<String>,
+    pub(super) standing: Standing,
+    /// Its shards whose work keeps failing.
+    pub(super) failing: BTreeSet<u32>,
+}
+
+impl Announcement {
+    /// Lists as many failing shards as fit into `max_bytes`.
+    pub(super) fn encode(&self, max_bytes: usize) -> Bytes {
+        let fields = [
+            Some(format!("shards={}&limit={}", self.shards, self.limit)),
+            self.rank.map(|rank| format!("rank={rank}")),
+            self.is_leaving.then(|| "leaving=true".to_owned()),
+            self.last_founder.as_ref().map(|id| format!("last_founder={id}")),
+            STANDINGS.iter().find(|(it, _)| *it == self.standing).map(|(_, name)| format!("standing={name}")),
+        ];
+        let mut value = fields.into_iter().flatten().collect::<Vec<_>>().join("&");
+        let mut separator = "&failing=";
+        for range in Vec::from_iter(&self.failing).chunk_by(|shard, next| **shard + 1 == **next) {
+            let range = match range {
+                [first, .., last] => format!("{separator}{first}-{last}"),
+                _ => format!("{separator}{}", range[0]),
+            };
+            if value.len() + range.len() > max_bytes {
+                break;
+            }
+            value += &range;
+            separator = ",";
+        }
+        value.into()
+    }
+
+    /// Skips unknown fields, which a later version may add.
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let mut announcement = Self::default();
+        for field in query::parameters(str::from_utf8(value).ok()?) {
+            match field.ok()? {
+                ("shards", value) => announcement.shards = value.parse().ok()?,
+                ("limit", value) => announcement.limit = value.parse().ok()?,
+                ("rank", value) => announcement.rank = Some(value.parse().ok()?),
+                ("leaving", value) => announcement.is_leaving = value.parse().ok()?,
+                ("last_founder", value) => announcement.last_founder = Some(value),
+                ("standing", value) => {
+                    let known = STANDINGS.iter().find(|(_, name)| *name == value);
+                    announcement.standing = known.map_or(Standing::Suspect, |(standing, _)| *standing);
+                }
+                ("failing", value) => announcement.failing = decode_ranges(&value)?,
+                _ => {}
+            }
+        }
+        Some(announcement)
+    }
+}
+
+fn decode_ranges(ranges: &str) -> Option<BTreeSet<u32>> {
+    let mut shards = BTreeSet::new();
+    for range in ranges.split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let next = shards.last().map_or(0, |last| last + 1);
+        shards.extend(next.max(first.parse().ok()?)..=MAX_SHARDS.min(last.parse().ok()?));
+    }
+    Some(shards)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Announcement;
+
+    #[test]
+    fn the_format_of_an_announcement_is_fixed_and_unknown_fields_are_skipped() {
+        let stored = "shards=64&limit=1000&rank=7&leaving=true&last_founder=a&standing=suspect&failing=1,3-5";
+        let announcement = Announcement::decode(format!("{stored}&zone=eu").as_bytes()).unwrap();
+        assert_eq!(announcement.encode(stored.len()), stored);
+        assert_eq!(announcement.encode(stored.len() - 1), stored.trim_end_matches(",3-5"));
+    }
+}

@@ -1,0 +1,180 @@
+//! Work that fails: in one member, on one shard, or everywhere.
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::seeds::{for_seeds, group};
+use super::world::{MOMENT, SETTLING, TTL, World};
+use crate::shards::ShardGroup;
+use crate::{Candidate, Kind, LeadershipHandle, test_log};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Lets the work fail at once, soon, or after a long timeout.
+fn draw_delay(world: &mut World) -> Duration {
+    let delay = [Duration::ZERO, MOMENT * 4, MOMENT * 40][world.draw(0..=2) as usize];
+    world.defects.send_modify(|defects| defects.delay = delay);
+    delay
+}
+
+#[track_caller]
+fn until(limit: Duration, is_done: impl Fn() -> bool) -> impl Future<Output = ()> {
+    let caller = std::panic::Location::caller();
+    async move {
+        for _ in 0..limit.as_secs() {
+            if is_done() {
+                return;
+            }
+            sleep(MOMENT).await;
+        }
+        panic!("{caller}: not within {limit:?}");
+    }
+}
+
+async fn assert_recovers(world: &World) {
+    world.recover();
+    sleep(MINUTE * 13).await;
+    world.assert_balanced_and_silent().await;
+}
+
+#[test]
+fn broken_members_give_up_their_shards_and_get_them_back_when_mended() {
+    for_seeds(200, async |seed| {
+        let (mut world, members) = group(seed).await;
+        let delay = draw_delay(&mut world);
+        let broken = world.draw(1..=members - 1);
+        world.defects.send_modify(|defects| defects.processes.extend(0..broken as usize));
+        let working = || world.shares()[broken as usize..].iter().sum::<u32>();
+        // Only the one shard of each probation is without a working owner.
+        sleep((MOMENT * 20 + delay * 8) * broken).await;
+        for _ in 0..20 {
+            assert!(working() + broken >= world.shards, "{:?}", world.shares());
+            sleep(MOMENT * 7).await;
+        }
+        until(MINUTE * 30, || working() == world.shards).await;
+        assert_recovers(&world).await;
+    });
+}
+
+#[test]
+fn poisoned_shards_or_a_failure_that_all_share_do_not_keep_shards_moving() {
+    for_seeds(200, async |seed| {
+        let (mut world, _) = group(seed).await;
+        let delay = draw_delay(&mut world);
+        let first = world.draw(0..=world.shards - 1);
+        let poisoned =
+            [first..first + 1, first..world.shards, 0..world.shards][world.draw(0..=2) as usize].clone();
+        world.defects.send_modify(|defects| defects.shards.extend(poisoned.clone()));
+        sleep(MINUTE * 5 + delay * 90).await;
+        world.take_moves();
+        sleep(MINUTE * 12).await;
+        assert_eq!(world.take_moves(), 0);
+        assert!((0..world.shards).all(|shard| poisoned.contains(&shard) || world.worker_of(shard).is_some()));
+        assert_recovers(&world).await;
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_that_all_share_moves_only_the_share_of_a_newcomer() {
+    let mut world = World::balanced(0, 12, 3).await;
+    world.defects.send_modify(|defects| defects.shards.extend(0..12));
+    sleep(MINUTE * 2).await;
+    assert_eq!(world.take_moves(), 0);
+    world.start();
+    sleep(MINUTE * 2).await;
+    world.recover();
+    sleep(MINUTE).await;
+    world.assert_balanced_and_silent().await;
+    assert_eq!(world.take_moves(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broken_newcomer_is_tried_ever_more_rarely_with_one_shard() {
+    test_log::start();
+    let mut world = World::balanced(0, 12, 2).await;
+    world.defects.send_modify(|defects| defects.processes.extend([2]));
+    world.start();
+    sleep(SETTLING + MOMENT * 20).await;
+    assert_eq!((world.shares(), world.take_moves()), (vec![6, 6, 0], 8));
+    test_log::assert_logged("giving up the quota");
+    // After 0.5, 1, 2, 4, 8 and 10 minutes.
+    sleep(MINUTE * 30).await;
+    assert_eq!((world.shares(), world.take_moves()), (vec![6, 6, 0], 12));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_suspended_member_takes_the_shards_for_which_no_other_has_room() {
+    let mut world = World::balanced(0, 4, 2).await;
+    world.defects.send_modify(|defects| defects.processes.extend([0]));
+    until(MINUTE, || world.shares() == [0, 4]).await;
+    world.recover();
+    world.stop(1);
+    sleep(MOMENT).await;
+    assert_eq!(world.shares(), [4, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_takes_over_from_a_broken_member_also_if_it_has_once_failed_itself() {
+    let mut world = World::new(0, 1);
+    for _ in 0..2 {
+        world.start_with_limit(1);
+        sleep(SETTLING + MOMENT).await;
+    }
+    for broken in [0, 1, 0] {
+        world.defects.send_modify(|defects| defects.processes = [broken].into());
+        sleep(MINUTE * 5).await;
+        assert_eq!((world.worker_of(0), world.take_moves()), (Some(1 - broken), 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_with_a_poisoned_shard_takes_over_from_a_broken_one() {
+    let world = World::balanced(0, 2, 2).await;
+    let (first, second) = (world.worker_of(0), world.worker_of(1));
+    world.defects.send_modify(|defects| defects.shards.extend([0]));
+    sleep(MINUTE * 5).await;
+    // The two have swapped their shards.
+    assert_eq!(world.worker_of(1), first);
+    world.defects.send_modify(|defects| defects.processes.extend(first));
+    until(MINUTE, || world.worker_of(1) == second).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_during_the_shutdown_is_returned_after_all_shards_have_stopped() {
+    let group = ShardGroup::new(World::new(0, 1).service.connect(), "billing", 3).unwrap();
+    for fails in [false, true] {
+        let work = move |shard, leadership: LeadershipHandle| async move {
+            leadership.lost().await;
+            if fails && shard == 1 {
+                return Err("the last flush failed".into());
+            }
+            sleep(MOMENT).await;
+            leadership.save_checkpoint(fails.to_string()).await?;
+            leadership.check().map(drop).map_err(crate::BoxError::from)
+        };
+        let ended = group.lead_until(sleep(TTL), Candidate::new("worker").unwrap(), work).await;
+        assert_eq!(ended.is_err(), fails);
+        if let Err(error) = ended {
+            assert!(
+                ["billing.shards.1", "last flush"].iter().all(|it| error.to_string().contains(it)),
+                "{error}"
+            );
+        }
+        assert_eq!(group.coordinator.checkpoint("billing.shards.2").await.unwrap().value, fails.to_string());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_during_the_shutdown_is_returned() {
+    let coordinator = World::new(0, 1).service.connect();
+    let group = ShardGroup::new(coordinator.clone(), "billing", 3).unwrap();
+    let shutdown = async {
+        sleep(TTL).await;
+        coordinator.sever();
+    };
+    let ended =
+        group.lead_until(shutdown, Candidate::new("worker").unwrap(), |_, _| pending::<crate::Result<()>>());
+    assert_eq!(ended.await.unwrap_err().kind(), Kind::SessionLost);
+}
