@@ -115,6 +115,28 @@ pub async fn a_failed_transfer_leaves_the_leader_alone(fixture: &dyn Fixture) {
     assert_eq!(ids(&*operator, &election).await, ["a", "low", "twin", "twin", "last"]);
 }
 
+/// A transfer fails if its target dies while the old leader stops, or leads already and is dead.
+pub async fn a_transfer_never_reports_a_dead_leader(fixture: &dyn Fixture) {
+    let ([living, dying, operator], election) = setup(fixture).await;
+    let other = fixture.election("other");
+    let _held = Campaign::of(&*dying, &other, candidate("b")).wins(HANG_TIMEOUT).await;
+    let old = Campaign::of(&*living, &election, candidate("a")).wins(HANG_TIMEOUT).await;
+    let mut workers = Workers::new(fixture, &election);
+    workers.start(&*dying, candidate("b")).await;
+    workers.start(&*living, candidate("c")).await;
+    let crash = async {
+        within(HANG_TIMEOUT, "the request", old.step_down_requested()).await;
+        dying.crash();
+        old.resign().await.expect("it has led until now");
+        transfer(&*operator, &other, Some("b")).await
+    };
+    let (to_waiter, to_leader) = tokio::join!(transfer(&*operator, &election, Some("b")), crash);
+    for outcome in [to_waiter, to_leader] {
+        let error = outcome.expect_err("the target is dead");
+        assert_eq!(error.kind(), Kind::Refused, "{error}");
+    }
+}
+
 /// A bare leadership is only told. One transfer runs at a time, and a request of one that has ended is void.
 pub async fn a_request_ends_nothing_by_itself(fixture: &dyn Fixture) {
     let ([first, second, operator], election) = setup(fixture).await;

@@ -8,11 +8,12 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::{JoinHandle, yield_now};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clock::TokioClock;
 use crate::memory::{MemoryCoordinator, Service};
 use crate::mutex::Mutex;
+use crate::shards::ShardGroup;
 use crate::{Candidate, CandidateStatus, Coordinator, ElectorExt, Health, Kind, LeadershipHandle};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -237,6 +238,89 @@ async fn a_transfer_without_a_name_does_not_make_way_for_a_dead_candidate() {
     let error = world.operator.transfer("e", None, TTL * 2).await.unwrap_err();
     assert!(error.kind() == Kind::Refused && error.to_string().contains("\"dead\""), "{error}");
     assert_eq!(world.led(), ["a"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_fails_if_its_target_dies_or_hangs_while_the_leader_stops() {
+    for (to, dies) in [(Some("b"), true), (None, true), (Some("b"), false), (None, false)] {
+        let mut world = World::new();
+        let old = world.operator.elector("e").unwrap().campaign(candidate("a", 0)).await.unwrap();
+        let target = world.service.connect();
+        let elector = target.elector("e").unwrap();
+        let mut campaign = elector.campaign(candidate("b", 0));
+        timeout(SECOND, &mut campaign).await.unwrap_err();
+        world.start(candidate("c", 0)).await;
+        let step_down = async {
+            // The campaign is not polled after this.
+            tokio::select! {
+                won = &mut campaign => panic!("{won:?}"),
+                _ = old.step_down_requested() => {}
+            }
+            if dies {
+                target.crash();
+            }
+            old.resign().await.unwrap();
+        };
+        let (outcome, ()) = tokio::join!(world.operator.transfer("e", to, TTL * 3), step_down);
+        let error = outcome.unwrap_err();
+        assert_eq!(error.kind(), Kind::Refused, "{error}");
+        assert!(error.reason().contains("\"b\"") && error.reason().contains("\"c\" is first"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_to_a_dead_leader_fails() {
+    for (limit, kind) in [(TTL / 2, Kind::Timeout), (TTL * 2, Kind::Refused)] {
+        let mut world = World::new();
+        world.start(candidate("a", 0)).await;
+        world.crash("a");
+        let error = world.operator.transfer("e", Some("a"), limit).await.unwrap_err();
+        assert!(error.kind() == kind && error.reason().contains("\"a\""), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_healthy_transfer_waits_for_no_renewal_and_keeps_the_value() {
+    let mut world = World::new();
+    for id in ["a", "b"] {
+        world.start(candidate(id, 0).with_value(id).unwrap()).await;
+    }
+    for (to, id) in [(Some("b"), "b"), (Some("b"), "b"), (None, "a")] {
+        assert_eq!(world.operator.transfer("e", to, TTL / 100).await.unwrap().value, id);
+        assert_eq!(world.queue().await[0].value, id);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_accepts_the_record_of_a_leader_that_takes_no_requests() {
+    let mut world = World::new();
+    world.start(candidate("a", 0)).await;
+    world.start(candidate("foreign", 0).unyielding()).await;
+    for to in [None, Some("foreign")] {
+        assert_eq!(world.operator.transfer("e", to, TTL).await.unwrap().id, "foreign");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_of_shards_is_refused_only_if_their_group_exists() {
+    let mut world = World::new();
+    let group = ShardGroup::new(world.service.connect(), "e", 4).unwrap();
+    let work = |_: u32, _: LeadershipHandle| pending::<crate::Result<()>>();
+    tokio::spawn(async move { group.lead_until(pending::<()>(), candidate("member", 0), work).await });
+    sleep(TTL * 2).await;
+    for (names, advice) in [
+        (["e", "e.shards", "e.shards.3"], "`elect status e`"),
+        (["other", "other.shards.3", "e.shards.4"], "has no leader"),
+    ] {
+        for name in names {
+            let error = world.operator.transfer(name, None, SECOND).await.unwrap_err();
+            assert!(error.kind() == Kind::Refused && error.reason().contains(advice), "{error}");
+        }
+    }
+    // An election may have the name of a group.
+    world.start(candidate("a", 0)).await;
+    world.start(candidate("b", 0)).await;
+    assert_eq!(world.operator.transfer("e", None, TTL).await.unwrap().id, "b");
 }
 
 /// A candidate that yields to a higher priority leaves the queue and joins again. The transfer may just have chosen it.
